@@ -112,12 +112,12 @@ def test_replay_and_discard_change_only_the_selected_dead_letters_of_one_consume
     assert states(shop, "billing") == {"A-1": "DEAD", "b-1": "DEAD", "b-2": "HELD"}
     assert shop.rows("SELECT consumer FROM inbox_hold WHERE due_at IS NOT NULL") == [("stock",)] * 2
     assert shop.rows("SELECT consumer, event_id FROM inbox_event") == [("stock", "b-1")]
-    audit = shop.rows("SELECT event_id, action, acted_by, reason, error FROM inbox_replay ORDER BY seq")
+    audit = shop.rows("SELECT event_id, action, acted_by, reason, error FROM inbox_repair ORDER BY seq")
     assert audit == [
         ("A-1", "replay", "ann", "fixed", "KeyError: 1"),
         ("b-1", "discard", "bo", "spam", "ValueError: 2"),
     ]
-    assert [row["replayed_by"] for row in run("dead-letters", "show", "A-1", "--json").json["replays"]] == ["ann"]
+    assert [row["acted_by"] for row in run("dead-letters", "show", "A-1", "--json").json["repairs"]] == ["ann"]
 
 
 @on_servers
@@ -137,7 +137,7 @@ def test_holds_are_retried_released_and_skipped(shop: Shop, run: Run) -> None:
     assert listed(run, "--key", "a") == ["a-1"]
     assert run("dead-letters", "replay", "a-1").code == 0
     assert holds(run, "--key", "a-1") == {"a-1": ("backoff", "a-1", 0)}
-    actions = shop.rows("SELECT action FROM inbox_replay ORDER BY seq")
+    actions = shop.rows("SELECT action FROM inbox_repair ORDER BY seq")
     assert actions == [("retry",), ("release",), ("discard",), ("replay",)]
 
 
@@ -176,7 +176,7 @@ def test_a_running_consumer_processes_replayed_events_in_order_after_a_canary(sh
         until(lambda: states(shop) == dict.fromkeys(first, "DEAD") | dict.fromkeys(second, "HELD"), "two dead letters")
         assert ", in reserve" in run("dead-letters", "show", first[0]).out
         assert "failed again (last error: KeyError" in replay().out
-        assert shop.rows("SELECT COUNT(*) FROM inbox_replay") == [(1,)]
+        assert shop.rows("SELECT COUNT(*) FROM inbox_repair") == [(1,)]
         is_fixed = True
         assert "2 of 2 dead letters" in replay().out
         until(lambda: not states(shop), "the replay")

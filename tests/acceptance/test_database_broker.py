@@ -1,6 +1,5 @@
 """The commands, the relay's pruning and real consumer processes with `broker="database"`."""
 
-import json
 import signal
 import sys
 from contextlib import ExitStack, closing
@@ -93,8 +92,8 @@ def test_retiring_one_topic_of_a_running_consumer_is_confirmed_and_audited(inlin
         assert shop.rows("SELECT COUNT(*) FROM outbox_broker_offset") == [(32,)]
         assert "retired on orders" in inline.run("retire", "stock", "--reason", "moved", "--yes", env=shop.env).out
     assert shop.rows("SELECT COUNT(*) FROM outbox_broker_offset") == [(16,)]
-    ((body,),) = shop.rows("SELECT body FROM outbox_incident WHERE subject = 'stock on orders'")
-    assert json.loads(str(body)) == {"action": "retire", "reason": "moved", "count": 1}
+    audit = shop.rows("SELECT action, subject, reason, affected, retired_name FROM outbox_audit")
+    assert audit == [("retire", "stock on orders", "moved", 1, None)]
 
 
 def test_retire_and_prune_need_no_broker_setting_for_the_outboxs_database(inline: Inline, sqlite_url: str) -> None:
@@ -162,7 +161,7 @@ def test_a_running_relay_reports_a_recreated_broker(shop: Shop, tmp_path: Path) 
             path.unlink()
         shop.add_events(1)
         wait_until(lambda: relay.stats.sent == 2)
-    ((change,),) = shop.rows("SELECT body FROM outbox_incident WHERE kind = 'broker-changed'")
+    ((change,),) = shop.rows("SELECT detail FROM outbox_incident WHERE kind = 'broker-changed'")
     assert "has lost at least 1 message" in str(change)
 
 

@@ -56,8 +56,8 @@ def test_show_prints_the_payload_and_the_history(inline: Inline, dead_letters: D
     assert shown["message"]["payload"] == '{"n":2}'
     assert shown["dead_letters"][0]["replays"] == 1
     assert shown["dead_letters"][0]["error"] == "unroutable: still not there"
-    assert shown["replays"][0]["replayed_by"] == "anna"
-    assert shown["replays"][0]["error"] == "unroutable: [bold] no such exchange"
+    assert shown["repairs"][0]["acted_by"] == "anna"
+    assert shown["repairs"][0]["error"] == "unroutable: [bold] no such exchange"
 
     text = inline.run("dead-letters", "show", event_id, env=shop.env).out
     assert all(part in text for part in (event_id, '{"n":2}', "anna", "exchange made", "[bold]"))
@@ -83,9 +83,9 @@ def test_replay_by_type_keeps_event_ids_and_leaves_other_types_alone(inline: Inl
         (event_id, 0) for event_id in ids["order.paid"]
     ]
     assert len(shop.rows("SELECT 1 FROM outbox_parked WHERE state = 'DEAD'")) == 8
-    audit = shop.rows("SELECT DISTINCT reason, attempts, error FROM outbox_replay")
+    audit = shop.rows("SELECT DISTINCT reason, attempts, error FROM outbox_repair")
     assert audit == [("route fixed", 3, "unroutable: [bold] no such exchange")]
-    assert all("@" in str(by) for (by,) in shop.rows("SELECT replayed_by FROM outbox_replay"))
+    assert all("@" in str(by) for (by,) in shop.rows("SELECT acted_by FROM outbox_repair"))
 
 
 def test_bulk_replay_without_a_terminal_requires_yes(inline: Inline, dead_letters: DeadLetters) -> None:
@@ -93,7 +93,7 @@ def test_bulk_replay_without_a_terminal_requires_yes(inline: Inline, dead_letter
     result = inline.run("dead-letters", "replay", "--all", env=shop.env)
     assert result.code == 2
     result.assert_stderr("12 dead letters match", "--yes")
-    assert shop.rows("SELECT 1 FROM outbox_replay") == []
+    assert shop.rows("SELECT 1 FROM outbox_repair") == []
 
 
 @pytest.mark.parametrize("arguments", [[], ["--all", "--type", "x"], ["some-id", "--all"]], ids=" ".join)

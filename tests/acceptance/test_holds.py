@@ -120,13 +120,13 @@ def test_skip_and_discard_keep_the_head_for_auditing_and_unblock_later_events(
     assert result.code == 0, result.err
     assert drain(inline, held.shop) == 2
     assert held.states() == ["DISCARDED", "SENT", "SENT"]
-    audit = held.shop.rows("SELECT replayed_by, reason, attempts, error FROM outbox_replay")
-    assert audit == [("anna", "discarded: order was cancelled", 3, "unroutable: [no] such exchange")]
+    audit = held.shop.rows("SELECT action, acted_by, reason, attempts, error FROM outbox_repair")
+    assert audit == [("discard", "anna", "order was cancelled", 3, "unroutable: [no] such exchange")]
     assert "will never be published" in inline.run("status", env=held.env).out
     assert inline.run("dead-letters", "replay", held.ids[0], env=held.env).code == 1
     shown = inline.run("dead-letters", "show", held.ids[0], "--json", env=held.env).json
     assert [letter["state"] for letter in shown["dead_letters"]] == ["DISCARDED"]
-    assert shown["replays"][0]["replayed_by"] == "anna"
+    assert shown["repairs"][0]["acted_by"] == "anna"
     assert "discarded" in inline.run("dead-letters", "show", held.ids[0], env=held.env).out
 
 

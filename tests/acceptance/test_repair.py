@@ -25,7 +25,7 @@ def test_orphans_are_counted_requeued_with_an_audit_record_and_published(inline:
     assert inline.run("requeue", *audit_options, env=shop.env).json["requeued"] == 2
     assert inline.run("requeue", env=shop.env).code == 1
     assert inline.run("relay", "--until-empty", "--json", env=shop.env).json["sent"] == 3
-    assert shop.rows("SELECT replayed_by, reason FROM outbox_replay") == [("ann", "requeued: deleted")] * 3
+    assert shop.rows("SELECT action, acted_by, reason FROM outbox_repair") == [("requeue", "ann", "deleted")] * 3
 
 
 def test_file_with_a_malformed_last_line_changes_nothing(inline: Inline, shop: Shop) -> None:
@@ -92,13 +92,13 @@ def test_killed_replay_can_be_resumed_with_its_original_selection(cli: Cli, inli
     shop.dead_letter_all()
     replay = ("dead-letters", "replay", "--all", "--yes")
     with cli.started(*replay, "--rate", "0.01", env=shop.env) as slow:
-        slow.until(lambda: shop.rows("SELECT 1 FROM outbox_replay"), timeout=60)
+        slow.until(lambda: shop.rows("SELECT 1 FROM outbox_repair"), timeout=60)
         slow.process.kill()
         (hint,) = re.findall(r"--failed-before \S+", slow.ended().err)
     shop.add_events(3)
     shop.dead_letter_all("the one that was replayed, and three new ones")
     assert inline.run(*replay, *hint.split(), env=shop.env).out.startswith("19 of 19")
-    assert shop.rows("SELECT id FROM outbox_replay ORDER BY id") == [(n,) for n in range(1, 21)]
+    assert shop.rows("SELECT id FROM outbox_repair ORDER BY id") == [(n,) for n in range(1, 21)]
 
 
 @pytest.mark.parametrize("command", ["find", "trace", "requeue"])

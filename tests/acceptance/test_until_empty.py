@@ -84,7 +84,7 @@ def test_status_reports_missing_processes_only_when_a_run_is_overdue(cli: Cli, i
     def find_problems_after(minutes: int) -> dict[str, str]:
         then = f"{datetime.now(UTC) - timedelta(minutes=minutes):%F %T.%f}"
         shop.execute(f"UPDATE inbox_consumer SET seen_at = '{then}'")
-        shop.execute(f"UPDATE outbox_incident SET reported_at = '{then}'")
+        shop.execute(f"UPDATE outbox_state SET last_run_at = '{then}'")
         findings = inline.run("status", "--json", env=shop.env).json["findings"]
         return {finding["cause"]: finding["severity"] for finding in findings}
 

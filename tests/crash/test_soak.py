@@ -199,6 +199,6 @@ def test_only_suspected_poison_events_are_replayed(error: str, replayed: int) ->
         assert replay_suspects(database.shop_url) == replayed
         assert replay_suspects(database.shop_url) == 0
         with shop.connect() as connection:
-            reasons = connection.execute(text("SELECT reason FROM outbox_replay")).scalars().all()
+            reasons = connection.execute(text("SELECT reason FROM outbox_repair")).scalars().all()
         shop.dispose()
     assert len(reasons) == replayed

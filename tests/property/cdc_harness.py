@@ -61,8 +61,9 @@ class CdcRoundHarness(SqlHarness):
         super().empty()
         self._log_only = not self._log_only
         with self.engine.begin() as connection:
-            connection.exec_driver_sql("DELETE FROM outbox_range")
+            connection.exec_driver_sql("DELETE FROM outbox_receipt_range")
             connection.exec_driver_sql("DELETE FROM outbox_incident")
+            connection.exec_driver_sql("DELETE FROM outbox_state")
 
     @contextmanager
     def writing(self) -> Iterator[WriterTransaction]:
@@ -83,7 +84,7 @@ class CdcRoundHarness(SqlHarness):
         loses_position = self._uses_log and rng.random() < 0.4
         if loses_position:
             with self.engine.begin() as connection:
-                connection.exec_driver_sql("UPDATE outbox_log SET lost = 'lost'")
+                connection.exec_driver_sql("UPDATE outbox_cdc SET lost = 'lost'")
         self._uses_log = loses_position or not self._uses_log
         switch = use_log if self._uses_log else use_polling
         _steps.left = rng.randint(1, 7)
@@ -97,7 +98,7 @@ class CdcRoundHarness(SqlHarness):
     def rows(self) -> Rows:
         """Return the tables' contents. Ranges count as receipts, and events without any other row count as ready."""
         with self.engine.begin() as connection:
-            ranges = connection.exec_driver_sql("SELECT first_id, last_id, relay FROM outbox_range").all()
+            ranges = connection.exec_driver_sql("SELECT first_id, last_id, relay FROM outbox_receipt_range").all()
             missed = connection.exec_driver_sql("SELECT * FROM outbox_incident WHERE kind = 'log-incomplete'").all()
         assert not missed, "the reader skipped events, and only the audit found them"
         rows = super().rows()

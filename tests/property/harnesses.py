@@ -181,7 +181,7 @@ class _InMemoryTransaction:
             self._transaction.add([message], more, ordered=message.event_type != UNORDERED)
 
 
-_TABLES_TO_EMPTY = ("outbox_ready", "outbox_parked", "outbox_receipt", "outbox_replay", "outbox_hold", "outbox_relay")
+_TABLES_TO_EMPTY = ("outbox_ready", "outbox_parked", "outbox_receipt", "outbox_repair", "outbox_hold", "outbox_relay")
 
 
 class SqlHarness:

@@ -7,7 +7,7 @@ These terms are used throughout the package:
 * A *checkpoint* is the stored log position at which the next reader starts.
 * A *row ID* is the auto-increment ``id`` of an event in ``outbox_event``. It is different from the event ID.
 * A *key hash* is the hash of an event's ordering key. It determines the event's partition.
-* A *range* is a row of ``outbox_range``. It records a run of consecutive row IDs as published.
+* A *range* is a row of ``outbox_receipt_range``. It records a run of consecutive row IDs as published.
 * A *ready row* is a row of ``outbox_ready``, the table that relays poll. Most events from the log never get one.
 * A *recovery* runs when the log can no longer be read from the checkpoint. It inserts ready rows for all unpublished
   events, and continues reading from the log's current position.

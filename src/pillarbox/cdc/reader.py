@@ -299,10 +299,10 @@ class LogReader:
             self._running_audit, self._passed_audit = None, audit
             self.seen_id = max(self.seen_id, audit.highest_id)
             return
-        count, ids = str(len(missed)), (missed[0], missed[-1])
+        count, ids = len(missed), (missed[0], missed[-1])
 
         def write_incident(connection: Connection) -> None:
-            incidents.write(connection, incidents.LOG_INCOMPLETE, by=self.fence.owner, subject=count, ids=ids)
+            incidents.write(connection, incidents.LOG_INCOMPLETE, by=self.fence.owner, events=count, ids=ids)
 
         self._write_checkpoint((), write_incident)
         # An audit covers only some row IDs, so older events may be missing too. This error starts a recovery, which

@@ -24,7 +24,7 @@ SWITCH_UNFINISHED: Final = "`pillarbox init --source …` is still running on th
 
 
 class LogState(NamedTuple):
-    """The single row of ``outbox_log``.
+    """The single row of ``outbox_cdc``.
 
     Attributes:
         slot: The name of the replication slot, or of the Debezium connector.
@@ -80,35 +80,35 @@ def read_mode(connection: Connection) -> str:
 
 
 def read_log_state(connection: Connection) -> LogState | None:
-    """Return the row of ``outbox_log``, or None if the outbox uses polling."""
+    """Return the row of ``outbox_cdc``, or None if the outbox uses polling."""
     columns = f"slot, first_id, seen_id, log_position, lost, {clock.age(connection, 'read_at')}"
-    rows = fetch(connection, f"SELECT {columns} FROM outbox_log WHERE singleton = 1")
+    rows = fetch(connection, f"SELECT {columns} FROM outbox_cdc WHERE singleton = 1")
     # The absolute age reveals a stopped reader even if the clock was set back.
     return LogState._make([*rows[0][:-1], abs(float(rows[0][-1]))]) if rows else None
 
 
 def read_checkpoint(connection: Connection) -> Checkpoint:
     """Return the stored checkpoint. It is in the same database as the events, so both agree after a failover."""
-    return Checkpoint(*fetch(connection, "SELECT log_position, seen_id FROM outbox_log WHERE singleton = 1")[0])
+    return Checkpoint(*fetch(connection, "SELECT log_position, seen_id FROM outbox_cdc WHERE singleton = 1")[0])
 
 
 def write_checkpoint(connection: Connection, checkpoint: Checkpoint) -> None:
     """Store the checkpoint at which the next reader starts."""
     sql = (
-        f"UPDATE outbox_log SET log_position = %s, seen_id = %s, read_at = {clock.now(connection)} WHERE singleton = 1"
+        f"UPDATE outbox_cdc SET log_position = %s, seen_id = %s, read_at = {clock.now(connection)} WHERE singleton = 1"
     )
     connection.exec_driver_sql(sql, tuple(checkpoint))
 
 
 def write_heartbeat(connection: Connection) -> bool:
-    """Update a timestamp in order to add a transaction to the log. Return False if ``outbox_log`` has no row."""
-    sql = f"UPDATE outbox_log SET read_at = {clock.now(connection)} WHERE singleton = 1"
+    """Update a timestamp in order to add a transaction to the log. Return False if ``outbox_cdc`` has no row."""
+    sql = f"UPDATE outbox_cdc SET read_at = {clock.now(connection)} WHERE singleton = 1"
     return bool(connection.exec_driver_sql(sql).rowcount)
 
 
 def record_lost_position(connection: Connection, reason: str) -> None:
     """Mark the log position as unusable. Relays stop reading the log until the unpublished events have been queued."""
-    sql = "UPDATE outbox_log SET lost = %s WHERE singleton = 1 AND lost = ''"
+    sql = "UPDATE outbox_cdc SET lost = %s WHERE singleton = 1 AND lost = ''"
     connection.exec_driver_sql(sql, (sanitize_error(reason),))
 
 
@@ -122,7 +122,7 @@ def write_ranges(connection: Connection, relay_id: str, ranges: Sequence[Range])
     on_conflict = dialect.on_conflict_update("last_id", columns)
     for part in chunked(ranges, 1_000):
         rows = ",".join([f"({last:d},{first:d},%s,{dialect.now},%s)" for first, last, _ in part])
-        sql = f"INSERT INTO outbox_range (last_id, {', '.join(columns)}) VALUES {rows}{on_conflict}"
+        sql = f"INSERT INTO outbox_receipt_range (last_id, {', '.join(columns)}) VALUES {rows}{on_conflict}"
         connection.exec_driver_sql(sql, tuple(value for _, _, event_id in part for value in (event_id, relay_id)))
 
 

@@ -162,7 +162,7 @@ class _Switch:
     """One switch or recovery, carried out as a series of transactions called steps.
 
     Each step first checks that it may still proceed. A recovery in a relay checks the relay's leases. A switch writes a
-    random ID, its *epoch*, to ``outbox_log.epoch`` when it starts, and checks that no later switch has replaced it.
+    random ID, its *epoch*, to ``outbox_cdc.epoch`` when it starts, and checks that no later switch has replaced it.
     """
 
     def __init__(self, engine: Engine, database: PersistentConnection, timeout: float, fence: Fence | None) -> None:
@@ -214,7 +214,7 @@ class _Switch:
 
     def to_connector(self, name: str) -> None:
         def start_connector_mode(connection: Connection) -> None:
-            connection.exec_driver_sql("UPDATE outbox_log SET slot = %s, first_id = 0, log_position = ''", (name,))
+            connection.exec_driver_sql("UPDATE outbox_cdc SET slot = %s, first_id = 0, log_position = ''", (name,))
             incidents.remove(connection, incidents.DEBEZIUM_SKIPPED)  # It was about an earlier connector.
             _set_mode_and_end_leases(connection, modes.DEBEZIUM)
 
@@ -228,7 +228,7 @@ class _Switch:
     def recover(self, relay_id: str) -> None:
         """Move the log position to the end of the log and queue all unpublished events, on behalf of a relay.
 
-        ``outbox_log.lost`` (why the position was lost) is cleared only in the last step. No relay publishes until then.
+        ``outbox_cdc.lost`` (why the position was lost) is cleared only in the last step. No relay publishes until then.
 
         Raises:
             StepDownError: The relay no longer owns all partitions.
@@ -249,7 +249,7 @@ class _Switch:
             _reset_position(connection, Checkpoint(position, highest_id))
             kind = incidents.LOG_RECOVERED
             incidents.remove(connection, kind)  # Only the latest recovery is recorded.
-            incidents.write(connection, kind, by=relay_id, subject=str(queued), body=log_state.lost, incident_id=kind)
+            incidents.write(connection, kind, by=relay_id, events=queued, detail=log_state.lost, incident_id=kind)
 
         try:
             position = self._prepare_log_position(log_state)
@@ -269,11 +269,11 @@ class _Switch:
         """
         _lock_partitions(connection)
         mode = state.read_mode(connection)
-        update = f"UPDATE outbox_log SET epoch = {self._epoch:d} WHERE singleton = 1"
+        update = f"UPDATE outbox_cdc SET epoch = {self._epoch:d} WHERE singleton = 1"
         if not connection.exec_driver_sql(update).rowcount:
             first_id = 0 if mode in modes.RELAY_READS_LOG else read_highest_id(connection)
             connection.exec_driver_sql(
-                "INSERT INTO outbox_log (singleton, epoch, slot, first_id, seen_id, log_position, read_at, lost)"
+                "INSERT INTO outbox_cdc (singleton, epoch, slot, first_id, seen_id, log_position, read_at, lost)"
                 f" VALUES (1, %s, %s, %s, 0, '', {clock.now(connection)}, '')",
                 (self._epoch, self._source.slot_name(connection), first_id),
             )
@@ -287,7 +287,7 @@ class _Switch:
                 self._fence.lock(connection)
             else:
                 _lock_partitions(connection)
-                if not fetch(connection, f"SELECT 1 FROM outbox_log WHERE epoch = {self._epoch:d} FOR UPDATE"):
+                if not fetch(connection, f"SELECT 1 FROM outbox_cdc WHERE epoch = {self._epoch:d} FOR UPDATE"):
                     raise MigrationLockedError(_TAKEN_OVER_MESSAGE)
             return work(connection)
 
@@ -320,7 +320,7 @@ class _Switch:
         slot = self._run_directly(self._source.slot_name)
         if slot != log_state.slot:  # The database was renamed or copied.
             self._remove_slot(log_state.slot)
-            self._run_step(lambda connection: connection.exec_driver_sql("UPDATE outbox_log SET slot = %s", (slot,)))
+            self._run_step(lambda connection: connection.exec_driver_sql("UPDATE outbox_cdc SET slot = %s", (slot,)))
         return self._run_directly(lambda connection: self._source.prepare(connection, slot, self._timeout))
 
     def _remove_slot(self, slot: str) -> None:
@@ -355,15 +355,15 @@ def _enqueue_page(connection: Connection, after: int, highest_id: int) -> tuple[
 
 
 def _read_or_reset_first_id(connection: Connection) -> int:
-    """Return ``outbox_log.first_id``. Events up to that row ID were written with ready rows and need not be queued.
+    """Return ``outbox_cdc.first_id``. Events up to that row ID were written with ready rows and need not be queued.
 
     The stored value is reset to 0 if row IDs may have been reused. That is assumed if the log position is lost, if the
     event with this row ID no longer exists, or if that event was written without ready rows.
     """
-    sql = "SELECT e.id FROM outbox_log l JOIN outbox_event e ON e.id = l.first_id"
+    sql = "SELECT e.id FROM outbox_cdc l JOIN outbox_event e ON e.id = l.first_id"
     rows = fetch(connection, f"{sql} WHERE e.log_key_hash IS NULL AND l.lost = ''")
     first_id = int(rows[0][0]) if rows else 0
-    connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {first_id:d} WHERE singleton = 1")
+    connection.exec_driver_sql(f"UPDATE outbox_cdc SET first_id = {first_id:d} WHERE singleton = 1")
     return first_id
 
 
@@ -388,12 +388,12 @@ def _start_log(connection: Connection, checkpoint: Checkpoint) -> None:
 
 def _reset_position(connection: Connection, checkpoint: Checkpoint) -> None:
     state.write_checkpoint(connection, checkpoint)
-    connection.exec_driver_sql("UPDATE outbox_log SET lost = '' WHERE singleton = 1")
+    connection.exec_driver_sql("UPDATE outbox_cdc SET lost = '' WHERE singleton = 1")
 
 
 def _halt_relays(connection: Connection) -> None:
     """Stop the relays by clearing the log position, so that no event overtakes an earlier one that is not queued."""
-    connection.exec_driver_sql("UPDATE outbox_log SET log_position = '' WHERE singleton = 1")
+    connection.exec_driver_sql("UPDATE outbox_cdc SET log_position = '' WHERE singleton = 1")
     _end_leases(connection)
 
 
@@ -424,4 +424,4 @@ def _lock_partitions(connection: Connection) -> None:
 
 
 def _delete_log_state(connection: Connection) -> None:
-    connection.exec_driver_sql("DELETE FROM outbox_log")
+    connection.exec_driver_sql("DELETE FROM outbox_cdc")

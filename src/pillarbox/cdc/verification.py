@@ -4,8 +4,8 @@
 transactions that did not commit. `Auditor` detects events that are in the table but not in the log. This
 prevents lost messages.
 
-A *stream* is one replication connection. A *published range* is a row of ``outbox_range``: consecutive row IDs that
-were published. An event is *untracked* if no table records it as queued or as published. A *log-only* event
+A *stream* is one replication connection. A *published range* is a row of ``outbox_receipt_range``: consecutive row IDs
+that were published. An event is *untracked* if no table records it as queued or as published. A *log-only* event
 was not also put in the polling queue when it was written, so a relay learns of it only from the transaction log.
 """
 
@@ -188,7 +188,9 @@ class Auditor:
         """Return the next row IDs that no published range covers, and the last row ID that was examined."""
         next_id = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {self._cycle_last_id:d}")[0][0]
         last_examined_id = (next_id or highest_id + 1) - 1
-        sql = f"SELECT first_id, last_id FROM outbox_range WHERE last_id > {last_examined_id:d} ORDER BY last_id"
+        sql = (
+            f"SELECT first_id, last_id FROM outbox_receipt_range WHERE last_id > {last_examined_id:d} ORDER BY last_id"
+        )
         # The empty range at the end makes the loop include the IDs after the last real range.
         ranges = [*fetch(connection, f"{sql} LIMIT {_AUDIT_RANGES}"), (highest_id + 1, highest_id)][:_AUDIT_RANGES]
         ids: list[int] = []

@@ -11,8 +11,8 @@ from sqlalchemy import Connection, Engine
 
 from pillarbox.brokers.registry import get_adapter, is_registered, load_topic_reader_factory, scheme_of
 from pillarbox.config import Config
+from pillarbox.db.audit_log import Action
 from pillarbox.db.backlog import read_known_destinations
-from pillarbox.db.incidents import Action
 from pillarbox.db.inspection import has_table
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, PruneLockedError
@@ -20,7 +20,7 @@ from pillarbox.events.destination import Topic
 from pillarbox.events.webhooks import is_webhook
 from pillarbox.inbox import heartbeats
 from pillarbox.logs import get_logger
-from pillarbox.retention.inbox_pruner import FORCED_PRUNE, InboxPruner, InboxPruneSettings, check_keep
+from pillarbox.retention.inbox_pruner import InboxPruner, InboxPruneSettings, check_keep
 from pillarbox.retention.pruner import Pruner, record_retention
 from pillarbox.wiring.brokers import resolve_consumer_broker
 from pillarbox.wording import age
@@ -54,15 +54,15 @@ def run_pruner(pruner: Pruner | InboxPruner, stopping: threading.Event, *, once:
 
 def start_audit_entry(engine: Engine, keep: float, by: str, *, inbox: bool = False, force: bool = False) -> Action:
     """Record a prune before it starts, even if it then deletes nothing. This also tells `status` that pruning runs."""
-    reason = FORCED_PRUNE if force else "pillarbox prune"
+    reason = "pillarbox prune --force" if force else "pillarbox prune"
     action = Action("prune", f"{'inbox records ' if inbox else ''}older than {age(keep)}", by, reason)
 
     def record(connection: Connection) -> None:
         if inbox:
-            action.record_in_inbox(connection, 0)
+            action.record_in_inbox(connection, 0, forced=force)
         else:
             action.record(connection, 0)
-            record_retention(connection, keep, by)
+            record_retention(connection, keep)
 
     Transactions(engine).write(record)
     return action

@@ -12,11 +12,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from pillarbox.config.models import DEFAULT_OUTBOX, Config
-from pillarbox.db import incidents
 from pillarbox.db.credentials import url_of
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.event_rows import DEAD_STATES
 from pillarbox.db.naming import check_prefix
+from pillarbox.db.outbox_state import record_scheduled_run
 from pillarbox.errors import ConfigError, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.masking import mask_whole_url
@@ -236,7 +236,7 @@ class RelayGroup:
         """Record in each outbox that a scheduled run has ended, and that the next one starts within `seconds`."""
         for runner in self._runners:
             with open_tables(runner.plan.config) as transactions:
-                transactions.write(partial(incidents.record_scheduled_run, by=runner.plan.relay_id, interval=seconds))
+                transactions.write(partial(record_scheduled_run, interval=seconds))
 
     def snapshots(self) -> Sequence[RelaySnapshot]:
         return [runner.snapshot() for runner in self._runners]

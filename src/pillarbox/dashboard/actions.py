@@ -45,12 +45,15 @@ class Preview:
         count: The number of affected items. 0 means that there is nothing to do.
         data: Identifies the affected items. The form carries this value in a signed hidden field (the ticket).
         context: The values for the form's template.
+        event_id: The event that the operator selected, for the audit log. `event_key` is the selected ordering key.
     """
 
     subject: str
     count: int
     data: Any
     context: Mapping[str, Any]
+    event_id: str | None = None
+    event_key: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +143,8 @@ def _preview_dead_letters(sources: Sources, query: Fields) -> Preview:
         ids = [[*letters.row_ids], [*letters.destination_nos]]
     subject = " → ".join(filter(None, (query["id"] or query["type"], query["to"], consumer)))
     data = [query["inbox"], consumer, ids, letters.last_failed_at]
-    return Preview(subject, len(letters), data, {"dead": preview, "status": sources.status().result()})
+    context = {"dead": preview, "status": sources.status().result()}
+    return Preview(subject, len(letters), data, context, event_id=selection[0] if isinstance(selection, list) else None)
 
 
 def _submitted_dead_letters(
@@ -180,7 +184,8 @@ def _preview_orphans(sources: Sources, query: Fields) -> Preview:
     else:
         orphans = previews.preview_orphans(sources.transactions)
     event_ids = [orphan.event.event_id for orphan in orphans]
-    return Preview(query["id"] or "orphans", len(orphans), event_ids, {"examples": orphans[: previews.MAX_EXAMPLES]})
+    context = {"examples": orphans[: previews.MAX_EXAMPLES]}
+    return Preview(query["id"] or "orphans", len(orphans), event_ids, context, event_id=query["id"] or None)
 
 
 def _requeue(sources: Sources, submission: Submission) -> Outcome:
@@ -196,7 +201,7 @@ def _preview_scheduled(sources: Sources, query: Fields) -> Preview:
     deliveries = sources.transactions.read(lambda conn: read_deliveries(conn, get_by_event_ids(conn, [event_id])))
     if {delivery.state for delivery in deliveries} != {"SCHEDULED"}:
         return _NOTHING_TO_DO
-    return Preview(event_id, 1, event_id, {"deliveries": deliveries})
+    return Preview(event_id, 1, event_id, {"deliveries": deliveries}, event_id=event_id)
 
 
 def _cancel(sources: Sources, submission: Submission) -> Outcome:
@@ -216,7 +221,7 @@ def _preview_hold(sources: Sources, query: Fields) -> Preview:
         return _NOTHING_TO_DO
     data = [query["inbox"], consumer, hold.key, hold.destination, hold.head_event_id, hold.mode]
     subject = " → ".join(filter(None, (hold.key, hold.destination, consumer)))
-    return Preview(subject, 1, data, {"hold": hold, "deliveries": deliveries})
+    return Preview(subject, 1, data, {"hold": hold, "deliveries": deliveries}, event_key=hold.key)
 
 
 def _change_hold(change: Callable[..., int], sources: Sources, submission: Submission) -> Outcome:

@@ -103,12 +103,15 @@ class Ticket:
 
     `action_id` becomes the action's unique ID in the audit log, so a ticket can be used only once. `subject` describes
     the affected items, `count` is their number, and `data` identifies them in a format that depends on the action.
+    `event_id` and `event_key` are those of the `Preview`.
     """
 
     action_id: str
     subject: str
     count: int
     data: Any
+    event_id: str | None = None
+    event_key: str | None = None
 
 
 class TicketSigner:

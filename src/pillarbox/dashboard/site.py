@@ -31,6 +31,7 @@ from pillarbox.dashboard.rendering import static_files
 from pillarbox.dashboard.screens import SCREENS
 from pillarbox.dashboard.sources import Sources
 from pillarbox.dashboard.translation import preferred_language
+from pillarbox.db import audit_log
 from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError, InvalidEventIdError, PillarboxError
 from pillarbox.i18n import gettext
 from pillarbox.logs import get_logger
@@ -138,7 +139,7 @@ class Site:
         # action on this subject runs afterward, that action takes the same ID, so this outdated form will be rejected.
         action_id, previous = self.sources.transactions.read(partial(audit.next_action_id, subject=subject))
         preview = action.preview(self.sources, query)
-        ticket = Ticket(action_id, preview.subject, preview.count, preview.data)
+        ticket = Ticket(action_id, preview.subject, preview.count, preview.data, preview.event_id, preview.event_key)
         signed = self._signer.sign(ticket, self._name, self.sources.name, user.name, name)
         return {**preview.context, "action": action, "count": preview.count, "ticket": signed, "previous": previous}
 
@@ -153,7 +154,8 @@ class Site:
             raise HttpError(
                 400, gettext("The number you typed does not match the number of events. Nothing was changed.")
             )
-        if not audit.start_action(transactions, action_id, action=name, subject=ticket.subject, by=by, reason=reason):
+        entry = audit_log.Action(name, ticket.subject, by, reason, action_id, ticket.event_id, ticket.event_key)
+        if not audit.start_action(transactions, entry):
             self.sources.clear_cache()
             return redirect(link(action.screen, conflict=action_id))
         outcome = Outcome(0, "failed")

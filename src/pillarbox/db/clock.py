@@ -5,10 +5,10 @@ Leases, retries and retention all use this clock, so the clocks of the applicati
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-from typing import Final
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
 
-from sqlalchemy import Connection, DateTime, text
+from sqlalchemy import Column, ColumnElement, Connection, DateTime, TextClause, func, select, text
 
 from pillarbox.db.dialects import dialect_of
 
@@ -49,6 +49,13 @@ def read(connection: Connection) -> datetime:
     """Query the current time."""
     query = text(f"SELECT {now(connection)} AS db_time").columns(db_time=DateTime)
     return aware(connection.execute(query).scalar_one())
+
+
+def later_than(connection: Connection, column: Column[Any], *conditions: ColumnElement[bool]) -> datetime | TextClause:
+    """Return the current time, or a time after ``column`` in all matching rows if the clock was set back."""
+    current = text(now(connection))
+    latest = connection.scalar(select(func.max(column)).where(*conditions, column >= current))
+    return current if latest is None else latest + timedelta(milliseconds=1)
 
 
 def aware(timestamp: datetime) -> datetime:

@@ -39,8 +39,8 @@ ERASED_CONTENT_TYPE: Final = "application/x-pillarbox-erased"
 _EVENTS: Final = KeyIndex("outbox_event", ("id",))
 _RECEIPTS: Final = KeyIndex("outbox_receipt", ("id", "destination_no"))
 _ATTEMPTS: Final = KeyIndex("outbox_attempt", ("id",))
-_REPLAYS: Final = KeyIndex("outbox_replay", ("seq",))
-_REPLAYS_BY_EVENT: Final = KeyIndex("outbox_replay", ("id",), "outbox_replay_event")
+_REPAIRS: Final = KeyIndex("outbox_repair", ("seq",))
+_REPAIRS_BY_EVENT: Final = KeyIndex("outbox_repair", ("id",), "outbox_repair_event")
 
 
 class EventRow(NamedTuple):
@@ -124,8 +124,8 @@ def delete_events(connection: Connection, ids: Sequence[int]) -> int:
     dialect = dialect_of(connection)
     replays: list[tuple[int, ...]] = []
     for chunk in chunked(ids, IDS_PER_STATEMENT):
-        replays += fetch(connection, dialect.select_by_keys(_REPLAYS_BY_EVENT, "seq", as_keys(chunk)))
-    delete_rows(connection, _REPLAYS, sorted(replays))
+        replays += fetch(connection, dialect.select_by_keys(_REPAIRS_BY_EVENT, "seq", as_keys(chunk)))
+    delete_rows(connection, _REPAIRS, sorted(replays))
     # Most events never had a failed attempt. One cheap range lookup usually shows that there is nothing to delete.
     if fetch(connection, f"SELECT id FROM outbox_attempt WHERE id BETWEEN {min(ids):d} AND {max(ids):d} LIMIT 1"):
         delete_rows(connection, _ATTEMPTS, as_keys(ids))

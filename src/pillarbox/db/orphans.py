@@ -15,6 +15,7 @@ from sqlalchemy import Connection, select, text
 from pillarbox.db import clock, incidents, modes
 from pillarbox.db.backlog import first_ready_ids_sql, index_ranges
 from pillarbox.db.event_rows import read_highest_id
+from pillarbox.db.outbox_state import read_state, write_state
 from pillarbox.db.ranges import find_covered_ids
 from pillarbox.db.schema import outbox_event, outbox_meta
 from pillarbox.db.status_view import IS_PENDING_IN_LOG
@@ -54,14 +55,14 @@ def find_known_orphans(connection: Connection) -> Orphans | None:
 def scan_next_window(connection: Connection, relay_id: str) -> bool:
     """Check the next window, stopping before the oldest event in ``outbox_ready``. Return True if more windows remain.
 
-    The scan stores the last ID that it checked in an incident of the kind ``SWEPT``, which does not report a problem.
+    The scan stores the last ID that it checked in ``outbox_state``.
     """
     if not _is_read_by_relays(connection):
         return False
     last_id = read_highest_id(connection)
     first_ready_id = connection.scalar(text(f"SELECT MIN(id) FROM ({first_ready_ids_sql(connection)}) f"))
     scan_end = (first_ready_id or last_id + 1) - 1
-    scanned_to = next((progress.last_id for progress in incidents.newest(connection, incidents.SWEPT, 1)), 0)
+    (scanned_to,) = read_state(connection, "orphan_scan_id") or (0,)
     start = connection.scalar(text(f"SELECT MIN(id) FROM outbox_event WHERE id > {scanned_to:d}"))
     # Status queries check the newest WINDOW_SIZE IDs, so the scan can wait until it is half a window behind.
     if start is None or start > min(scan_end, last_id - WINDOW_SIZE // 2):
@@ -70,7 +71,7 @@ def scan_next_window(connection: Connection, relay_id: str) -> bool:
     if row_ids := _find_orphan_ids(connection, start, end):
         id_range = (min(row_ids), max(row_ids))
         incidents.write(connection, incidents.ORPHANS, by=relay_id, ids=id_range, incident_id=f"orphans-{start}")
-    incidents.write(connection, incidents.SWEPT, by=relay_id, ids=(0, end), incident_id=incidents.SWEPT)
+    write_state(connection, orphan_scan_id=end)
     return bool(end < scan_end)
 
 
@@ -96,9 +97,9 @@ def _find_orphan_ids(connection: Connection, first_id: int, last_id: int) -> lis
         f"SELECT id, 1 FROM outbox_receipt WHERE {in_window}",
         *(f"SELECT id, 1 FROM {index_range.from_clause} AND {in_window}" for index_range in index_ranges(connection)),
     ]
-    # A row of outbox_range marks many events as published, and pruning can replace that row with receipts at any
-    # time. If the receipts were read first and pruning ran between the two reads, neither read would find those
-    # events. Therefore, read outbox_range first.
+    # A row of outbox_receipt_range marks many events as published, and pruning can replace that row with receipts at
+    # any time. If the receipts were read first and pruning ran between the two reads, neither read would find those
+    # events. Therefore, read outbox_receipt_range first.
     published = find_covered_ids(connection, first_id, last_id)
     query = text(f"SELECT id FROM ({' UNION ALL '.join(selects)}) a GROUP BY id HAVING MAX(known) = 0")
     return [row_id for row_id in connection.scalars(query) if row_id not in published]

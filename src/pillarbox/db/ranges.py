@@ -1,4 +1,4 @@
-"""Queries on ``outbox_range``, which records the events that were published from the transaction log.
+"""Queries on ``outbox_receipt_range``, which records the events that were published from the transaction log.
 
 A *receipt* records that the broker has confirmed a delivery (one event sent to one destination). A *range* is one
 receipt for many consecutive row IDs.
@@ -32,7 +32,7 @@ from pillarbox.db.schema import MAX_RANGE_LENGTH
 
 MAX_ROW_ID: Final = 2**63 - 1
 
-# The backlog estimate checks this many row IDs before and after the relay's last checkpoint (outbox_log.seen_id).
+# The backlog estimate checks this many row IDs before and after the relay's last checkpoint (outbox_cdc.seen_id).
 _IDS_BEFORE_CHECKPOINT: Final = 2_000
 _IDS_AFTER_CHECKPOINT: Final = 20_000
 _MAX_COUNTED_RANGES: Final = 20_000
@@ -101,7 +101,7 @@ def merge_ranges(ranges: Iterable[Range]) -> list[Range]:
 def find_covered_ids(connection: Connection, first: int, last: int) -> set[int]:
     """Return the row IDs from ``first`` to ``last`` that a range records as published."""
     sql = (
-        f"SELECT g.first_id, g.last_id, {_IS_VALID} FROM outbox_range g"
+        f"SELECT g.first_id, g.last_id, {_IS_VALID} FROM outbox_receipt_range g"
         f" WHERE g.last_id BETWEEN {first:d} AND {last + MAX_RANGE_LENGTH:d} AND g.first_id <= {last:d}"
     )
     covered: set[int] = set()
@@ -152,7 +152,9 @@ def find_untracked_events(connection: Connection, first: int, last: int, partiti
 
 def delete_stale_ranges(connection: Connection, after: int, to: int) -> None:
     """Delete the ranges with ``after < last_id <= to`` that no longer apply to any event."""
-    sql = f"SELECT g.first_id, g.last_id FROM outbox_range g WHERE g.last_id > {after:d} AND g.last_id <= {to:d}"
+    sql = (
+        f"SELECT g.first_id, g.last_id FROM outbox_receipt_range g WHERE g.last_id > {after:d} AND g.last_id <= {to:d}"
+    )
     lowest_id = fetch(connection, "SELECT MIN(id) FROM outbox_event")[0][0] or to
     stale = [
         last
@@ -161,7 +163,7 @@ def delete_stale_ranges(connection: Connection, after: int, to: int) -> None:
         or not fetch(connection, f"SELECT 1 {_events_in_range(last, range(first, last + 1))} LIMIT 1")
     ]
     for chunk in chunked(stale, IDS_PER_STATEMENT):
-        connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id IN ({','.join(map(str, chunk))})")
+        connection.exec_driver_sql(f"DELETE FROM outbox_receipt_range WHERE last_id IN ({','.join(map(str, chunk))})")
 
 
 def expand_ranges(
@@ -183,17 +185,21 @@ def expand_ranges(
     condition = f"g.last_id > {after:d} AND g.last_id <= {to:d}"
     if sent_until is not None:
         condition += f" AND g.sent_at <= '{sent_until}'"
-    rows = fetch(connection, f"SELECT g.last_id FROM outbox_range g WHERE {condition} ORDER BY g.last_id LIMIT 100")
+    rows = fetch(
+        connection, f"SELECT g.last_id FROM outbox_receipt_range g WHERE {condition} ORDER BY g.last_id LIMIT 100"
+    )
     last_ids: list[int] = [last for (last,) in rows if last < rows[0][0] + MAX_RANGE_LENGTH]
     ignore_existing = dialect_of(connection).on_conflict_ignore("outbox_receipt.destination_no")
     for last in last_ids:
-        for (first,) in fetch(connection, f"SELECT first_id FROM outbox_range WHERE last_id = {last:d} FOR UPDATE"):
+        for (first,) in fetch(
+            connection, f"SELECT first_id FROM outbox_receipt_range WHERE last_id = {last:d} FOR UPDATE"
+        ):
             connection.exec_driver_sql(
                 "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token)"
                 f" SELECT s.id, 0, g.sent_at, g.relay, 0 {_events_in_range(last, range(first, last + 1))}"
                 + ignore_existing
             )
-            connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id = {last:d}")
+            connection.exec_driver_sql(f"DELETE FROM outbox_receipt_range WHERE last_id = {last:d}")
     return max(last_ids, default=None)
 
 
@@ -205,7 +211,7 @@ def estimate_log_backlog(connection: Connection) -> LogBacklog:
     ((mode, partitions),) = fetch(connection, "SELECT mode, partitions FROM outbox_meta WHERE singleton = 1")
     if mode not in modes.RELAY_READS_LOG:
         return LogBacklog()
-    sql = "SELECT COALESCE((SELECT seen_id FROM outbox_log), 0), COALESCE((SELECT MAX(id) FROM outbox_event), 0)"
+    sql = "SELECT COALESCE((SELECT seen_id FROM outbox_cdc), 0), COALESCE((SELECT MAX(id) FROM outbox_event), 0)"
     ((seen_id, highest_id),) = fetch(connection, sql)
     seen_id = min(seen_id, highest_id)
     next_id = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {seen_id:d}")[0][0] or highest_id + 1
@@ -217,8 +223,8 @@ def estimate_log_backlog(connection: Connection) -> LogBacklog:
 
 def count_events_in_ranges(connection: Connection) -> int:
     """Count the events in all ranges. If there are many ranges, read only the newest and estimate the total."""
-    newest_sql = f"SELECT first_id, last_id FROM outbox_range ORDER BY last_id DESC LIMIT {_MAX_COUNTED_RANGES}"
-    oldest_sql = "SELECT first_id FROM outbox_range ORDER BY last_id LIMIT 1"
+    newest_sql = f"SELECT first_id, last_id FROM outbox_receipt_range ORDER BY last_id DESC LIMIT {_MAX_COUNTED_RANGES}"
+    oldest_sql = "SELECT first_id FROM outbox_receipt_range ORDER BY last_id LIMIT 1"
     sql = f"SELECT SUM(last_id - first_id + 1), MIN(first_id), MAX(last_id), ({oldest_sql}) FROM ({newest_sql}) g"
     ((counted, first_counted_id, last_id, first_id),) = fetch(connection, sql)
     if not counted:
@@ -235,4 +241,4 @@ def _events_in_range(last_id: int, ids: range) -> str:
     The alias of the event is ``s``, and the alias of the range is ``g``.
     """
     condition = f"s.id >= {ids.start:d} AND s.id < {ids.stop:d} AND {_APPLIES_TO_EVENT}"
-    return f"FROM outbox_range g, outbox_event s WHERE g.last_id = {last_id:d} AND {condition}"
+    return f"FROM outbox_receipt_range g, outbox_event s WHERE g.last_id = {last_id:d} AND {condition}"

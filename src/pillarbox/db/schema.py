@@ -19,6 +19,7 @@ from sqlalchemy import (
     Boolean,
     Column,
     DateTime,
+    Double,
     Identity,
     Index,
     Integer,
@@ -29,6 +30,7 @@ from sqlalchemy import (
     Table,
     Text,
     UniqueConstraint,
+    false,
     text,
     true,
 )
@@ -57,7 +59,7 @@ MAX_ATTEMPTS: Final = 32_767
 """The largest attempt count that fits in a SMALLINT column."""
 
 MAX_RANGE_LENGTH: Final = 2_000
-"""The maximum number of IDs in one ``outbox_range`` row. It bounds the index scan that finds an event's range."""
+"""The maximum number of IDs in one ``outbox_receipt_range`` row. It bounds the index scan for an event's range."""
 
 
 def sanitize_text(value: str) -> str:
@@ -161,7 +163,7 @@ outbox_parked = Table(
     Column("key_hash", BigInteger, primary_key=True, autoincrement=False),
     Column("id", _ROW_ID, primary_key=True, autoincrement=False),
     Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
-    Column("state", _ascii(9, indexed=True), nullable=False),  # RETRY, SCHEDULED, HELD, DEAD, DISCARDED or CANCELED
+    Column("state", _ascii(16, indexed=True), nullable=False),  # RETRY, SCHEDULED, HELD, DEAD, DISCARDED or CANCELED
     Column("due_at", _TIMESTAMP, nullable=True),  # Only set for RETRY and SCHEDULED.
     Column("attempts", SmallInteger, nullable=False),
     # The kind of the latest failure, such as "rejected" or "access-denied". NULL if the delivery has not failed.
@@ -207,7 +209,7 @@ outbox_hold = Table(
     Column("destination_hash", BigInteger, primary_key=True, autoincrement=False),
     # Why the events wait: "backoff" (the failed event will be retried), "dead" (the failed event is a dead letter),
     # "outage" (the destination is unavailable) or "drain" (the cause is resolved, and held events are being published).
-    Column("mode", _ascii(9, indexed=True), nullable=False),
+    Column("mode", _ascii(16, indexed=True), nullable=False),
     Column("head_id", BigInteger, nullable=False),  # The row ID of the event that caused the hold.
     Column("due_at", _TIMESTAMP, nullable=True),  # When a relay next processes the hold. NULL in mode "dead".
     Column("since", _TIMESTAMP, nullable=False),  # When the hold began.
@@ -231,10 +233,10 @@ outbox_relay = Table(
     # The advisory lock that the relay holds while it is connected. NULL if other relays cannot detect its crash.
     Column("session_lock", BigInteger, nullable=True),
     Column("wants_partitions", Boolean, nullable=False),  # Whether this relay should get a share of the partitions.
-    Column("version", _ascii(32), nullable=False),  # The version of Pillarbox.
+    Column("version", _ascii(64), nullable=False),  # The version of Pillarbox.
     Column("host", _text(255), nullable=False),  # The relay's host name.
     Column("started_at", _TIMESTAMP, nullable=False),  # When the relay started.
-    Column("state", _ascii(16), nullable=True),  # NULL if the relay has worked normally since it started.
+    Column("state", _ascii(32), nullable=True),  # NULL if the relay has worked normally since it started.
     Column("state_since", _TIMESTAMP, nullable=True),  # When `state` last changed.
     Column("reason", _LONG_TEXT, nullable=True),  # The error that caused `state`.
     Column("cause", _ascii(32), nullable=True),  # The kind of that error, such as "access-denied", if it is known.
@@ -264,24 +266,25 @@ outbox_attempt = Table(
     Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
     Column("attempted_at", _TIMESTAMP, primary_key=True),  # When the attempt failed.
     Column("relay", _ascii(64), nullable=False),  # The relay's ID.
-    Column("outcome", _ascii(9), nullable=False),  # "rejected" or "unknown"
+    Column("outcome", _ascii(16), nullable=False),  # "rejected" or "unknown"
     Column("error", _LONG_TEXT, nullable=False),  # The error message.
     sqlite_with_rowid=False,
     **_INNODB,
 )
 
-# Problems that relays detected, acknowledgments by operators, and the audit log of actions such as pruning.
+# One row for each problem that a relay or `pillarbox debezium settle` has detected.
 outbox_incident = Table(
     "outbox_incident",
     outbox_metadata,
     Column("incident_id", _ascii(64, indexed=True), primary_key=True),  # The incident's unique ID.
-    Column("kind", _ascii(16, indexed=True), nullable=False),  # For example, `broker-changed` or `ack`.
+    Column("kind", _ascii(32, indexed=True), nullable=False),  # The finding that reports it, such as `broker-changed`.
     Column("reported_at", _TIMESTAMP, nullable=False),  # When the incident was recorded.
-    Column("reported_by", _text(255), nullable=False),  # The relay or operator.
-    Column("subject", _text(255), nullable=False),  # A short value whose meaning depends on `kind`.
-    Column("body", _LONG_TEXT, nullable=False),  # The details.
-    Column("first_id", BigInteger, nullable=False),  # The first affected row ID, or 0.
-    Column("last_id", BigInteger, nullable=False),  # The last affected row ID, or 0.
+    Column("reported_by", _text(255), nullable=False),  # The relay or command.
+    Column("detail", _LONG_TEXT, nullable=False),  # A description for the operator, or empty.
+    Column("first_id", BigInteger, nullable=False),  # The first affected row ID, or 0 if it is unknown.
+    Column("last_id", BigInteger, nullable=False),  # The last affected row ID, or 0 if it is unknown.
+    Column("events", BigInteger, nullable=False),  # The number of affected events, or 0 if they were not counted.
+    Column("affected_since", _TIMESTAMP, nullable=True),  # When the affected period began, if that is known.
     Index("outbox_incident_kind", "kind", "reported_at"),
     sqlite_with_rowid=False,
     **_INNODB,
@@ -303,8 +306,8 @@ outbox_receipt = Table(
 )
 
 # One receipt for a range of consecutive row IDs that were published from the transaction log.
-outbox_range = Table(
-    "outbox_range",
+outbox_receipt_range = Table(
+    "outbox_receipt_range",
     outbox_metadata,
     Column("last_id", BigInteger, primary_key=True, autoincrement=False),  # The last row ID of the range.
     Column("first_id", BigInteger, nullable=False),  # The first row ID of the range.
@@ -315,8 +318,8 @@ outbox_range = Table(
 )
 
 # The state of CDC. The table has one row while events are published from the transaction log, and is otherwise empty.
-outbox_log = Table(
-    "outbox_log",
+outbox_cdc = Table(
+    "outbox_cdc",
     outbox_metadata,
     Column("singleton", SmallInteger, primary_key=True, autoincrement=False),  # Always 1.
     # A random ID of the latest `init --source` run. An earlier run stops when it finds that its ID was replaced.
@@ -330,20 +333,67 @@ outbox_log = Table(
     **_INNODB,
 )
 
-# The audit log of deliveries: who replayed, discarded, redirected or canceled a delivery, why, and what its error was.
-outbox_replay = Table(
-    "outbox_replay",
+# One row for each delivery that an operator has changed, with the error that it had before.
+outbox_repair = Table(
+    "outbox_repair",
     outbox_metadata,
     Column("seq", _ROW_ID, primary_key=True, autoincrement=True),  # The entry's sequence number.
     Column("id", _ROW_ID, nullable=False),
     Column("destination_no", SmallInteger, nullable=False),
-    Column("replayed_at", _TIMESTAMP, nullable=False),  # When the operator acted.
-    Column("replayed_by", _text(255), nullable=False),  # The operator's name.
+    Column("action", _ascii(16), nullable=False),  # "replay", "discard", "requeue", "redirect" or "cancel"
+    Column("acted_at", _TIMESTAMP, nullable=False),  # When the operator acted.
+    Column("acted_by", _text(255), nullable=False),  # The operator's name.
     Column("reason", _LONG_TEXT, nullable=False),  # The operator's reason.
     Column("attempts", SmallInteger, nullable=False),
     Column("cause", _ascii(32), nullable=True),  # The delivery's `cause` before the action.
     Column("error", _LONG_TEXT, nullable=False),
-    Index("outbox_replay_event", "id", "destination_no"),
+    Index("outbox_repair_event", "id", "destination_no"),
+    **_INNODB,
+)
+
+# The audit log: one row for each command or dashboard action that changed the outbox, and for each day of pruning.
+outbox_audit = Table(
+    "outbox_audit",
+    outbox_metadata,
+    Column("action_id", _ascii(64, indexed=True), primary_key=True),  # The entry's unique ID.
+    Column("action", _ascii(32, indexed=True), nullable=False),  # For example, "ack", "erase" or "prune".
+    Column("acted_at", _TIMESTAMP, nullable=False),  # When the action began.
+    Column("acted_by", _text(255), nullable=False),  # The operator or relay.
+    Column("subject", _text(255), nullable=False),  # Describes what the action applied to. It is only displayed.
+    Column("reason", _LONG_TEXT, nullable=False),
+    Column("affected", BigInteger, nullable=False, server_default="0"),  # The number of changed events, keys or rows.
+    # The result of a dashboard action, such as "failed". It is "started" until the action ends.
+    Column("outcome", _ascii(32), nullable=False, server_default="done"),
+    Column("detail", _LONG_TEXT, nullable=True),  # More about the outcome, such as an error message.
+    Column("request_id", _ascii(32), nullable=True),  # A random ID of the dashboard's request. NULL for a command.
+    Column("event_id", _text(100), nullable=True),  # The event that the operator selected, if any.
+    Column("event_key", _text(255), nullable=True),  # The ordering key that the operator selected, if any.
+    Column("cause", _ascii(32), nullable=True),  # The finding that the operator acknowledged or closed, if any.
+    Column("retired_name", _text(255), nullable=True),  # The consumer, queue or destination that was retired, if any.
+    Index("outbox_audit_action", "action", "acted_at"),
+    Index("outbox_audit_time", "acted_at"),
+    sqlite_with_rowid=False,
+    **_INNODB,
+)
+
+# At most one row, with the state that relays and pruners share. A column is NULL until it is first written.
+outbox_state = Table(
+    "outbox_state",
+    outbox_metadata,
+    Column("singleton", SmallInteger, primary_key=True, autoincrement=False),  # Always 1.
+    Column("broker_type", _LONG_TEXT, nullable=True),  # The kind of broker that the outbox publishes to.
+    Column("broker_addresses", _LONG_TEXT, nullable=True),  # The broker's addresses, as a JSON list.
+    Column("broker_namespace", _LONG_TEXT, nullable=True),  # The part that receives messages, such as a virtual host.
+    Column("broker_cluster_id", _LONG_TEXT, nullable=True),  # The ID or name that the broker reported.
+    Column("broker_version", _LONG_TEXT, nullable=True),  # The broker's version, if its cluster ID is only a name.
+    Column("broker_previous_ids", _LONG_TEXT, nullable=True),  # The broker's earlier cluster IDs, as a JSON list.
+    Column("broker_database", _LONG_TEXT, nullable=True),  # The database broker's location, if it is separate.
+    Column("broker_messages", BigInteger, nullable=True),  # How many messages `broker_database` has ever received.
+    Column("orphan_scan_id", BigInteger, nullable=True),  # Relays have searched for orphans up to this row ID.
+    Column("retention_seconds", Double, nullable=True),  # How long the latest pruner keeps published events.
+    Column("pruning_error", _LONG_TEXT, nullable=True),  # Why that pruner fails, or empty.
+    Column("last_run_at", _TIMESTAMP, nullable=True),  # When the latest run with `--until-empty --interval` ended.
+    Column("run_interval_seconds", Double, nullable=True),  # The interval of that run.
     **_INNODB,
 )
 
@@ -464,7 +514,7 @@ inbox_parked = Table(
     Column("key_position", BigInteger, primary_key=True, autoincrement=False),  # Orders the events of one hold.
     Column("event_id", _text(100, indexed=True), nullable=False),  # A message without an ID gets a hash of its content.
     # RETRY (the event has failed and will be tried again), DEAD (a dead letter) or HELD (it waits for its turn).
-    Column("state", _ascii(9, indexed=True), nullable=False),
+    Column("state", _ascii(16, indexed=True), nullable=False),
     Column("parked_at", _TIMESTAMP, nullable=False),  # When the event was parked.
     Column("size", Integer, nullable=False),  # The size of the payload and the headers, in bytes.
     Column("source", _text(255), nullable=False),
@@ -486,20 +536,20 @@ inbox_parked = Table(
     **_INNODB,
 )
 
-# The audit log of parked events: who replayed, retried or discarded an event, why, and what its error was.
-inbox_replay = Table(
-    "inbox_replay",
+# One row for each parked event that an operator has changed, with the error that it had before.
+inbox_repair = Table(
+    "inbox_repair",
     inbox_metadata,
     Column("seq", _ROW_ID, Identity(), primary_key=True, autoincrement=True),  # The entry's sequence number.
     Column("consumer", _text(100), nullable=False),
     Column("event_id", _text(100, indexed=True), nullable=False),
-    Column("action", _ascii(9), nullable=False),  # "replay", "retry", "release", "discard" or "erase"
+    Column("action", _ascii(16), nullable=False),  # "replay", "retry", "release", "discard" or "erase"
     Column("acted_at", _TIMESTAMP, nullable=False),  # When the operator acted.
     Column("acted_by", _text(255), nullable=False),  # The operator's name.
     Column("reason", _LONG_TEXT, nullable=False),  # The operator's reason.
     Column("attempts", SmallInteger, nullable=False),
     Column("error", _LONG_TEXT, nullable=False),
-    Index("inbox_replay_event", "event_id"),
+    Index("inbox_repair_event", "event_id"),
     **_INNODB,
 )
 
@@ -543,7 +593,7 @@ inbox_effect = Table(
     Column("consumer", _text(100), nullable=False),
     Column("event_id", _text(100), nullable=False),
     Column("step", _text(100), nullable=False),  # The name of the call within the handler.
-    Column("state", _ascii(9, indexed=True), nullable=False),  # "started", "done", "unknown" or "not_done"
+    Column("state", _ascii(16, indexed=True), nullable=False),  # "started", "done", "unknown" or "not_done"
     Column("attempts", Integer, nullable=False),  # The number of attempts so far.
     Column("claim", _ascii(32), nullable=False),  # A random token that identifies the current attempt.
     Column("started_at", _TIMESTAMP, nullable=False),  # When the call was started.
@@ -555,19 +605,25 @@ inbox_effect = Table(
     **_INNODB,
 )
 
-# The audit log of the inbox: how an operator resolved an effect whose outcome was unknown, and each prune and erasure.
-inbox_resolution = Table(
-    "inbox_resolution",
+# The audit log of the inbox: one row for each prune, each erasure, and each effect that an operator has resolved.
+inbox_audit = Table(
+    "inbox_audit",
     inbox_metadata,
-    Column("seq", _ROW_ID, primary_key=True, autoincrement=True),
-    Column("effect_id", _ascii(36, indexed=True), nullable=False),
-    Column("resolved_at", _TIMESTAMP, nullable=False),  # When the operator acted.
-    Column("resolved_by", _text(255), nullable=False),  # The operator's name.
+    Column("action_id", _ascii(64, indexed=True), primary_key=True),
+    Column("action", _ascii(32), nullable=False),  # "prune", "erase" or "resolve"
+    Column("acted_at", _TIMESTAMP, nullable=False),
+    Column("acted_by", _text(255), nullable=False),
+    Column("subject", _text(255), nullable=False),
     Column("reason", _LONG_TEXT, nullable=False),
-    Column("previous_state", _ascii(9), nullable=False),  # The effect's state before the resolution.
-    Column("verdict", _ascii(9), nullable=False),  # "done", "not_done" or "refused"; or "prune" or "erase"
-    Column("error", _LONG_TEXT, nullable=True),
-    Index("inbox_resolution_effect", "effect_id"),
+    Column("affected", BigInteger, nullable=False, server_default="0"),  # The number of changed rows.
+    Column("forced", Boolean, nullable=False, server_default=false()),  # Whether `--force` skipped a safety check.
+    Column("effect_id", _ascii(36, indexed=True), nullable=True),  # The effect that the operator resolved, if any.
+    Column("previous_state", _ascii(16), nullable=True),  # That effect's state before the resolution.
+    Column("verdict", _ascii(16), nullable=True),  # The operator's decision: "done", "not_done" or "refused".
+    Column("error", _LONG_TEXT, nullable=True),  # That effect's error before the resolution.
+    Index("inbox_audit_effect", "effect_id"),
+    Index("inbox_audit_time", "acted_at"),
+    sqlite_with_rowid=False,
     **_INNODB,
 )
 

@@ -2,7 +2,7 @@
 
 The view has one row for each delivery (one event for one destination). A delivery is stored as a *ready row* in
 ``outbox_ready`` while it can be published, as a *parked row* in ``outbox_parked`` while it cannot, and as a *receipt*
-once it is published. For events published from the transaction log, one ``outbox_range`` row replaces many receipts.
+once it is published. With CDC, one ``outbox_receipt_range`` row replaces many receipts.
 
 The column ``status`` is one of:
 
@@ -41,20 +41,20 @@ SELECT_GRANTEES: Final = (
 
 
 def range_column(column: str) -> str:
-    """Return SQL for a column of the ``outbox_range`` row that covers the event ``e``, or NULL if none covers it."""
+    """Return SQL for a column of the ``outbox_receipt_range`` row that covers the event ``e``, or NULL."""
     # The subquery joins outbox_event again, because MySQL can limit an index scan with values from a join, but not with
     # values from an outer query. log_key_hash is set only for events that are published from the transaction log.
     # Row IDs can be reused after a restore, so an old range may cover a new event. The COALESCE ignores such a range by
     # comparing the ID of the range's last event or, if that event was deleted, by comparing timestamps.
     return (
-        f"CASE WHEN e.log_key_hash IS NOT NULL THEN (SELECT g.{column} FROM outbox_event o JOIN outbox_range g"
+        f"CASE WHEN e.log_key_hash IS NOT NULL THEN (SELECT g.{column} FROM outbox_event o JOIN outbox_receipt_range g"
         f" ON g.last_id BETWEEN o.id AND o.id + {MAX_RANGE_LENGTH} WHERE o.id = e.id AND g.first_id <= o.id"
         " AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,"
         " o.recorded_at <= g.sent_at) LIMIT 1) END"
     )
 
 
-IS_PENDING_IN_LOG: Final = "e.log_key_hash IS NOT NULL AND e.id > (SELECT first_id FROM outbox_log)"
+IS_PENDING_IN_LOG: Final = "e.log_key_hash IS NOT NULL AND e.id > (SELECT first_id FROM outbox_cdc)"
 """A SQL condition that is true if the event ``e`` may still be waiting in the transaction log."""
 
 STATUS_WITHOUT_ROWS: Final = (

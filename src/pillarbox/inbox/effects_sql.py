@@ -26,8 +26,9 @@ from sqlalchemy import Connection, Row, delete, func, insert, select, text, upda
 from sqlalchemy.exc import IntegrityError
 
 from pillarbox.db import clock
+from pillarbox.db.audit_log import Action
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.schema import inbox_effect, inbox_parked, inbox_resolution
+from pillarbox.db.schema import inbox_audit, inbox_effect, inbox_parked
 from pillarbox.masking import mask_text
 
 EffectState = Literal["started", "done", "unknown", "not_done"]
@@ -216,9 +217,9 @@ def read_effect_details(connection: Connection, effect_id: str) -> EffectDetails
     if row is None:
         return None
     history = connection.execute(
-        select(*inbox_resolution.c[Resolution._fields])
-        .where(inbox_resolution.c.effect_id == effect_id)
-        .order_by(inbox_resolution.c.seq)
+        select(*inbox_audit.c["acted_at", "acted_by", "reason", "previous_state", "verdict"])
+        .where(inbox_audit.c.effect_id == effect_id)
+        .order_by(inbox_audit.c.acted_at)
     )
     resolutions = [Resolution(clock.aware(resolved_at), *other_values) for resolved_at, *other_values in history]
     return EffectDetails(_summarize(row), row.error, row.answer, row.refusal, resolutions)
@@ -236,7 +237,7 @@ def resolve(
     by: str,
     reason: str,
 ) -> bool:
-    """Apply an operator's verdict (``done``, ``refused`` or ``not_done``), and record it in ``inbox_resolution``.
+    """Apply an operator's verdict (``done``, ``refused`` or ``not_done``), and record it in ``inbox_audit``.
 
     Return False, and change nothing, if the effect is no longer in ``expected_state``.
     """
@@ -250,14 +251,15 @@ def resolve(
     )
     if not result.rowcount:
         return False
-    decision = {
-        "resolved_by": by,
-        "reason": reason,
-        "previous_state": expected_state,
-        "verdict": verdict,
-        "error": error,
-    }
-    connection.execute(insert(inbox_resolution).values(effect_id=effect_id, resolved_at=now, **decision))
+    Action("resolve", effect_id, by, reason).insert(
+        connection,
+        inbox_audit,
+        affected=1,
+        effect_id=effect_id,
+        previous_state=expected_state,
+        verdict=verdict,
+        error=error,
+    )
     return True
 
 
@@ -277,7 +279,7 @@ def delete_expired_effects(connection: Connection, keep: float, limit: int) -> i
     query = select(_columns.effect_id).where(*_expiry_conditions(connection, keep))
     ids = connection.scalars(query.order_by(_columns.state, _columns.started_at).limit(limit)).all()
     if ids:
-        connection.execute(delete(inbox_resolution).where(inbox_resolution.c.effect_id.in_(ids)))
+        connection.execute(delete(inbox_audit).where(inbox_audit.c.effect_id.in_(ids)))
         connection.execute(delete(inbox_effect).where(_columns.effect_id.in_(ids), _columns.state == "done"))
     return len(ids)
 

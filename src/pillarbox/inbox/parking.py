@@ -474,7 +474,7 @@ class Operator(NamedTuple):
 
 
 def act(connection: Connection, consumer: str, event_ids: Sequence[str], action: Action, by: Operator) -> list[str]:
-    """Apply an operator's action to at most 400 parked events, and record it in ``inbox_replay``.
+    """Apply an operator's action to at most 400 parked events, and record it in ``inbox_repair``.
 
     * ``"replay"`` gives a dead letter a new set of attempts. It keeps its position among the events of its key.
     * ``"retry"`` makes an event that waits for a retry due now. It keeps its count of attempts.
@@ -492,7 +492,7 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
     heads = read_first_events(connection, consumer, holds, "p.event_id")
     for row in rows:
         sql = (
-            "INSERT INTO inbox_replay (consumer, event_id, action, acted_at, acted_by, reason, attempts, error)"
+            "INSERT INTO inbox_repair (consumer, event_id, action, acted_at, acted_by, reason, attempts, error)"
             f" VALUES (?, ?, ?, {dialect_of(connection).now}, ?, ?, ?, ?)"
         )
         error = "" if action == "erase" else row.error

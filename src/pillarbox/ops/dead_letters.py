@@ -49,7 +49,7 @@ from pillarbox.ops.sql.dead_letters import (
     read_dead_or_discarded,
 )
 from pillarbox.ops.sql.deliveries import read_deliveries
-from pillarbox.ops.sql.events import ReplayRecord, get_by_event_ids, get_by_row_ids, read_replays
+from pillarbox.ops.sql.events import RepairRecord, get_by_event_ids, get_by_row_ids, read_repairs
 
 BATCH_SIZE: Final = 200
 """The maximum number of deliveries changed in one transaction."""
@@ -84,7 +84,7 @@ class DeadLetter(NamedTuple):
 class DeadLetterDetails(NamedTuple):
     message: Message | ParkedMessage
     letters: list[DeadLetter]
-    replays: list[ReplayRecord]
+    repairs: list[RepairRecord]
     traceback: str = ""
 
 
@@ -137,7 +137,7 @@ def get_dead_letter(connection: Connection, event_id: str, *, consumer: str | No
             fix=f"Run `pillarbox dead-letters discard {event_id}`. `prune --keep-dead` then removes the row.",
         )
     letters = [from_outbox_row(row) for row in rows]
-    return DeadLetterDetails(_to_message(event), letters, read_replays(connection, event.id, limit=None))
+    return DeadLetterDetails(_to_message(event), letters, read_repairs(connection, event.id, limit=None))
 
 
 def _get_parked_event(connection: Connection, consumer: str, event_id: str) -> DeadLetterDetails:
@@ -151,7 +151,7 @@ def _get_parked_event(connection: Connection, consumer: str, event_id: str) -> D
     return DeadLetterDetails(
         message,
         [from_parked_row(rows[0], consumer)],
-        consumer_dead_letters.read_replays(connection, consumer, event_id),
+        consumer_dead_letters.read_repairs(connection, consumer, event_id),
         consumer_dead_letters.read_tracebacks(connection, consumer, [event_id]).get(event_id, ""),
     )
 

@@ -8,7 +8,6 @@ A delivery is one event for one destination. An effect is a consumer's stored ca
 
 from __future__ import annotations
 
-import json
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
@@ -17,26 +16,27 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, Table, case, select, update
 
-from pillarbox.db import incidents, modes
+from pillarbox.db import modes
+from pillarbox.db.audit_log import Action
 from pillarbox.db.backlog import PARKED_STATES
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.event_rows import ERASED_CONTENT_TYPE, read_partition_count
 from pillarbox.db.inspection import has_table
 from pillarbox.db.raw_sql import chunked, execute
 from pillarbox.db.schema import (
+    inbox_audit,
     inbox_effect,
     inbox_erasure,
     inbox_parked,
-    inbox_replay,
-    inbox_resolution,
+    inbox_repair,
     outbox_archive,
     outbox_archive_delivery,
     outbox_attempt,
+    outbox_audit,
     outbox_event,
     outbox_hold,
-    outbox_incident,
     outbox_parked,
-    outbox_replay,
+    outbox_repair,
 )
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import UnsentEventsError
@@ -129,9 +129,9 @@ class Erasure:
         for event_ids in chunked(sorted(found.event_ids), _BATCH_SIZE):
             transactions.write(partial(_erase_archived, event_ids=event_ids))
         transactions.write(partial(action.record, count=len(found.archived_ids)))
-        names = found.event_ids | {event.key for event in found.events if event.key}
-        if names:
-            transactions.write(partial(_erase_audit_texts, names=names))
+        if found.event_ids:
+            keys = {event.key for event in found.events if event.key}
+            transactions.write(partial(_erase_audit_texts, event_ids=found.event_ids, keys=keys))
 
     def find_parked(self, transactions: Transactions, event_ids: Collection[str] = ()) -> list[tuple[str, str]]:
         """Return the consumer and ID of each parked event that belongs to the aggregate or has one of these IDs.
@@ -173,8 +173,8 @@ class Erasure:
         """MySQL and MariaDB ignore trailing spaces in a comparison, so a query can also return other aggregates."""
         return bool(event.aggregate_type == self.aggregate_type and event.aggregate_id == self.aggregate_id)
 
-    def _new_action(self) -> incidents.Action:
-        return incidents.Action("erase", f"{self.aggregate_type} {self.aggregate_id}", self.by, self.reason)
+    def _new_action(self) -> Action:
+        return Action("erase", f"{self.aggregate_type} {self.aggregate_id}", self.by, self.reason)
 
     def _read_unsent(self, connection: Connection, batch: Sequence[EventRow]) -> list[DeliveryState]:
         """Return the unsent deliveries if they can be canceled. Otherwise raise UnsentEventsError."""
@@ -196,7 +196,7 @@ class Erasure:
                 )
         return unsent
 
-    def _erase_events(self, connection: Connection, batch: Sequence[EventRow], action: incidents.Action) -> None:
+    def _erase_events(self, connection: Connection, batch: Sequence[EventRow], action: Action) -> None:
         row_ids = [event.id for event in batch]
         if self._read_unsent(connection, batch) or read_queued(connection, row_ids):
             remove_queued(connection, row_ids)
@@ -211,12 +211,8 @@ class Erasure:
                 raise UnsentEventsError("An event was queued again during the erasure.", fix="Repeat the command.")
             repair.insert_parked(connection, unsent, read_partition_count(connection), state="DISCARDED")
         connection.execute(update(outbox_attempt).where(in_list(outbox_attempt.c.id, row_ids)).values(error=ERASED))
-        # Keep the prefix of the reason, which says what the operator did.
-        reason = outbox_replay.c.reason
-        erased_reason = case(*((reason.startswith(p), p + ERASED) for p in repair.ACTIONS_BY_PREFIX if p), else_=ERASED)
-        connection.execute(
-            update(outbox_replay).where(in_list(outbox_replay.c.id, row_ids)).values(error=ERASED, reason=erased_reason)
-        )
+        is_repair = in_list(outbox_repair.c.id, row_ids)
+        connection.execute(update(outbox_repair).where(is_repair).values(error=ERASED, reason=ERASED))
         action.record(connection, len(batch))
 
 
@@ -248,22 +244,21 @@ def _erase_archived(connection: Connection, event_ids: Sequence[str]) -> None:
         connection.execute(update(outbox_archive_delivery).where(*has_error).values(error=ERASED))
 
 
-def _erase_audit_texts(connection: Connection, names: Collection[str]) -> None:
-    """Erase the reasons and details of the dashboard actions on these event IDs and keys.
+def _erase_audit_texts(connection: Connection, event_ids: Collection[str], keys: Collection[str]) -> None:
+    """Erase the reasons and details of the operators' actions on these event IDs and keys.
 
     After a replay that failed again, the detail is the event's error. The entry does not say which event that was, so
     the details of all such entries are erased.
     """
-    incident = outbox_incident.c
-    query = select(incident.incident_id, incident.subject, incident.body).where(incident.kind == incidents.ACTION)
-    for incident_id, subject, body in connection.execute(query).all():
-        entry = json.loads(body)
-        erased = ["detail"] if entry.get("outcome") == "failed_again" else []
-        if entry["action"] not in ("erase", "prune", "redirect") and subject.partition(" → ")[0] in names:
+    entry = outbox_audit.c
+    query = select(*entry["action_id", "event_id", "event_key", "outcome", "reason", "detail"])
+    is_candidate = entry.event_id.is_not(None) | entry.event_key.is_not(None) | (entry.outcome == "failed_again")
+    for row in connection.execute(query.where(is_candidate)).all():
+        erased = ["detail"] if row.outcome == "failed_again" else []
+        if row.event_id in event_ids or row.event_key in keys:
             erased = ["detail", "reason"]
-        if changes := {name: ERASED for name in erased if entry.get(name)}:
-            statement = update(outbox_incident).where(incident.incident_id == incident_id)
-            connection.execute(statement.values(body=json.dumps(entry | changes)))
+        if changes := {name: ERASED for name in erased if getattr(row, name)}:
+            connection.execute(update(outbox_audit).where(entry.action_id == row.action_id).values(changes))
 
 
 def _record_erasure(connection: Connection, event_ids: Sequence[str]) -> None:
@@ -275,13 +270,13 @@ def _record_erasure(connection: Connection, event_ids: Sequence[str]) -> None:
 
 def _erase_action_texts(connection: Connection, event_ids: Sequence[str]) -> None:
     """Erase the errors and reasons that were recorded when operators retried, replayed or discarded parked events."""
-    statement = update(inbox_replay).where(inbox_replay.c.event_id.in_(event_ids), inbox_replay.c.action != "erase")
+    statement = update(inbox_repair).where(inbox_repair.c.event_id.in_(event_ids), inbox_repair.c.action != "erase")
     connection.execute(statement.values(error=ERASED, reason=ERASED))
 
 
-def _erase_effects(connection: Connection, effect_ids: Sequence[str], action: incidents.Action) -> None:
+def _erase_effects(connection: Connection, effect_ids: Sequence[str], action: Action) -> None:
     """Erase the texts but keep each effect's state, so that a redelivered event does not repeat the call."""
-    effect, resolution = inbox_effect.c, inbox_resolution.c
+    effect, resolution = inbox_effect.c, inbox_audit.c
 
     def replace(column: ColumnElement[Any], replacement: str = ERASED) -> ColumnElement[Any]:
         return case((column.is_not(None), replacement))
@@ -289,6 +284,6 @@ def _erase_effects(connection: Connection, effect_ids: Sequence[str], action: in
     answer = replace(effect.answer, "null")  # An answer is JSON.
     statement = update(inbox_effect).where(effect.effect_id.in_(effect_ids))
     connection.execute(statement.values(answer=answer, refusal=replace(effect.refusal), error=replace(effect.error)))
-    statement = update(inbox_resolution).where(resolution.effect_id.in_(effect_ids))
+    statement = update(inbox_audit).where(resolution.effect_id.in_(effect_ids))
     connection.execute(statement.values(reason=ERASED, error=replace(resolution.error)))
     action.record_in_inbox(connection, len(effect_ids))

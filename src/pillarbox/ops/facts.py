@@ -1,7 +1,7 @@
 """A snapshot of an outbox's state (`Facts`), and the problems derived from it (`Finding`).
 
 All timestamps are in UTC and come from the database's clock. A delivery is one event for one destination. An incident
-is a row of `outbox_incident`, in which a relay reports a problem or an operator responds to one.
+is a row of `outbox_incident`, in which a relay reports a problem.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from pillarbox.cdc.sources import LogFacts
+from pillarbox.db.audit_log import Response
 from pillarbox.db.backlog import DestinationBacklog, MinuteStats
-from pillarbox.db.incidents import SCHEDULED_RUN, Incident
+from pillarbox.db.incidents import Incident
 from pillarbox.db.orphans import Orphans
+from pillarbox.db.outbox_state import ScheduledRun
 from pillarbox.ops.consumer_health import ConsumerFacts, ParkedFacts, is_overdue
 
 LATE_SECONDS: Final = 5.0
@@ -50,7 +52,7 @@ class Finding:
     events: int | None = None
     keys: int | None = None
     subject: str = ""
-    ack: Incident | None = None
+    ack: Response | None = None
 
 
 class RelayFacts(NamedTuple):
@@ -213,7 +215,8 @@ class Facts:
         stats: The per-minute statistics of the last hour.
         write_rate: The number of events added per second in the last few seconds.
         log: The status of the transaction log, if the outbox is published from it.
-        incidents: The problems that relays have recorded, and the operators' responses to them.
+        incidents: The problems that relays have recorded, newest first.
+        responses: The operators' responses to findings, newest first.
         destinations: The destinations of recent events, each with a time at which it was already in use.
         consumers: Each consumer on each of its topics or queues, except the retired ones.
         parked: The parked events of each consumer that has any.
@@ -241,6 +244,8 @@ class Facts:
     locks: Sequence[BlockingSession] = ()
     handler_blockers: Mapping[str, Sequence[BlockingSession]] = field(default_factory=dict)  # by inbox database
     incidents: Sequence[Incident] = ()
+    responses: Sequence[Response] = ()
+    scheduled_run: ScheduledRun | None = None
     stats: Sequence[MinuteStats] = ()
     write_rate: float = 0.0
     parked: Sequence[ParkedFacts] = ()
@@ -276,20 +281,16 @@ class Facts:
         """Return the relays whose registration has not expired."""
         return [relay for relay in self.relays if relay.alive_until > self.now]
 
-    def last_scheduled_run(self) -> Incident | None:
-        return next((incident for incident in self.incidents if incident.kind == SCHEDULED_RUN), None)
-
     def is_between_runs(self) -> bool:
         """Return True if a scheduler starts the relay, and its next run is not overdue."""
-        run = self.last_scheduled_run()
-        return run is not None and not is_overdue(self.age(run.reported_at), float(run.subject))
+        run = self.scheduled_run
+        return run is not None and not is_overdue(self.age(run.ended_at), run.interval)
 
     def closed_at(self, cause: str) -> datetime | None:
-        """Return when an operator last closed the finding with this cause. A "settled" incident records that."""
-        resolutions = (
-            incident for incident in self.incidents if (incident.kind, incident.subject) == ("settled", cause)
+        """Return when an operator last closed the finding with this cause."""
+        return max(
+            (row.acted_at for row in self.responses if (row.action, row.cause) == ("close", cause)), default=None
         )
-        return max((resolution.reported_at for resolution in resolutions), default=None)
 
     def open_incidents(self, kind: str) -> list[Incident]:
         """Return the incidents of this kind that were reported after an operator last closed their finding."""

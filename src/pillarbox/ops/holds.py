@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.db import incidents
+from pillarbox.db.audit_log import Action
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
 from pillarbox.inbox import parking
@@ -74,7 +74,7 @@ def release_key(
     """
     if consumer is not None:
         return _act_on_heads(transactions, consumer, destination, key, _RELEASE, parking.Operator(by, reason), expected)
-    action = _audit_action("release", key, by, reason)
+    action = _audit_action("release", key, destination, by, reason)
     return transactions.write(lambda conn: _release(conn, _find_holds(conn, key, destination, expected), action))
 
 
@@ -85,7 +85,7 @@ def release_destination(
     if consumer is not None:
         return _act_on_heads(transactions, consumer, destination, None, _RELEASE, parking.Operator(by, reason))
     keys = transactions.read(partial(holds.find_by_destination, destination=destination))
-    release = partial(_release, action=_audit_action("release", destination, by, reason))
+    release = partial(_release, action=_audit_action("release", None, destination, by, reason))
     return sum(transactions.write(partial(release, keys=batch)) for batch in chunked(keys, _HOLDS_PER_TRANSACTION))
 
 
@@ -101,7 +101,7 @@ def retry(
     """Make the retries of a key (None: of all keys) due now, and return their number. Dead letters are unchanged."""
     if consumer is not None:
         return _act_on_heads(transactions, consumer, destination, key, _RETRY, parking.Operator(by, reason))
-    action = _audit_action("retry", key or destination or "", by, reason)
+    action = _audit_action("retry", key, destination, by, reason)
 
     def release_retrying(connection: Connection, keys: Sequence[OrderingKey]) -> int:
         holds.lock(connection, keys)  # Check again under the lock, because a head may have become a dead letter.
@@ -143,12 +143,12 @@ def _find_holds(
     return keys if current == [expected] else []
 
 
-def _audit_action(name: str, subject: str, by: str, reason: str) -> incidents.Action:
+def _audit_action(name: str, key: str | None, destination: str | None, by: str, reason: str) -> Action:
     check_operator_name(by)
-    return incidents.Action(name, subject, by, reason)
+    return Action(name, key or destination or "", by, reason, event_key=key)
 
 
-def _release(connection: Connection, keys: Sequence[OrderingKey], action: incidents.Action) -> int:
+def _release(connection: Connection, keys: Sequence[OrderingKey], action: Action) -> int:
     # `lock` also returns the holds on the keys' whole destinations. Release only the holds that are listed in `keys`.
     if count := holds.release(connection, holds.lock(connection, keys).keys() & keys):
         action.record(connection, count)

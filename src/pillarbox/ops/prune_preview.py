@@ -85,9 +85,9 @@ def _count_dead_page(connection: Connection, after: int, state: str, scope: Prun
 
 
 def _count_in_expired_ranges(connection: Connection, scope: PruneScope) -> int:
-    """Count the expired events in `outbox_range`, where each row records a range of published row IDs."""
+    """Count the expired events in `outbox_receipt_range`, where each row records a range of published row IDs."""
     sql = (
-        f"SELECT SUM(LEAST(last_id + 1, {scope.end_id:d}) - first_id) FROM outbox_range"
+        f"SELECT SUM(LEAST(last_id + 1, {scope.end_id:d}) - first_id) FROM outbox_receipt_range"
         f" WHERE last_id <= {scope.end_id:d} AND sent_at <= '{scope.sent_until}'"
     )
     return int(fetch(connection, sql)[0][0] or 0)

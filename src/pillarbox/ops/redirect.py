@@ -15,7 +15,8 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, bindparam, literal, or_, select, text, update
 
-from pillarbox.db import clock, incidents, modes
+from pillarbox.db import clock, modes
+from pillarbox.db.audit_log import Action
 from pillarbox.db.dialects import dialect_of, with_index
 from pillarbox.db.event_rows import WAITING_STATES, destination_of, read_highest_id, read_partition_count
 from pillarbox.db.schema import outbox_event, outbox_hold, outbox_parked, outbox_ready
@@ -24,7 +25,7 @@ from pillarbox.errors import ConfigError, UnsupportedWithDebeziumError
 from pillarbox.events.destination import Topic
 from pillarbox.events.partitions import hash_of
 from pillarbox.ops.sql.facts import read_mode
-from pillarbox.ops.sql.repair import REDIRECTED_PREFIX, check_operator_name, write_audit_records
+from pillarbox.ops.sql.repair import check_operator_name, write_audit_records
 from pillarbox.ops.sql.unsent import revoke_leases, update_parked
 from pillarbox.relay.store import EVERY_KEY
 
@@ -68,7 +69,7 @@ class Redirect:
             UnsupportedWithDebeziumError: Debezium publishes the outbox (PB-114).
         """
         partition_nos, highest_id = transactions.read(_read_scope)
-        action = incidents.Action("redirect", f"{self.old} → {self.new}", self.by, self.reason)
+        action = Action("redirect", f"{self.old} → {self.new}", self.by, self.reason)
         total = 0
         for partition_no in partition_nos:
             read_batch = partial(self._read_batch, partition_no=partition_no, highest_id=highest_id)
@@ -118,7 +119,7 @@ class Redirect:
         connection: Connection,
         partition_no: int,
         read: Callable[[Connection], list[Any]],
-        action: incidents.Action,
+        action: Action,
     ) -> int:
         revoke_leases(connection, [partition_no])
         remaining = read(connection)
@@ -140,7 +141,7 @@ class Redirect:
             | {"error": row.error or f"waiting for {self.old}"}
             for row in rows
         ]
-        write_audit_records(connection, history, self.by, REDIRECTED_PREFIX + self.reason)
+        write_audit_records(connection, history, "redirect", self.by, self.reason)
         action.record(connection, len(rows))
         return len(rows)
 

@@ -72,7 +72,7 @@ def find_orphans_by_id(transactions: Transactions, event_ids: Iterable[str]) -> 
 def requeue(
     transactions: Transactions, batches: Batches, *, by: str, reason: str, dry_run: bool = False
 ) -> RequeueResult:
-    """Requeue the deliveries from `find_orphans` or `find_listed`. Record each in the audit table `outbox_replay`.
+    """Requeue the deliveries from `find_orphans` or `find_listed`. Record each in the audit table `outbox_repair`.
 
     It is safe to interrupt this, to repeat it, and to run it concurrently. A dry run needs only read privileges.
 

@@ -17,13 +17,14 @@ from typing import Final, NamedTuple, TypeVar
 from sqlalchemy import Connection, Engine
 
 from pillarbox.cdc.sources import add_server_facts, read_log_facts
-from pillarbox.db import clock, incidents
+from pillarbox.db import audit_log, clock, incidents
 from pillarbox.db.backlog import read_known_destinations, read_stats
 from pillarbox.db.engines import Timeouts
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.incidents import Incident
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.orphans import find_known_orphans
+from pillarbox.db.outbox_state import read_scheduled_run
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
@@ -72,10 +73,6 @@ _REPORTED_INCIDENTS: Final = (
     incidents.LOG_RECOVERED,
     incidents.BROKER_CHANGED,
     incidents.DEBEZIUM_SKIPPED,
-    incidents.SETTLED,  # An operator closed a finding.
-    incidents.ACK,  # An operator is working on a finding.
-    incidents.RETIRED,
-    incidents.SCHEDULED_RUN,
 )
 
 
@@ -157,6 +154,8 @@ class Monitor:
             mode=reader.read("mode", queries.read_mode, "polling"),
             relays=reader.read("relays", queries.read_relays, []),
             incidents=reader.read("incidents", _read_incidents, []),
+            responses=reader.read("acknowledgments", partial(audit_log.read_responses, limit=200), []),
+            scheduled_run=reader.read("scheduled runs", read_scheduled_run, None),
             stats=reader.read("history", partial(read_stats, since=now - timedelta(hours=1)), []),
             partitions=reader.read("partitions", partial(queries.read_partitions, now=now), []),
             backlog=reader.read("backlog", queries.read_backlog, None),
@@ -272,12 +271,7 @@ def acknowledge(connection: Connection, cause: str, *, by: str, reason: str, res
             f"The finding {cause} cannot be closed manually. It disappears when the problem is fixed.",
             fix=f"See `pillarbox runbook {cause}`.",
         )
-    incidents.write(connection, incidents.SETTLED if resolved else incidents.ACK, by=by, subject=cause, body=reason)
-
-
-def retire(connection: Connection, name: str, *, by: str, reason: str) -> None:
-    """Record that the consumer, queue or destination `name` is no longer expected to be read."""
-    incidents.write(connection, incidents.RETIRED, by=by, subject=name, body=reason)
+    audit_log.record_response(connection, "close" if resolved else "ack", cause, by, reason)
 
 
 def discard_parked(inbox: Transactions, consumer: str, sources: Collection[str], by: parking.Operator) -> None:

@@ -16,7 +16,6 @@ from typing import Final
 from pillarbox.brokers.database.connection import location_key
 from pillarbox.brokers.registry import get_adapter, is_registered, load_component, scheme_of
 from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, SubscriptionReport
-from pillarbox.db import incidents
 from pillarbox.db.backlog import OTHER_DESTINATIONS
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination
@@ -58,7 +57,7 @@ def add_consumers(
     if report.subscriptions:
         heartbeats = read_heartbeats()  # again, because a member may have started while the broker was queried
     consumers = [_add_parked(consumer, facts) for consumer in combine(heartbeats, report.subscriptions, schemes)]
-    retired_at = {row.subject: row.reported_at for row in reversed(facts.incidents) if row.kind == incidents.RETIRED}
+    retired_at = {row.retired_name: row.acted_at for row in reversed(facts.responses) if row.retired_name}
     retired = [consumer for consumer in consumers if _is_retired(consumer, retired_at.get(consumer.name), facts)]
     consumers = [consumer for consumer in consumers if consumer not in retired]
     consumed = {name for consumer in consumers if consumer.subscription for name in consumer.subscription.destinations}

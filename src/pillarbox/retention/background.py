@@ -11,7 +11,8 @@ from typing import Final
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.db import clock, incidents
+from pillarbox.db import clock
+from pillarbox.db.audit_log import Action
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import AccessDeniedError, ArchiveFailedError, DatabaseUnavailableError, PillarboxError
@@ -97,7 +98,7 @@ class BackgroundPruner:
             return
         # All runs of a day share one entry in the audit log. Otherwise they would crowd out the operators' entries.
         keep = self._settings.keep.sent
-        action = incidents.Action(
+        action = Action(
             "prune", f"older than {age(keep)}", self._relay_id, "retention", f"prune-{datetime.now(UTC):%F}-{keep:g}"
         )
         with closing(Pruner(engine, self._settings, exclusive=False, action=action)) as pruner:
@@ -119,6 +120,6 @@ class BackgroundPruner:
             log.error("old events cannot be pruned, but publishing continues: %s", error)
         # If this write fails too, the next run repeats it. The relay's loop reports database outages.
         with suppress(DatabaseUnavailableError):
-            record = partial(record_retention, keep=self._settings.keep.sent, by=self._relay_id, error=error)
+            record = partial(record_retention, keep=self._settings.keep.sent, error=error)
             Transactions(engine, tries=2).write(record)
             self._recorded_error = error

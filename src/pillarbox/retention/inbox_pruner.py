@@ -18,9 +18,9 @@ from typing import Final
 from sqlalchemy import Connection, Engine, delete, select, text
 
 from pillarbox.brokers.consuming import TopicReader
+from pillarbox.db.audit_log import Action
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.incidents import Action
-from pillarbox.db.schema import inbox_erasure, inbox_parked, inbox_replay
+from pillarbox.db.schema import inbox_erasure, inbox_parked, inbox_repair
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, SourceMissingError
 from pillarbox.inbox.effects_sql import count_expired_effects, delete_expired_effects
@@ -35,9 +35,6 @@ DAY: Final = 86_400.0
 DEFAULT_KEEP: Final = 30 * DAY
 REDELIVERY_WINDOW: Final = 7 * DAY
 """The shortest time for which an event is assumed to be redeliverable: Kafka's and the outbox's default retention."""
-
-FORCED_PRUNE: Final = "pillarbox prune --force"
-"""The reason in the audit log for a run that skipped `check_keep`."""
 
 MAX_BATCH: Final = 1_000
 _PAGE_SIZE: Final = 1_000
@@ -244,8 +241,8 @@ class InboxPruner:
         return removed
 
     def _delete_history(self, connection: Connection) -> int:
-        """Delete one batch of ``inbox_replay`` or ``inbox_erasure``."""
-        replay, erasure, cutoff = inbox_replay.c, inbox_erasure.c, text(self._cutoff(connection))
+        """Delete one batch of ``inbox_repair`` or ``inbox_erasure``."""
+        replay, erasure, cutoff = inbox_repair.c, inbox_erasure.c, text(self._cutoff(connection))
         is_parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id == replay.event_id).exists()
         expiries = (replay.seq, (replay.acted_at < cutoff) & ~is_parked), (erasure.event_id, erasure.erased_at < cutoff)
         for key, is_expired in expiries:

@@ -17,10 +17,10 @@ from typing import Final
 
 from sqlalchemy import Connection, Engine
 
+from pillarbox.db.audit_log import Action
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.dialects.base import TablePartition
 from pillarbox.db.event_rows import count_destinations, has_queued_ids
-from pillarbox.db.incidents import Action
 from pillarbox.db.ranges import delete_stale_ranges
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.status_view import range_column
@@ -131,7 +131,9 @@ def _read_page(connection: Connection, after: int, end: int, scope: PruneScope) 
     An event is expired if it has an expired receipt for each of its destinations.
     """
     receipts = f"(SELECT COUNT(*) FROM outbox_receipt r WHERE r.id = e.id AND r.sent_at <= '{scope.sent_until}')"
-    if scope.has_published_ranges:  # With CDC, one row of outbox_range is the receipt for many consecutive events.
+    if (
+        scope.has_published_ranges
+    ):  # With CDC, one row of outbox_receipt_range is the receipt for many consecutive events.
         receipts += f" + CASE WHEN {range_column('sent_at')} <= '{scope.sent_until}' THEN 1 ELSE 0 END"
     rows = fetch(
         connection,

@@ -24,10 +24,12 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
-from pillarbox.db import incidents
+from pillarbox.db.audit_log import Action
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.event_rows import EventRow, count_within_bytes, delete_events, delete_receipts
+from pillarbox.db.outbox_state import write_state
 from pillarbox.db.ranges import expand_ranges
+from pillarbox.db.schema import sanitize_text
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailedError, DatabaseBusyError
 from pillarbox.logs import get_logger
@@ -133,7 +135,7 @@ class Pruner:
     """
 
     def __init__(
-        self, engine: Engine, settings: PruneSettings, *, exclusive: bool = True, action: incidents.Action | None = None
+        self, engine: Engine, settings: PruneSettings, *, exclusive: bool = True, action: Action | None = None
     ) -> None:
         self._action = action
         self.removed = 0
@@ -201,7 +203,7 @@ class Pruner:
             self._lock.release()
 
     def _expand_ranges(self, scope: PruneScope, after: int) -> _BatchResult:
-        """Replace the expired rows of ``outbox_range`` with one receipt per event.
+        """Replace the expired rows of ``outbox_receipt_range`` with one receipt per event.
 
         CDC records published events as ranges of row IDs, but the next phase finds expired events by their receipts.
         """
@@ -333,10 +335,9 @@ def prune_messages(
     return removed, True
 
 
-def record_retention(connection: Connection, keep: float, by: str, error: str = "") -> None:
+def record_retention(connection: Connection, keep: float, error: str = "") -> None:
     """Store a pruner's retention period and error. `pillarbox status` cannot see the pruner's settings."""
-    kind = incidents.RETENTION
-    incidents.write(connection, kind, by=by, subject=f"{keep:f}", body=error, incident_id=kind)
+    write_state(connection, retention_seconds=keep, pruning_error=sanitize_text(error))
 
 
 def _limit_bytes(events: Sequence[EventRow], next_after: int | None) -> tuple[list[int], int | None]:

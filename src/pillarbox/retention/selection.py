@@ -67,7 +67,7 @@ class PruneScope(NamedTuple):
             reuse its ID after a restart.
         end_id: Events with this row ID or a higher one are too recent to have an expired receipt.
         partitions: The number of partitions of the outbox.
-        has_published_ranges: Whether ``outbox_range`` has rows. CDC writes one such row instead of many receipts.
+        has_published_ranges: Whether ``outbox_receipt_range`` has rows. CDC writes them instead of receipts.
         lock_clause: The SQL clause that locks rows.
         has_canceled: Whether there are canceled events.
     """
@@ -174,7 +174,7 @@ def read_scope(connection: Connection, keep: RetentionPeriods) -> PruneScope:
         highest_id,
         _find_first_id_after(connection, sent_until, highest_id),
         read_partition_count(connection),
-        bool(fetch(connection, "SELECT 1 FROM outbox_range LIMIT 1")),
+        bool(fetch(connection, "SELECT 1 FROM outbox_receipt_range LIMIT 1")),
         detect_lock_clause(connection),
         bool(fetch(connection, "SELECT 1 FROM outbox_parked WHERE state = 'CANCELED' LIMIT 1")),
     )

@@ -86,7 +86,7 @@ class CdcHarness:
 
     @property
     def slot(self) -> str:
-        return str(self.sql(f"SELECT slot FROM {self.prefix}outbox_log")[0][0])
+        return str(self.sql(f"SELECT slot FROM {self.prefix}outbox_cdc")[0][0])
 
 
 @contextmanager

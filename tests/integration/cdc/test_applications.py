@@ -91,7 +91,7 @@ def test_partitions_are_dropped_once_published_and_the_reader_continues(database
             wait_until(lambda: harness.states() == {"SENT": 16})
             assert not findings(harness)
         assert harness.arrived == [*range(1, 36)]
-        assert harness.sql("SELECT 1 FROM outbox_range WHERE last_id < 20") == []
+        assert harness.sql("SELECT 1 FROM outbox_receipt_range WHERE last_id < 20") == []
 
 
 @pytest.mark.parametrize("dashboard", ["postgres", "mysql"], indirect=True)

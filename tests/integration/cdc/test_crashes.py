@@ -107,12 +107,12 @@ def test_frozen_reader_is_replaced_and_records_nothing_when_it_resumes(harness: 
         os.waitpid(frozen.pid, os.WUNTRACED)
         harness.add(2)
         assert harness.drain()[-9:] == [*range(4, 13)]
-        recorded = harness.sql("SELECT * FROM outbox_range ORDER BY 1")
+        recorded = harness.sql("SELECT * FROM outbox_receipt_range ORDER BY 1")
 
         frozen.send_signal(signal.SIGCONT)
 
         assert frozen.wait(60) == 0
-    assert harness.sql("SELECT * FROM outbox_range ORDER BY 1") == recorded
+    assert harness.sql("SELECT * FROM outbox_receipt_range ORDER BY 1") == recorded
     assert "k 11" not in (tmp_path / "sent").read_text()
 
 
@@ -144,6 +144,6 @@ def test_transaction_with_a_million_events_needs_at_most_150_mib_and_survives_a_
         peak = int(relay.communicate(timeout=1_200)[0]) / 1_024
 
     duplicates = file.read_text().count("\n") - 1_000_000
-    print(f"{database_name}: {peak:.0f} MiB, {duplicates} sent twice, {harness.count('outbox_range')} ranges")
+    print(f"{database_name}: {peak:.0f} MiB, {duplicates} sent twice, {harness.count('outbox_receipt_range')} ranges")
     assert peak <= 150
     assert_all_arrived_in_order(file, 1_000_000)

@@ -21,7 +21,7 @@ def test_an_event_deleted_during_a_broker_outage_is_not_published(
         calls = harness.broker.calls
         wait_until(lambda: harness.broker.calls > calls + 2)  # no batch from before the DELETE is in flight
         harness.broker.down = False
-        wait_until(lambda: harness.sql("SELECT seen_id FROM outbox_log") == [(5,)])
+        wait_until(lambda: harness.sql("SELECT seen_id FROM outbox_cdc") == [(5,)])
 
     assert sorted(harness.arrived) == [1, 3, 5]
     assert "their rows were deleted or rolled back" in caplog.text
@@ -55,7 +55,7 @@ def test_deleting_the_newest_events_counts_as_a_restore_only_if_one_was_publishe
     monkeypatch.setattr(connection, "MAX_CONNECTION_AGE", 0.2)  # each new connection is checked for lost commits
     harness.add()
     with harness.relay().started() as relay:
-        wait_until(lambda: harness.count("outbox_range"))
+        wait_until(lambda: harness.count("outbox_receipt_range"))
         harness.broker.down = True
         harness.add(2)
         detector = relay._store._polling_store.rewind_detector

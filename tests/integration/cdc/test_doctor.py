@@ -25,6 +25,6 @@ def test_doctor_checks_the_log_reader_its_backlog_and_its_ranges(harness: CdcHar
         for check in ("relays", "leases", "indexes"):
             doctor.assert_verdict(check, "pass", within=30)
         doctor.assert_verdict("pruning", "unknown", "the oldest published event", within=30)
-    doctor.execute("UPDATE outbox_range SET sent_at = '2020-01-01 00:00:00'")
+    doctor.execute("UPDATE outbox_receipt_range SET sent_at = '2020-01-01 00:00:00'")
     doctor.assert_verdict("pruning", "warn")
     doctor.engine.dispose()

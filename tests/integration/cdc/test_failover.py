@@ -256,7 +256,7 @@ def test_relay_whose_position_was_ahead_of_the_standby_skips_no_events(pair: Rep
         pair.wait_for_standby()
         pair.standby.kill()
         ((end,),) = old.sql(*NEXT_SEGMENT)
-        wait_until(lambda: old.sql(f"SELECT 1 FROM outbox_log WHERE CAST(log_position AS pg_lsn) >= '{end}'"))
+        wait_until(lambda: old.sql(f"SELECT 1 FROM outbox_cdc WHERE CAST(log_position AS pg_lsn) >= '{end}'"))
         pair.primary.kill()
         pair.standby.start()
         new = pair.promote()

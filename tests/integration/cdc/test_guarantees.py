@@ -110,7 +110,7 @@ def test_log_position_does_not_advance_during_a_broker_outage(
             harness.add(1_000, key)
             wait_until(lambda calls=calls: harness.broker.calls > calls)
         assert len(relay._store._log_store._reader.buffer) < 8_000
-    assert harness.sql("SELECT seen_id FROM outbox_log") == [(0,)]
+    assert harness.sql("SELECT seen_id FROM outbox_cdc") == [(0,)]
 
     harness.broker.down = False
 
@@ -140,7 +140,11 @@ def test_pruning_removes_published_events_and_keeps_those_waiting_in_the_log(har
 
     run(Pruner(harness.engine, PruneSettings(RetentionPeriods(sent=0), archive="table")), pause=lambda _: None)
 
-    assert (harness.states(), harness.count("outbox_archive"), harness.count("outbox_range")) == ({"PENDING": 3}, 3, 0)
+    assert (harness.states(), harness.count("outbox_archive"), harness.count("outbox_receipt_range")) == (
+        {"PENDING": 3},
+        3,
+        0,
+    )
     assert sorted(harness.drain(keep_sent=False)) == [1, 2, 3, 4, 5, 6]
     assert harness.count("outbox_event") == 1
 

@@ -46,7 +46,7 @@ def test_relay_recovers_when_the_log_is_purged_or_reset_before_it_was_read(harne
 
 def test_different_log_file_with_the_same_name_is_not_read(harness: CdcHarness) -> None:
     harness.add(2)
-    harness.sql("UPDATE outbox_log SET log_position = JSON_SET(log_position, '$.file_created_at', 1)")
+    harness.sql("UPDATE outbox_cdc SET log_position = JSON_SET(log_position, '$.file_created_at', 1)")
 
     assert_loss_is_reported_and_recovered(harness, "not the file that was read")
 
@@ -57,7 +57,7 @@ def test_tagged_gtids_are_passed_to_a_new_primary_after_their_binary_log_has_exp
     harness.add()
     harness.drain()  # a short run, which has to store the GTIDs too
     wait_until(lambda: len(harness.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
-    harness.sql("UPDATE outbox_log SET log_position = JSON_SET(log_position, '$.server', 'the old primary')")
+    harness.sql("UPDATE outbox_cdc SET log_position = JSON_SET(log_position, '$.server', 'the old primary')")
     harness.add()
 
     assert harness.drain() == [1, 2]
@@ -66,7 +66,7 @@ def test_tagged_gtids_are_passed_to_a_new_primary_after_their_binary_log_has_exp
 
 def test_position_older_than_half_the_log_retention_is_a_warning(harness: CdcHarness) -> None:
     assert "log-retention" not in findings(harness)
-    harness.sql("UPDATE outbox_log SET read_at = read_at - INTERVAL 16 DAY")
+    harness.sql("UPDATE outbox_cdc SET read_at = read_at - INTERVAL 16 DAY")
     assert "keeps its files" in findings(harness)["log-retention"]
 
 
@@ -112,7 +112,7 @@ def test_range_of_an_event_is_found_without_scanning_other_ranges(harness: CdcHa
         return sum(int(row[1]) for row in harness.sql("SHOW SESSION STATUS LIKE 'Handler_read%'"))
 
     harness.add(1_000)
-    harness.sql("INSERT INTO outbox_range SELECT id, id, event_id, recorded_at, 'r' FROM outbox_event")
+    harness.sql("INSERT INTO outbox_receipt_range SELECT id, id, event_id, recorded_at, 'r' FROM outbox_event")
     before = rows_read()
 
     assert harness.sql(f"SELECT {STATUS_WITHOUT_ROWS} FROM outbox_event e WHERE id > 990") == [("SENT",)] * 10

@@ -30,7 +30,7 @@ def test_init_refuses_a_database_that_is_excluded_from_the_binary_log(
         with open_cdc_harness(server.url.rpartition("/")[0] + "/shop", log=False) as excluded:
             with pytest.raises(LogMisconfiguredError, match=f"database shop .*{options[0][2:]}"):
                 use_log(excluded.engine)
-            assert excluded.count("outbox_log") == 0
+            assert excluded.count("outbox_cdc") == 0
         with open_cdc_harness(server.url) as included:
             included.add()
             assert included.drain() == [1]
@@ -41,4 +41,4 @@ def test_init_refuses_a_comma_separated_list_that_matches_no_database() -> None:
     with own_mysql("--binlog-do-db=pillarbox,shop") as server, open_cdc_harness(server.url, log=False) as harness:
         with pytest.raises(LogMisconfiguredError, match="separate binlog-do-db line"):
             use_log(harness.engine)
-        assert harness.count("outbox_log") == 0
+        assert harness.count("outbox_cdc") == 0

@@ -11,7 +11,7 @@ def test_relay_with_minimal_privileges_survives_a_reconnect(postgres_url: str) -
     user = f"relay_{url.database}"
     tables = "outbox_meta, outbox_event, outbox_ready, outbox_parked, outbox_partition, outbox_hold, outbox_relay"
     with open_cdc_harness(postgres_url, log=False) as harness:
-        harness.sql(f"CREATE ROLE {user} LOGIN", f"GRANT ALL ON {tables}, outbox_receipt, outbox_incident TO {user}")
+        harness.sql(f"CREATE ROLE {user} LOGIN", f"GRANT ALL ON {tables}, outbox_receipt, outbox_state TO {user}")
         harness.url = str(url.set(username=user))
         with harness.relay().started() as relay:
             harness.add()

@@ -186,7 +186,7 @@ def test_engine_with_a_custom_connection_creator_is_supported(postgres_url: str)
 
         relay_for(engine, harness.broker).run(until_empty=True)
 
-        assert (harness.arrived, harness.count("outbox_range")) == ([1], 1)
+        assert (harness.arrived, harness.count("outbox_receipt_range")) == ([1], 1)
 
 
 @pytest.mark.long
@@ -194,4 +194,4 @@ def test_wal_level_replica_is_rejected_with_the_statement_that_fixes_it() -> Non
     with own_postgres() as server, open_cdc_harness(server.url, log=False) as harness:
         with pytest.raises(LogMisconfiguredError, match="ALTER SYSTEM SET wal_level = logical"):
             use_log(harness.engine)
-        assert harness.count("outbox_log") == 0
+        assert harness.count("outbox_cdc") == 0

@@ -132,7 +132,7 @@ def test_with_asynchronous_commit_a_position_is_on_disk_before_the_slot_gets_it(
             server.kill()
         server.start()
 
-        assert harness.sql(f"SELECT log_position::pg_lsn >= '{confirmed}' FROM outbox_log") == [(True,)]
+        assert harness.sql(f"SELECT log_position::pg_lsn >= '{confirmed}' FROM outbox_cdc") == [(True,)]
         harness.sql("UPDATE outbox_partition SET leased_until = '1970-01-01'")  # the relay could not release them
         harness.add()
         harness.drain()

@@ -23,7 +23,7 @@ def test_event_waiting_in_the_log_is_not_an_orphan_and_a_lost_event_within_a_ran
     broker, report_file = f"database+sqlite:///{tmp_path / 'log.db'}", tmp_path / "found"
     harness.add(3)
     harness.drain()  # to another broker
-    harness.sql("DELETE FROM outbox_incident WHERE kind = 'broker'")  # so that the next broker is accepted
+    harness.sql("DELETE FROM outbox_state")  # so that the next broker is accepted
     harness.add(2)
     with open_systems({"outbox": Config(database=harness.url, broker=broker)}, timeout=60) as systems:
         tables = systems.outboxes[0].transactions

@@ -33,7 +33,7 @@ def test_running_relays_recover_without_init_and_report_it(harness: CdcHarness) 
         harness.add(3)
         wait_until(lambda: "log-recovered" in findings(harness) and harness.states() == {"SENT": harness.added})
         harness.add()
-        wait_until(lambda: harness.count("outbox_range"))  # only events read from the log get a range
+        wait_until(lambda: harness.count("outbox_receipt_range"))  # only events read from the log get a range
 
     harness.assert_all_arrived_in_order()
     assert "log-lost" not in findings(harness)

@@ -26,7 +26,7 @@ def test_running_application_and_relay_follow_a_switch_to_cdc_and_back(database_
             assert not adds_log_only_event()
             use_log(harness.engine)
             wait_until(adds_log_only_event)
-            wait_until(lambda: harness.count("outbox_range"))
+            wait_until(lambda: harness.count("outbox_receipt_range"))
             harness.add(3)
             use_polling(harness.engine)
             assert not adds_log_only_event()

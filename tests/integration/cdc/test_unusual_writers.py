@@ -64,7 +64,7 @@ def test_reinserting_a_pending_row_does_not_block_the_log_position(harness: CdcH
 
         harness.broker.down = False
 
-        wait_until(lambda: harness.sql("SELECT seen_id FROM outbox_log") == [(2,)])
+        wait_until(lambda: harness.sql("SELECT seen_id FROM outbox_cdc") == [(2,)])
     assert harness.arrived == [1, 2]
 
 

@@ -23,7 +23,7 @@ def test_concurrent_replays_by_two_operators_replay_the_counted_events_once(dash
     with ThreadPoolExecutor() as pool:
         pages = [*pool.map(lambda form: form.send(), forms)]
 
-    ((first, count),) = dashboard.shop.rows("SELECT replayed_by, COUNT(*) FROM outbox_replay GROUP BY replayed_by")
+    ((first, count),) = dashboard.shop.rows("SELECT acted_by, COUNT(*) FROM outbox_repair GROUP BY acted_by")
     assert count == 3
     assert [f"{first} acted first" in page.text for page in pages] == [first == "bo", first == "ann"]
     assert pages[0].go("log").assert_text("it is fixed").text.count("Replayed 3 events") == 1
@@ -141,7 +141,7 @@ def test_the_audit_log_shows_commands_for_a_consumer(
 ) -> None:
     dashboard.shop.park(*(parked_event(f"e-{n}", None, "KeyError: 1") for n in range(3)))
     inline.run("dead-letters", "replay", "--consumer", "stock", "--all", "--yes", "--by", "bo", env=dashboard.shop.env)
-    dashboard.shop.execute("UPDATE inbox_replay SET acted_at = '2026-01-01 00:00:00.000'")
+    dashboard.shop.execute("UPDATE inbox_repair SET acted_at = '2026-01-01 00:00:00.000'")
     dashboard.open("log").assert_text("Replayed 3 events stock", "bo")
     monkeypatch.setattr("pillarbox.ops.audit._MAX_REPLAY_ROWS", 2)
     dashboard.open("log").assert_text("Replayed 2 events (at least)")

@@ -125,7 +125,7 @@ def test_discarding_the_dead_letter_of_a_deleted_event_unblocks_its_key_and_is_p
     outbox.run("DELETE FROM outbox_hold")
     run(Pruner(outbox.engine, PruneSettings(RetentionPeriods(sent=0, dead=0))))
     assert outbox.states() == {(second, 0): "HELD", (last, 0): "PENDING"}
-    assert outbox.rows("SELECT COUNT(*) FROM outbox_replay") == [(0,)]
+    assert outbox.rows("SELECT COUNT(*) FROM outbox_repair") == [(0,)]
 
 
 def test_replaying_an_orphan_publishes_it_to_every_destination(outbox: SqlOutbox) -> None:
@@ -153,10 +153,10 @@ def test_one_dead_letter_is_shown_with_its_message_and_history(outbox: SqlOutbox
         result = get_dead_letter(connection, message.event_id)
     assert result.message == message
     assert [(letter.error, letter.replays, letter.attempts) for letter in result.letters] == [("again", 1, 1)]
-    (record,) = result.replays
-    assert (record.replayed_by, record.reason, record.attempts) == ("ann", "broker was full: ünï", 1)
+    (record,) = result.repairs
+    assert (record.acted_by, record.reason, record.attempts) == ("ann", "broker was full: ünï", 1)
     assert record.error == f"refused: {message.event_id}"
-    assert record.replayed_at.utcoffset() is not None
+    assert record.acted_at.utcoffset() is not None
 
 
 def test_event_that_is_not_a_dead_letter_is_not_found(outbox: SqlOutbox) -> None:
@@ -190,7 +190,7 @@ def test_replay_by_type_affects_only_that_type(outbox: SqlOutbox) -> None:
         assert replay_matching(connection, one_type, by="ann", reason="") == 20
         assert replay_matching(connection, one_type, by="ann", reason="") == 0
         assert len(take_snapshot(connection, DeadLetterFilter())) == 40
-        audit = connection.exec_driver_sql("SELECT replayed_by, attempts FROM outbox_replay").all()
+        audit = connection.exec_driver_sql("SELECT acted_by, attempts FROM outbox_repair").all()
     assert [tuple(row) for row in audit] == [("ann", 1)] * 20
     assert {delivery.message.event_type for delivery in due_deliveries(outbox)} == {"type-1"}
 
@@ -214,7 +214,7 @@ def test_a_replay_that_is_rolled_back_changes_nothing(outbox: SqlOutbox) -> None
     with outbox.engine.connect() as connection:
         assert replay(connection, [message.event_id], by="ann", reason="") == 1
         connection.rollback()
-        assert connection.exec_driver_sql("SELECT COUNT(*) FROM outbox_replay").scalar() == 0
+        assert connection.exec_driver_sql("SELECT COUNT(*) FROM outbox_repair").scalar() == 0
     assert list(outbox.states().values()) == ["DEAD"]
 
 
@@ -252,7 +252,7 @@ def test_concurrent_replays_move_each_dead_letter_once(outbox: SqlOutbox) -> Non
         sqlalchemy_event.remove(outbox.engine, "before_cursor_execute", wait_for_other_replay)
     assert sorted(moved) == [0, 50]
     with outbox.engine.begin() as connection:
-        assert connection.exec_driver_sql("SELECT COUNT(*) FROM outbox_replay").scalar() == 50
+        assert connection.exec_driver_sql("SELECT COUNT(*) FROM outbox_repair").scalar() == 50
 
 
 def test_replay_requires_a_valid_operator_name(outbox: SqlOutbox) -> None:

@@ -57,7 +57,7 @@ def test_broker_outage_finding_has_the_relays_reason_and_start_time(outbox: SqlO
     relay_journal.record_state(RelayState("broker-outage", "100% \0 down: 拒绝"))
     Transactions(outbox.engine).write(lambda c: acknowledge(c, "broker-unavailable", by="ada", reason="restarting it"))
     second = findings_by_cause(monitor)["broker-unavailable"]
-    assert (second.since, second.evidence[0][-2:], second.ack.reported_by) == (first.since, "拒绝", "ada")
+    assert (second.since, second.evidence[0][-2:], second.ack.acted_by) == (first.since, "拒绝", "ada")
     relay_journal.record_state(WORKING)
     assert "broker-unavailable" not in findings_by_cause(monitor)
     with pytest.raises(ConfigError, match="cannot be closed manually"):

@@ -9,6 +9,7 @@ from sqlalchemy import inspect
 from pillarbox import install
 from pillarbox.brokers import Rejected
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.db.audit_log import Action
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import UnsentEventsError
 from pillarbox.events.message import Message
@@ -67,7 +68,7 @@ def test_the_data_is_erased_from_every_table(outbox: SqlOutbox) -> None:
     transactions.write(lambda connection: repair.replay(connection, [dead], by="bo", reason=f"for {SECRET}"))
     relay(outbox, broker).run(until_empty=True)
     action_id, _ = transactions.read(lambda connection: audit.next_action_id(connection, "replay"))
-    audit.start_action(transactions, action_id, action="replay", subject=f"{dead} → orders", by="bo", reason=SECRET)
+    audit.start_action(transactions, Action("replay", "one event", "bo", SECRET, action_id, event_id=dead))
     transactions.write(lambda connection: audit.finish_action(connection, action_id, 1, "failed_again", SECRET))
     calls = Effects("mail", outbox.engine)
     calls.call(sent, "look up", lambda key: SECRET)
@@ -79,8 +80,8 @@ def test_the_data_is_erased_from_every_table(outbox: SqlOutbox) -> None:
     add(outbox, SECRET)
     before = set(tables_with(outbox, SECRET))
     assert before == {
-        *(f"outbox_{name}" for name in ("event", "archive", "parked", "hold", "attempt", "replay", "incident")),
-        *("inbox_effect", "inbox_resolution"),
+        *(f"outbox_{name}" for name in ("event", "archive", "parked", "hold", "attempt", "repair", "audit")),
+        *("inbox_effect", "inbox_audit"),
     }
 
     with pytest.raises(UnsentEventsError, match="4 unsent events"):

@@ -98,7 +98,7 @@ def audit(outbox: SqlOutbox) -> list[Any]:
     with outbox.engine.connect() as connection:
         return [
             tuple(row)
-            for row in connection.execute(text("SELECT replayed_by, reason, attempts, error FROM outbox_replay"))
+            for row in connection.execute(text("SELECT action, acted_by, reason, attempts, error FROM outbox_repair"))
         ]
 
 
@@ -111,7 +111,7 @@ def test_a_replay_stays_parked_and_sets_its_key_to_drain(outbox: SqlOutbox) -> N
     assert [rows[message.event_id][0] for message in held.messages[1:]] == ["HELD", "HELD"]
     assert rows[other.head][0] == "DEAD"
     assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "dead"}
-    assert audit(outbox) == [("ann", "fixed", 1, "refused")]
+    assert audit(outbox) == [("replay", "ann", "fixed", 1, "refused")]
     assert move_due(outbox) == 0, "the relay publishes it from the parked table, in order"
     with outbox.engine.begin() as connection:
         assert replay(connection, [held.head], by="ann", reason="again") == 0
@@ -165,7 +165,7 @@ def test_discarded_dead_letter_is_kept_for_auditing_and_unblocks_its_key(outbox:
         result = count_deliveries(connection)
     assert parked(outbox)[held.head][0] == "DISCARDED"
     assert modes(outbox) == {hash_of("a"): "drain"}
-    assert audit(outbox) == [("ann", "discarded: obsolete", 1, "refused")]
+    assert audit(outbox) == [("discard", "ann", "obsolete", 1, "refused")]
     assert (result.counts["DISCARDED"], result.counts["HELD"], result.counts["DEAD"]) == (1, 2, 0)
     with outbox.engine.connect() as connection:
         shown = connection.execute(text("SELECT status FROM outbox_status ORDER BY id")).scalars().all()
@@ -240,7 +240,7 @@ def test_skipping_a_key_discards_its_head_whether_it_is_dead_or_retrying(
     assert [rows[message.event_id][0] for message in held.messages] == ["DISCARDED", "HELD", "HELD"]
     assert rows[other.head][0] == "DEAD"
     assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "dead"}
-    assert audit(outbox) == [("ann", "discarded: cannot be right", 1, "refused")]
+    assert audit(outbox) == [("discard", "ann", "cannot be right", 1, "refused")]
 
 
 def test_only_the_deliveries_to_the_held_destination_are_touched(outbox: SqlOutbox) -> None:

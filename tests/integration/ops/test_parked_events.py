@@ -222,13 +222,13 @@ def test_pruning_keeps_the_effects_and_the_audit_entries_of_a_parked_event(stock
     stock.act("parked", "replay")
     stock.act("discarded", "discard")
     Erasure("user", "7", "bo", "request 1").erase_parked(stock.transactions, ["old erasure"])
-    for table, column in (("inbox_effect", "started_at"), ("inbox_replay", "acted_at"), ("inbox_erasure", "erased_at")):
+    for table, column in (("inbox_effect", "started_at"), ("inbox_repair", "acted_at"), ("inbox_erasure", "erased_at")):
         stock.run(f"UPDATE {table} SET {column} = {LONG_AGO}")
     Erasure("user", "7", "bo", "request 2").erase_parked(stock.transactions, ["new erasure"])
     pruner = InboxPruner(stock.outbox.engine, InboxPruneSettings())
     wait_until(lambda: pruner.step().finished)
     assert stock.column("SELECT event_id FROM inbox_effect") == ["parked"]
-    assert stock.column("SELECT event_id FROM inbox_replay") == ["parked"]
+    assert stock.column("SELECT event_id FROM inbox_repair") == ["parked"]
     assert stock.column("SELECT event_id FROM inbox_erasure") == ["new erasure"]
 
 
@@ -239,4 +239,4 @@ def test_retiring_discards_only_the_parked_events_of_the_given_sources(stock: St
     assert stock.column("SELECT event_id FROM inbox_parked") == ["first", "second"]
     discard_parked(stock.transactions, "stock", ["orders"], Operator("bo", "gone"))
     assert stock.severities() == {}
-    assert stock.column("SELECT action FROM inbox_replay") == ["discard", "discard"]
+    assert stock.column("SELECT action FROM inbox_repair") == ["discard", "discard"]

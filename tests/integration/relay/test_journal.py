@@ -41,6 +41,6 @@ def test_each_failed_attempt_gets_a_row_and_successes_are_only_counted(harness: 
 
 
 def test_a_relay_delivers_without_its_journal(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
-    harness.execute("DROP TABLE outbox_attempt, outbox_stats, outbox_incident")
+    harness.execute("DROP TABLE outbox_attempt, outbox_stats, outbox_incident, outbox_audit")
     publish_three_events(harness)
     assert caplog.text.count("events are published without it") == 1

@@ -295,7 +295,7 @@ def check_waiting_events_can_be_discarded(shop: Shop, server: WebhookServer) -> 
         shop.wait_for("orders", DISCARDED=1, SENT=1)
     assert [request.data for request in server.accepted["shop"]] == [20]
     assert [message.payload for message in shop.broker.arrived] == [b"11"]
-    assert shop.rows("SELECT reason FROM outbox_replay") == ["discarded: obsolete"] * 3
+    assert shop.rows("SELECT action FROM outbox_repair") == ["discard"] * 3
 
 
 @pytest.mark.parametrize(

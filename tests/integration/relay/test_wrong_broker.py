@@ -162,7 +162,7 @@ def test_rabbitmq_is_recognized_behind_a_proxy_but_not_with_another_virtual_host
         drain(harness, proxy.through(rabbitmq_url))
     with pytest.raises(BrokerMismatchError, match=r"virtual host /[,)]"):
         drain(harness, f"{rabbitmq_url.rpartition('/')[0]}/%2F")
-    stored = str(harness.sql("SELECT * FROM outbox_incident"))
+    stored = str(harness.sql("SELECT * FROM outbox_state"))
     assert "guest" not in stored
     assert "heartbeat" not in stored
 
@@ -206,7 +206,7 @@ def test_celery_is_identified_by_its_broker_url(harness: CdcHarness, rabbitmq_ur
     for other in (publisher(rabbitmq4_url), publisher(rabbitmq_url, events="database+sqlite:///elsewhere.db")):
         with pytest.raises(BrokerMismatchError):
             drain(harness, other)
-    assert "guest" not in str(harness.sql("SELECT * FROM outbox_incident"))
+    assert "guest" not in str(harness.sql("SELECT * FROM outbox_state"))
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)

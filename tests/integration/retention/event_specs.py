@@ -122,7 +122,7 @@ def snapshot_tables(outbox: SqlOutbox) -> dict[str, list[tuple[object, ...]]]:
         "outbox_parked": "*",
         "outbox_receipt": "*",
         "outbox_hold": "*",
-        "outbox_replay": "*",
+        "outbox_repair": "*",
     }
     with outbox.engine.begin() as connection:
         return {

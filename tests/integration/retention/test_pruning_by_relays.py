@@ -71,7 +71,7 @@ def test_the_message_of_an_archive_error_is_not_stored(outbox: SqlOutbox, monkey
     add_old_events(outbox)
     with running_relay(outbox):
         wait_until(lambda: growth_findings(outbox) == ["The relay cannot prune old events"])
-    ((error,),) = outbox.rows("SELECT body FROM outbox_incident WHERE kind = 'retention'")
+    ((error,),) = outbox.rows("SELECT pruning_error FROM outbox_state")
     assert "ValueError" in str(error)
     assert "ann@example.org" not in str(error)
 

@@ -277,11 +277,11 @@ def test_replay_records_are_pruned_with_their_event(outbox: SqlOutbox, engine: E
     with outbox.engine.begin() as connection:
         for spec in specs[:2]:
             connection.exec_driver_sql(
-                "INSERT INTO outbox_replay (id, destination_no, replayed_at, replayed_by, reason, attempts, error)"
-                f" VALUES ({spec.number}, 0, '2026-01-01', 'me', 'why', 1, 'broken')"
+                "INSERT INTO outbox_repair (id, destination_no, action, acted_at, acted_by, reason, attempts, error)"
+                f" VALUES ({spec.number}, 0, 'replay', '2026-01-01', 'me', 'why', 1, 'broken')"
             )
     prune(engine, PruneSettings(WEEK))
-    assert [row[1] for row in snapshot_tables(outbox)["outbox_replay"]] == [specs[1].number]
+    assert [row[1] for row in snapshot_tables(outbox)["outbox_repair"]] == [specs[1].number]
 
 
 def test_pruner_does_not_scan_recent_events(outbox: SqlOutbox, engine: Engine) -> None:

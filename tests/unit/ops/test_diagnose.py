@@ -5,8 +5,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from pillarbox.db.audit_log import Response
 from pillarbox.db.backlog import MinuteStats
-from pillarbox.db.incidents import Incident
 from pillarbox.masking import printable
 from pillarbox.ops.diagnose import diagnose
 from pillarbox.ops.facts import Backlog, BlockingSession, Facts, HoldFacts, PartitionFacts, RelayFacts
@@ -91,9 +91,7 @@ def test_newly_started_relay_is_not_judged_by_the_previous_minute() -> None:
 
 @pytest.mark.parametrize(("age", "shown"), [(10, True), (40, False)])
 def test_acknowledgement_from_before_a_finding_began_does_not_apply_to_it(age: int, shown: bool) -> None:
-    (finding,) = diagnose(
-        replace(facts(), incidents=[Incident("1", "ack", ago(age), "ada", "no-relay", "on it", 0, 0)])
-    )
+    (finding,) = diagnose(replace(facts(), responses=[Response("ack", ago(age), "ada", "on it", "no-relay")]))
     assert (finding.ack is not None) == shown
 
 

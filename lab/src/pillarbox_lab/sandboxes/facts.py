@@ -36,8 +36,8 @@ _FAILURE_SQL: Final = (
     " JOIN outbox_event e ON e.id = p.id WHERE e.event_id IN :ids AND p.error <> '' ORDER BY p.error_at"
 )
 _REPLAY_SQL: Final = (
-    "SELECT e.event_id, p.destination_no, p.replayed_at, p.replayed_by, p.reason, p.attempts, p.error"
-    " FROM outbox_replay p JOIN outbox_event e ON e.id = p.id WHERE e.event_id IN :ids ORDER BY p.seq"
+    "SELECT e.event_id, p.destination_no, p.action, p.acted_at, p.acted_by, p.reason, p.attempts, p.error"
+    " FROM outbox_repair p JOIN outbox_event e ON e.id = p.id WHERE e.event_id IN :ids ORDER BY p.seq"
 )
 
 
@@ -53,7 +53,7 @@ _ALARM_QUERY: Final = _Query(_ALARM_SQL, "lab_alarm", "raised_at")
 _OUTBOX_QUERY: Final = _Query(_STATUS_SQL, "outbox_status", "recorded_at")
 _HISTORY_QUERIES: Final = (
     _Query(_FAILURE_SQL, "outbox_parked", "error_at"),
-    _Query(_REPLAY_SQL, "outbox_replay", "replayed_at"),
+    _Query(_REPLAY_SQL, "outbox_repair", "acted_at"),
     _Query(_RECEIPT_SQL, "outbox_receipt", "sent_at"),
 )
 _INBOX_QUERY: Final = _Query(_INBOX_SQL, "inbox_event", "applied_at")

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import Received
-from pillarbox.db.schema import inbox_replay
+from pillarbox.db.schema import inbox_repair
 from pillarbox.events.types import event_type
 from pillarbox_lab.alarms import lab_notification
 
@@ -83,7 +83,7 @@ def _fail_sometimes(event: Received[NumberedAlarm], connection: Connection) -> N
     """Raise for some events and during simulated outages. All processes make the same choices."""
     alarm = event.payload
     choice = Random(f"{alarm.device} {alarm.number}").random()
-    was_replayed = select(exists().where(inbox_replay.c.event_id == event.id))
+    was_replayed = select(exists().where(inbox_repair.c.event_id == event.id))
     if choice < _FAILS_UNTIL_REPLAYED and not connection.scalar(was_replayed):
         raise IntentionalHandlerError("This event fails until it is replayed.")
     if choice < _FAILS_TWICE and event.attempt <= 2:

@@ -28,7 +28,7 @@ _OUTBOX_SQL = "SELECT event_id, id FROM outbox_event"
 # An unpublished event is either ready to publish, or parked: scheduled, failed, or behind a failed event of its key.
 _READY_SQL = "SELECT e.event_id, 'ready' FROM outbox_ready r JOIN outbox_event e ON e.id = r.id"
 _PARKED_SQL = "SELECT e.event_id, p.state FROM outbox_parked p JOIN outbox_event e ON e.id = p.id"
-# A published event has either its own receipt row or, with CDC, an outbox_range row that covers many events.
+# A published event has either its own receipt row or, with CDC, an outbox_receipt_range row that covers many events.
 _SENT_SQL = (
     "SELECT e.event_id FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id UNION ALL"
     f" SELECT e.event_id FROM outbox_event e WHERE {range_column('last_id')} IS NOT NULL"
@@ -37,7 +37,7 @@ _INBOX_SQL = "SELECT event_id FROM inbox_event WHERE consumer = :consumer"
 _APPLIED_SQL = "SELECT event_id FROM lab_notification WHERE consumer = :consumer ORDER BY id"
 _CALLS_SQL = "SELECT event_id, process, called_at FROM soak_call ORDER BY id"
 _CONSUMER_PARKED_SQL = "SELECT event_id, state FROM inbox_parked"
-_REPLAYS_SQL = "SELECT COUNT(*) FROM inbox_replay"
+_REPLAYS_SQL = "SELECT COUNT(*) FROM inbox_repair"
 
 
 def read_rows(shop_url: str, consumers_url: str, consumer: str, records: Sequence[Record] | NotVisible) -> ServerRows:

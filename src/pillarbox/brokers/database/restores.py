@@ -14,6 +14,7 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.database.connection import BrokerDatabase
 from pillarbox.db import incidents
+from pillarbox.db.outbox_state import read_state, write_state
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.logs import get_logger
 from pillarbox.wording import counted
@@ -39,8 +40,8 @@ class RestoreDetector:
         """
         # Get the expected number first. Another relay or thread may be raising both numbers.
         if (expected := self._expected) is None:
-            rows = self.outbox.read(partial(incidents.newest, kind=incidents.BROKER_COUNT))
-            expected = next((row.last_id for row in rows if row.body == self.broker_name), 0)
+            row = self.outbox.read(lambda connection: read_state(connection, "broker_database", "broker_messages"))
+            expected = row.broker_messages if row and row.broker_database == self.broker_name else 0
         published = int(self._broker.query("SELECT SUM(next_offset) FROM outbox_broker_partition")[0][0] or 0)
         if published < expected:
             lost = counted(expected - published, "message")
@@ -61,7 +62,6 @@ class RestoreDetector:
             self._store_at = time.monotonic() + _STORE_INTERVAL
 
     def _store(self, connection: Connection, count: int, change: str = "") -> None:
-        kind = incidents.BROKER_COUNT
-        incidents.write(connection, kind, by=self._relay_id, body=self.broker_name, ids=(0, count), incident_id=kind)
+        write_state(connection, broker_database=self.broker_name, broker_messages=count)
         if change:
-            incidents.write(connection, incidents.BROKER_CHANGED, by=self._relay_id, body=change)
+            incidents.write(connection, incidents.BROKER_CHANGED, by=self._relay_id, detail=change)

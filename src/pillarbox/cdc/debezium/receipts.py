@@ -4,7 +4,7 @@ A *receipt* is a row of ``outbox_receipt`` that records an event as published. A
 is recorded for it. It gets its receipt only after Pillarbox has found its record in Kafka. The connector's offset is
 not enough proof: Debezium silently skips events that are missing from the transaction log or that it cannot decode.
 
-While Debezium publishes an outbox, no relay reads the log, so two columns of ``outbox_log`` are reused. ``slot`` holds
+While Debezium publishes an outbox, no relay reads the log, so two columns of ``outbox_cdc`` are reused. ``slot`` holds
 the connector's name, and ``first_id`` holds the row ID (the auto-increment ``outbox_event.id``) up to which all events
 have a recorded outcome.
 """
@@ -33,8 +33,8 @@ IS_UNSETTLED: Final = (
     " AND NOT EXISTS (SELECT 1 FROM outbox_parked p"
     " WHERE p.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED', 'CANCELED') AND p.id = e.id)"
 )
-"""The SQL condition that event ``e`` has no recorded outcome: no receipt, no ``outbox_range`` row (which marks many
-consecutive row IDs as published), and no ``outbox_parked`` row (which marks it as failed, waiting or discarded)."""
+"""The SQL condition that event ``e`` has no recorded outcome: no receipt, no ``outbox_receipt_range`` row, and no
+``outbox_parked`` row (which marks it as failed, waiting or discarded)."""
 
 CLOCK_SKEW: Final = timedelta(minutes=2)
 """Topics are searched by time. The clock of a Kafka Connect worker may be behind the database's clock by this much."""
@@ -110,10 +110,8 @@ def read_settled_id(connection: Connection) -> int | None:
 
 def read_skipped(connection: Connection) -> SkippedEvents | None:
     """Return the events that the last `pillarbox debezium settle` did not find in Kafka."""
-    rows = incidents.newest(
-        connection, incidents.DEBEZIUM_SKIPPED, 1
-    )  # Its ``subject`` column holds the number of events.
-    return SkippedEvents(int(rows[0].subject), rows[0].first_id, rows[0].last_id) if rows else None
+    rows = incidents.newest(connection, incidents.DEBEZIUM_SKIPPED, 1)
+    return SkippedEvents(rows[0].events, rows[0].first_id, rows[0].last_id) if rows else None
 
 
 def _iterate_unsettled(transactions: Transactions, highest_id: int) -> Iterator[UnsettledEvent]:
@@ -198,19 +196,19 @@ def _insert_receipts(connection: Connection, topic: str, records: Sequence[Store
 
 
 def _write_progress(connection: Connection, highest_id: int, skipped: SkippedEvents | None) -> None:
-    """Advance ``outbox_log.first_id``, but keep it below the first skipped event.
+    """Advance ``outbox_cdc.first_id``, but keep it below the first skipped event.
 
     A skipped event still has to be published, and the status view shows it as PENDING only if its row ID is higher.
     """
     _lock_log_state(connection)
     settled_id = skipped.first_id - 1 if skipped else highest_id
-    connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {settled_id:d} WHERE first_id < {settled_id:d}")
+    connection.exec_driver_sql(f"UPDATE outbox_cdc SET first_id = {settled_id:d} WHERE first_id < {settled_id:d}")
     kind = incidents.DEBEZIUM_SKIPPED
     if skipped is None:
         incidents.remove(connection, kind)
     else:
         ids = (skipped.first_id, skipped.last_id)
-        incidents.write(connection, kind, by="debezium settle", subject=str(skipped.events), ids=ids, incident_id=kind)
+        incidents.write(connection, kind, by="debezium settle", events=skipped.events, ids=ids, incident_id=kind)
 
 
 def _lock_log_state(connection: Connection) -> None:
@@ -218,7 +216,7 @@ def _lock_log_state(connection: Connection) -> None:
 
     Raise SourceMismatchError if it has already been switched.
     """
-    fetch(connection, "SELECT 1 FROM outbox_log FOR UPDATE")
+    fetch(connection, "SELECT 1 FROM outbox_cdc FOR UPDATE")
     _require_settled_id(connection)
 
 

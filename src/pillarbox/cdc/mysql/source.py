@@ -154,7 +154,7 @@ class MysqlSource:
         lock on an uncommitted row is granted only when that row's transaction ends.
         """
         deadline = time.monotonic() + timeout
-        after_id = fetch(connection, "SELECT first_id FROM outbox_log")[0][0]
+        after_id = fetch(connection, "SELECT first_id FROM outbox_cdc")[0][0]
         # The highest ID must include uncommitted events. This isolation level applies only to the next statement.
         connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
         highest_id = fetch(connection, "SELECT MAX(id) FROM outbox_event")[0][0] or 0

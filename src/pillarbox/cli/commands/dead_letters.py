@@ -171,7 +171,7 @@ def _show(config: Config, event_id: str, consumer: str | None, full: bool) -> Re
     data = {
         "message": message,
         "dead_letters": [letter._asdict() for letter in event.letters],
-        "replays": [replay._asdict() for replay in event.replays],
+        "repairs": [repair._asdict() for repair in event.repairs],
         "traceback": event.traceback,
     }
     return Result(data, lambda: _render_details(event, text, truncated))
@@ -499,13 +499,13 @@ def _render_details(event: DeadLetterDetails, payload: str | None, truncated: bo
     if event.traceback:
         # The prefix prevents an exception's message from imitating other output.
         parts += ["", *(f"| {line}" for line in event.traceback.splitlines())]
-    if event.replays:
-        columns = ("at", "by", "reason", "destination", "attempts", "error")
+    if event.repairs:
+        columns = ("at", "action", "by", "reason", "destination", "attempts", "error")
         rows = [
-            (row.replayed_at, row.replayed_by, row.reason, row.destination_no, row.attempts, row.error)
-            for row in event.replays
+            (row.acted_at, row.action, row.acted_by, row.reason, row.destination_no, row.attempts, row.error)
+            for row in event.repairs
         ]
-        parts += ["", table(columns, rows, title="replays and discards")]
+        parts += ["", table(columns, rows, title="actions by operators")]
     size = len(event.message.payload)
     parts += ["", f"<{size} bytes, not text>" if payload is None else payload]
     if payload is not None and truncated:

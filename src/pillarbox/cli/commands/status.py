@@ -151,11 +151,10 @@ def retire(
     """
     from pillarbox.brokers.database import maintenance
     from pillarbox.brokers.database.connection import location_key
-    from pillarbox.db.incidents import Action
+    from pillarbox.db.audit_log import Action, record_retirement
     from pillarbox.inbox import heartbeats
     from pillarbox.inbox.parking import Operator
     from pillarbox.ops.status import discard_parked
-    from pillarbox.ops.status import retire as record_retirement
     from pillarbox.wiring.brokers import list_database_brokers
     from pillarbox.wiring.monitoring import open_monitor
     from pillarbox.wiring.systems import open_systems
@@ -343,7 +342,7 @@ def _render_finding(finding: Finding, facts: Facts) -> Iterator[str]:
         yield f"  affects {counted(finding.events, 'event')}{keys}"
     yield from (f"  why     {line}" for line in finding.evidence)
     if finding.ack:
-        yield f"  acked   by {finding.ack.reported_by} at {finding.ack.reported_at:%T} UTC: {finding.ack.body}"
+        yield f"  acked   by {finding.ack.acted_by} at {finding.ack.acted_at:%T} UTC: {finding.ack.reason}"
     yield f"  fix     {adapt_commands(finding.advice)}"
     yield from (f"            {adapt_commands(line)}" for line in finding.commands)
     yield f"  more    {PROGRAM.get()} runbook {finding.cause}"

@@ -36,7 +36,7 @@ from pillarbox.db.schema import (
     VERSION_TABLE,
     archive_metadata,
     inbox_metadata,
-    outbox_log,
+    outbox_cdc,
     outbox_meta,
     outbox_metadata,
     outbox_partition,
@@ -194,7 +194,7 @@ def _restore_initial_rows(connection: Connection) -> list[str]:
     partitions = connection.scalar(select(func.max(outbox_meta.c.partitions)))
     if partitions is None:
         partitions = max(existing_partitions, default=PARTITIONS - 1) + 1
-        mode = modes.LOG if connection.scalar(select(outbox_log.c.singleton)) else modes.POLLING
+        mode = modes.LOG if connection.scalar(select(outbox_cdc.c.singleton)) else modes.POLLING
         connection.execute(
             insert(outbox_meta).values(
                 singleton=1, schema_version=SCHEMA_VERSION, partitions=partitions, hash_name=HASH_NAME, mode=mode

@@ -170,7 +170,7 @@ REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
         "inbox_consumer": _WRITE,
         "inbox_hold": _WRITE,
         "inbox_parked": _WRITE,
-        "inbox_replay": _APPEND,
+        "inbox_repair": _APPEND,
         "inbox_erasure": READ,
         "inbox_subscription": _APPEND,
         # The following are needed only with the database broker.

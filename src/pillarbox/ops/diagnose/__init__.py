@@ -96,5 +96,5 @@ def _attach_ack(finding: Finding, facts: Facts) -> Finding:
     Ignore acknowledgments that have expired or are older than the finding.
     """
     max_age = _MAX_ACK_AGE_SECONDS if finding.since is None else min(_MAX_ACK_AGE_SECONDS, facts.age(finding.since))
-    acks = (incident for incident in facts.incidents if (incident.kind, incident.subject) == ("ack", finding.cause))
-    return replace(finding, ack=next((ack for ack in acks if facts.age(ack.reported_at) <= max_age), None))
+    acks = (response for response in facts.responses if (response.action, response.cause) == ("ack", finding.cause))
+    return replace(finding, ack=next((ack for ack in acks if facts.age(ack.acted_at) <= max_age), None))

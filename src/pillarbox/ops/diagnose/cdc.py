@@ -1,8 +1,7 @@
 """Findings (detected problems) for outboxes whose events are read from the database's transaction log ("the log").
 
 `facts.log` describes that log. Its fields `lost`, `withheld` and `failover` each contain the description of a problem,
-or "". An incident is a problem that was recorded in the database. For the kinds of incident that this module reads,
-`incident.subject` is the number of affected events.
+or "". An incident is a problem that was recorded in the database.
 """
 
 from __future__ import annotations
@@ -117,7 +116,7 @@ def check_log_incomplete(facts: Facts) -> Iterator[Finding]:
                 for incident in incidents[:3]
             ],
             since=min(incident.reported_at for incident in incidents),
-            events=sum(int(incident.subject) for incident in incidents),
+            events=sum(incident.events for incident in incidents),
         )
 
 
@@ -131,9 +130,9 @@ def check_position_recovered(facts: Facts) -> Iterator[Finding]:
                 gettext("A relay recovered from a lost log position"),
                 gettext("It queued the unpublished events from the table. If this happens repeatedly, fix the cause."),
                 commands=["pillarbox runbook log-recovered"],
-                evidence=[f"relay {incident.reported_by}: {incident.body}"],
+                evidence=[f"relay {incident.reported_by}: {incident.detail}"],
                 since=incident.reported_at,
-                events=int(incident.subject),
+                events=incident.events,
             )
 
 
@@ -155,7 +154,7 @@ def check_debezium_skipped(facts: Facts) -> Iterator[Finding]:
                 ],
                 evidence=[f"the events are in rows {incident.first_id:,} to {incident.last_id:,}"],
                 since=incident.reported_at,
-                events=int(incident.subject),
+                events=incident.events,
             )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Final
 
 from pillarbox.errors import StatementRejectedError
@@ -111,11 +111,8 @@ def check_rewind(facts: Facts) -> Iterator[Finding]:
     losses = [incident for incident in incidents if incident.first_id <= incident.last_id]
     first_id = min((loss.first_id for loss in losses), default=1)
     last_id = max((loss.last_id for loss in losses), default=0)
-    # An incident's `subject` is the time of the newest event that survived. It is empty if no event survived.
-    affected_since = min(
-        datetime.fromisoformat(incident.subject) if incident.subject else incident.reported_at - timedelta(days=1)
-        for incident in incidents
-    )
+    # `affected_since` is unknown if no event survived.
+    affected_since = min(incident.affected_since or incident.reported_at - timedelta(days=1) for incident in incidents)
     if losses:
         title = gettext("The database was rewound: rows {first:,} to {last:,} are lost", first=first_id, last=last_id)
         advice = gettext(
@@ -137,7 +134,7 @@ def check_rewind(facts: Facts) -> Iterator[Finding]:
             f"pillarbox reconcile --since {math.ceil(facts.age(affected_since) / 60) + 5}m",
             "pillarbox ack database-rewound --resolved --reason TEXT",
         ],
-        evidence=[f"relay {incident.reported_by} {incident.body}" for incident in incidents[:3]],
+        evidence=[f"relay {incident.reported_by} {incident.detail}" for incident in incidents[:3]],
         since=min(incident.reported_at for incident in incidents),
         events=last_id - first_id + 1 or None,
     )

@@ -89,7 +89,7 @@ def check_broker_changed(facts: Facts) -> Iterator[Finding]:
                 " Check for them, then close this finding."
             ),
             commands=["pillarbox reconcile --since 1h", "pillarbox ack broker-changed --resolved --reason TEXT"],
-            evidence=[f"relay {change.reported_by} {change.body}" for change in changes[:3]],
+            evidence=[f"relay {change.reported_by} {change.detail}" for change in changes[:3]],
             since=min(change.reported_at for change in changes),
         )
 
@@ -104,7 +104,7 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
     # Database locks are reported as a separate finding. If Debezium publishes, no relay is expected.
     if facts.read_errors.keys() & {"relays", "partitions"} or facts.locks or facts.mode == "debezium":
         return
-    active, last_run = facts.active_relays(), facts.last_scheduled_run()
+    active, last_run = facts.active_relays(), facts.scheduled_run
     if not active and facts.is_between_runs():
         return
     unresponsive = [relay for relay in active if is_unresponsive(relay, facts)]
@@ -124,7 +124,7 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
             for relay in facts.relays[:1]
         ]
         if last_run and not active:
-            seconds, interval = facts.age(last_run.reported_at), float(last_run.subject)
+            seconds, interval = facts.age(last_run.ended_at), last_run.interval
             evidence.append(f"a run is scheduled every {age(interval)}, but the last one ended {age(seconds)} ago")
         finding = Finding(
             "no-relay",

@@ -17,19 +17,19 @@ from sqlalchemy.types import NullType
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import with_index
 from pillarbox.db.raw_sql import chunked
-from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_replay
+from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_repair
 from pillarbox.errors import DeadLetterNotFoundError
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import CONTENT_TYPE
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.inbox import parking
 from pillarbox.ops.sql.dead_letters import PAGE_SIZE, DeadLetterFilter
-from pillarbox.ops.sql.events import ReplayRecord
+from pillarbox.ops.sql.events import RepairRecord
 from pillarbox.ops.sql.holds import HeldKey
 
 _parked: Final = inbox_parked.c
 _hold: Final = inbox_hold.c
-_replay: Final = inbox_replay.c
+_replay: Final = inbox_repair.c
 # Compare this column with its own unconverted values. SQLite stores it as text, in another format than SQLAlchemy's.
 _PARKED_AT: Final = type_coerce(_parked.parked_at, NullType())
 _STATE_INDEX: Final = "inbox_parked_state"
@@ -43,7 +43,6 @@ _SELECT_ROWS: Final = select(
     _REPLAY_COUNT.label("replays"),
     _PARKED_AT.label("position"),
 )
-_REASON_PREFIXES: Final = {"retry": "retried: ", "release": "released: ", "discard": "discarded: ", "erase": "erased: "}
 
 
 class ParkedRow(NamedTuple):
@@ -165,18 +164,11 @@ def read_tracebacks(connection: Connection, consumer: str, event_ids: Sequence[s
     return {row.event_id: row.traceback for row in connection.execute(query.where(_parked.consumer == consumer))}
 
 
-def read_replays(connection: Connection, consumer: str, event_id: str) -> list[ReplayRecord]:
-    """Return what operators have done to an event, oldest first. A prefix of the reason names other actions."""
-    query = select(inbox_replay).where(_replay.event_id == event_id, _replay.consumer == consumer)
+def read_repairs(connection: Connection, consumer: str, event_id: str) -> list[RepairRecord]:
+    """Return what operators have done to an event, oldest first."""
+    query = select(inbox_repair).where(_replay.event_id == event_id, _replay.consumer == consumer)
     return [
-        ReplayRecord(
-            0,
-            aware(row.acted_at),
-            row.acted_by,
-            _REASON_PREFIXES.get(row.action, "") + row.reason,
-            row.attempts,
-            row.error,
-        )
+        RepairRecord(0, row.action, aware(row.acted_at), row.acted_by, row.reason, row.attempts, row.error)
         for row in connection.execute(query.order_by(_replay.seq))
     ]
 

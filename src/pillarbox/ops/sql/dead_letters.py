@@ -17,7 +17,7 @@ from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
 from pillarbox.db.dialects import with_index
 from pillarbox.db.event_rows import destination_of
 from pillarbox.db.raw_sql import chunked
-from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
+from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_repair
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import UNORDERED, hash_of
 from pillarbox.ops.sql.events import in_list
@@ -38,7 +38,8 @@ _IS_DEAD: Final = _parked.state == "DEAD"
 _INDEX: Final = "outbox_parked_state"
 _REPLAY_COUNT: Final = (
     select(func.count())
-    .where(outbox_replay.c.id == _parked.id, outbox_replay.c.destination_no == _parked.destination_no)
+    .where(outbox_repair.c.id == _parked.id, outbox_repair.c.destination_no == _parked.destination_no)
+    .where(outbox_repair.c.action == "replay")
     .scalar_subquery()
 )
 _SELECT_ROWS: Final = select(
@@ -132,7 +133,7 @@ def read_dead_by_row_ids(connection: Connection, row_ids: Iterable[int]) -> list
 
 def count_possibly_delivered(connection: Connection, rows: Sequence[DeadLetterRow]) -> int:
     """Count the dead letters that the broker may have received, judging by their current and earlier errors."""
-    row_ids, replay, attempt = sorted({row.id for row in rows}), outbox_replay.c, outbox_attempt.c
+    row_ids, replay, attempt = sorted({row.id for row in rows}), outbox_repair.c, outbox_attempt.c
     replays = select(replay.id, replay.destination_no).where(
         replay.id.in_(row_ids), or_(*map(replay.error.startswith, _UNCONFIRMED_ERROR_PREFIXES))
     )

@@ -2,7 +2,7 @@
 
 A delivery normally has a ready row (waiting for a relay), a parked row (such as a retry or a dead letter), or a receipt
 (published). These are its "delivery rows". Events that are published from the transaction log have no delivery rows:
-one row of `outbox_range` covers many consecutive events. A delivery that is neither queued nor published is an orphan.
+one row of `outbox_receipt_range` covers many consecutive events.
 
 These queries use index lookups instead of the `outbox_status` view, which older servers would evaluate in full.
 Ready rows, parked rows and receipts are read in one statement, and therefore from one snapshot. With separate
@@ -22,7 +22,7 @@ from pillarbox.db.backlog import PARKED_STATES
 from pillarbox.db.dialects import with_index
 from pillarbox.db.event_rows import read_partition_count
 from pillarbox.db.raw_sql import chunked, fetch
-from pillarbox.db.schema import outbox_event, outbox_parked, outbox_range, outbox_ready, outbox_receipt
+from pillarbox.db.schema import outbox_event, outbox_parked, outbox_ready, outbox_receipt, outbox_receipt_range
 from pillarbox.db.status_view import STATUS_WITHOUT_ROWS, range_column
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import PARTITIONS
@@ -69,8 +69,8 @@ def read_deliveries(connection: Connection, events: Sequence[EventRow]) -> list[
         if any((event.id, destination_no) not in by_delivery for destination_no in range(len(event.destinations)))
     ]
     by_event = _read_states_without_rows(connection, incomplete_ids)
-    # Check the apparent orphans again. If an event's `outbox_range` row was replaced with receipts between the two
-    # statements above, neither statement saw the event as published.
+    # Check the apparent orphans again. If an event's `outbox_receipt_range` row was replaced with receipts between
+    # the two statements above, neither statement saw the event as published.
     by_delivery |= _read_states_from_rows(
         connection, [row_id for row_id, state in by_event.items() if state == _ORPHAN]
     )
@@ -129,7 +129,9 @@ def read_oldest_published(connection: Connection) -> tuple[int, datetime] | None
     The result shows how far pruning may have progressed: no event that was added later has been pruned.
     """
     first_receipt = connection.scalar(select(func.min(outbox_receipt.c.id)))
-    first_in_range = connection.scalar(select(outbox_range.c.first_id).order_by(outbox_range.c.last_id).limit(1))
+    first_in_range = connection.scalar(
+        select(outbox_receipt_range.c.first_id).order_by(outbox_receipt_range.c.last_id).limit(1)
+    )
     return read_first_event_from(connection, min(filter(None, (first_receipt, first_in_range)), default=0))
 
 

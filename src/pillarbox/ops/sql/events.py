@@ -22,7 +22,7 @@ from pillarbox.db.dialects import with_index
 from pillarbox.db.event_rows import ERASED_CONTENT_TYPE, destination_of
 from pillarbox.db.inspection import has_table
 from pillarbox.db.raw_sql import chunked
-from pillarbox.db.schema import outbox_archive, outbox_attempt, outbox_event, outbox_parked, outbox_replay
+from pillarbox.db.schema import outbox_archive, outbox_attempt, outbox_event, outbox_parked, outbox_repair
 from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
 from pillarbox.schemas.payloads import format_as_json
@@ -128,7 +128,7 @@ def search_window(
 
 
 def _find_row_ids_with_error(connection: Connection, substring: str, window: range) -> set[int]:
-    """Search the current errors (`outbox_parked`) and the earlier ones (`outbox_attempt` and `outbox_replay`)."""
+    """Search the current errors (`outbox_parked`) and the earlier ones (`outbox_attempt` and `outbox_repair`)."""
 
     def search(table: Table, index: str) -> Select[Any]:
         conditions = in_range(table.c.id, window), table.c.error.contains(substring, autoescape=True)
@@ -137,7 +137,7 @@ def _find_row_ids_with_error(connection: Connection, substring: str, window: ran
     query = union_all(
         search(outbox_parked, "outbox_parked_state").where(outbox_parked.c.state.in_(PARKED_STATES)),
         search(outbox_attempt, "PRIMARY"),
-        search(outbox_replay, "outbox_replay_event"),
+        search(outbox_repair, "outbox_repair_event"),
     )
     return set(connection.scalars(query))
 
@@ -284,15 +284,16 @@ class FailedAttempt(NamedTuple):
     error: str
 
 
-class ReplayRecord(NamedTuple):
-    """Records that an operator replayed, discarded or requeued an event.
+class RepairRecord(NamedTuple):
+    """An operator's action on an event, such as a replay or a discard.
 
     `attempts` and `error` describe the failure that preceded the action.
     """
 
     destination_no: int
-    replayed_at: datetime
-    replayed_by: str
+    action: str
+    acted_at: datetime
+    acted_by: str
     reason: str
     attempts: int
     error: str
@@ -321,14 +322,12 @@ def read_attempts(connection: Connection, row_id: int) -> list[FailedAttempt]:
     return [FailedAttempt(*row)._replace(attempted_at=clock.aware(row.attempted_at)) for row in rows]
 
 
-def read_replays(connection: Connection, row_id: int, limit: int | None = _MAX_HISTORY_ROWS) -> list[ReplayRecord]:
-    """Return the event's last `limit` replays, discards and requeues, oldest first."""
-    columns = outbox_replay.c
-    query = select(*columns[ReplayRecord._fields]).where(columns.id == row_id)
-    rows = reversed(
-        connection.execute(query.order_by(columns.replayed_at.desc(), columns.seq.desc()).limit(limit)).all()
-    )
-    return [ReplayRecord(*row)._replace(replayed_at=clock.aware(row.replayed_at)) for row in rows]
+def read_repairs(connection: Connection, row_id: int, limit: int | None = _MAX_HISTORY_ROWS) -> list[RepairRecord]:
+    """Return the operators' last `limit` actions on the event, oldest first."""
+    columns = outbox_repair.c
+    query = select(*columns[RepairRecord._fields]).where(columns.id == row_id)
+    rows = reversed(connection.execute(query.order_by(columns.acted_at.desc(), columns.seq.desc()).limit(limit)).all())
+    return [RepairRecord(*row)._replace(acted_at=clock.aware(row.acted_at)) for row in rows]
 
 
 def read_archived_at(connection: Connection, event_id: str) -> datetime | None:

@@ -109,7 +109,7 @@ def count_deliveries(connection: Connection, max_receipts: int = 1_000_000) -> D
 def count_published(connection: Connection, max_receipts: int) -> int:
     """Count the published deliveries. If there are more than `max_receipts`, use the server's row estimate.
 
-    Events that were published from the transaction log are recorded as ID ranges in `outbox_range`, and also count.
+    Events published from the transaction log are recorded as ID ranges in `outbox_receipt_range`, and also count.
     """
     query = text(f"SELECT COUNT(*) FROM (SELECT id FROM outbox_receipt LIMIT {max_receipts + 1}) r")
     receipts = int(connection.execute(query).scalar_one())

@@ -17,7 +17,7 @@ from pillarbox.db import clock
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import with_index
 from pillarbox.db.inspection import has_table
-from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_replay
+from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_repair
 from pillarbox.errors import UnknownEventTypeError
 from pillarbox.inbox import heartbeats
 from pillarbox.inbox.parking import STATES
@@ -137,7 +137,7 @@ def _read_last_success(connection: Connection, consumer: str, now: datetime) -> 
 
 def find_event(connection: Connection, event_id: str) -> tuple[list[ParkedRow], list[ActionRow]]:
     """Return the event's row for each consumer that has parked it, and the operators' latest actions on it."""
-    replay = inbox_replay.c
+    replay = inbox_repair.c
     query = select(*replay[ActionRow._fields]).where(replay.event_id == event_id)
     rows = connection.execute(query.order_by(replay.seq.desc()).limit(_MAX_ACTIONS)).all()
     actions = [ActionRow._make((*columns, aware(acted_at))) for *columns, acted_at in reversed(rows)]

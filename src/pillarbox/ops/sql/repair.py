@@ -1,4 +1,4 @@
-"""Replay, discard, skip and requeue deliveries in the caller's transaction. Each change is recorded in `outbox_replay`.
+"""Replay, discard, skip and requeue deliveries in the caller's transaction. Each change is recorded in `outbox_repair`.
 
 A delivery is one event for one destination. It is an orphan if it is neither queued nor published. A published
 delivery has a receipt (a row of `outbox_receipt`).
@@ -14,7 +14,7 @@ discarding or requeuing a head releases its hold. The relay publishes a replayed
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from sqlalchemy import Connection, bindparam, delete, insert, or_, select, text, update
 
@@ -27,7 +27,7 @@ from pillarbox.db.schema import (
     outbox_event,
     outbox_parked,
     outbox_receipt,
-    outbox_replay,
+    outbox_repair,
     sanitize_text,
 )
 from pillarbox.errors import ConfigError
@@ -40,18 +40,7 @@ from pillarbox.outbox.cancel import CancelResult, cancel_scheduled
 from pillarbox.outbox.sql.insert import ConnectionExecutor
 from pillarbox.relay.store import OrderingKey
 
-# In outbox_replay, these prefixes of the reason distinguish the other actions from replays.
-DISCARDED_PREFIX: Final = "discarded: "
-REQUEUED_PREFIX: Final = "requeued: "
-REDIRECTED_PREFIX: Final = "redirected: "
-CANCELED_PREFIX: Final = "canceled: "
-ACTIONS_BY_PREFIX: Final = {
-    DISCARDED_PREFIX: "discard",
-    REQUEUED_PREFIX: "requeue",
-    REDIRECTED_PREFIX: "redirect",
-    CANCELED_PREFIX: "cancel",
-    "": "replay",
-}
+RepairAction = Literal["replay", "discard", "requeue", "redirect", "cancel"]
 
 _ORPHAN_ERROR: Final = "orphan: the event was not queued and had no receipt (rows deleted by hand?)"
 _PRIMARY_KEY: Final = ("partition_no", "key_hash", "id", "destination_no")
@@ -64,10 +53,12 @@ def check_operator_name(by: str) -> None:
         raise ConfigError("The operator's name (`by`) must have 1 to 255 characters.", fix="Pass by='name'.")
 
 
-def write_audit_records(connection: Connection, rows: Sequence[Mapping[str, object]], by: str, reason: str) -> None:
-    """Insert rows that have the keys `id`, `destination_no`, `attempts` and `error` into `outbox_replay`."""
-    common = {"replayed_by": sanitize_text(by), "reason": sanitize_text(reason)}
-    connection.execute(insert(outbox_replay).values(replayed_at=text(clock.now(connection)), **common), rows)
+def write_audit_records(
+    connection: Connection, rows: Sequence[Mapping[str, object]], action: RepairAction, by: str, reason: str
+) -> None:
+    """Insert rows that have the keys `id`, `destination_no`, `attempts` and `error` into `outbox_repair`."""
+    common = {"action": action, "acted_by": sanitize_text(by), "reason": sanitize_text(reason)}
+    connection.execute(insert(outbox_repair).values(acted_at=text(clock.now(connection)), **common), rows)
 
 
 # Dead letters
@@ -90,7 +81,9 @@ def replay_rows(connection: Connection, rows: Sequence[DeadLetterRow], *, by: st
     """Replay the rows that have not changed since they were read, and return their number."""
     rows = [row for row in rows if row.event_id is not None]
     now = text(clock.now(connection))
-    return _update_dead_rows(connection, rows, by, reason, state="RETRY", due_at=now, attempts=0, isolated_attempts=0)
+    return _update_dead_rows(
+        connection, rows, "replay", by, reason, state="RETRY", due_at=now, attempts=0, isolated_attempts=0
+    )
 
 
 def discard(connection: Connection, names: Sequence[str], *, by: str, reason: str) -> int:
@@ -109,7 +102,7 @@ def discard(connection: Connection, names: Sequence[str], *, by: str, reason: st
 
 def discard_rows(connection: Connection, rows: Sequence[DeadLetterRow], *, by: str, reason: str) -> int:
     """Discard the rows that have not changed since they were read, and return their number."""
-    return _update_dead_rows(connection, rows, by, DISCARDED_PREFIX + reason, state="DISCARDED", due_at=None)
+    return _update_dead_rows(connection, rows, "discard", by, reason, state="DISCARDED", due_at=None)
 
 
 def ordering_key_of(row: DeadLetterRow) -> OrderingKey:
@@ -118,7 +111,7 @@ def ordering_key_of(row: DeadLetterRow) -> OrderingKey:
 
 
 def _update_dead_rows(
-    connection: Connection, rows: Sequence[DeadLetterRow], by: str, reason: str, **values: Any
+    connection: Connection, rows: Sequence[DeadLetterRow], action: RepairAction, by: str, reason: str, **values: Any
 ) -> int:
     """Set `values` on the rows that are unchanged, audit the change, and release their holds. Return their number."""
     statement = (
@@ -135,7 +128,7 @@ def _update_dead_rows(
             {"id": row.id, "destination_no": row.destination_no, "attempts": row.attempts, "error": row.error}
             for row in locked
         ]
-        write_audit_records(connection, audit_rows, by, reason)
+        write_audit_records(connection, audit_rows, action, by, reason)
         parameters = [
             {f"key_{name}": getattr(row, name) for name in _PRIMARY_KEY}
             | {"new_destination_hash": ordering_key_of(row).destination_hash}
@@ -206,7 +199,7 @@ def skip_heads(connection: Connection, keys: Sequence[OrderingKey], *, by: str, 
         )
         query = select(_parked.id, _parked.destination_no, _parked.attempts, _parked.error).where(*is_head)
         if rows := [dict(row) for row in connection.execute(query.with_for_update()).mappings()]:
-            write_audit_records(connection, rows, by, DISCARDED_PREFIX + reason)
+            write_audit_records(connection, rows, "discard", by, reason)
             discarded = {"state": "DISCARDED", "due_at": None, "destination_hash": key.destination_hash}
             connection.execute(update(outbox_parked).where(*is_head).values(discarded))
     return holds.release(connection, heads)
@@ -226,7 +219,7 @@ def cancel(connection: Connection, event_id: str, *, by: str, reason: str) -> Ca
         if state == "SCHEDULED"
     ]
     if result and rows:
-        write_audit_records(connection, rows, by, CANCELED_PREFIX + reason)
+        write_audit_records(connection, rows, "cancel", by, reason)
     return result
 
 
@@ -245,7 +238,7 @@ def requeue_deliveries(connection: Connection, deliveries: Sequence[DeliveryStat
     if unchanged := [delivery for delivery in current if delivery in expected and not delivery.event.is_erased]:
         insert_parked(connection, unchanged, partitions, state="RETRY", due_at=text(clock.now(connection)))
         _delete_receipts(connection, unchanged)
-        write_audit_records(connection, [*map(_build_failure_columns, unchanged)], by, REQUEUED_PREFIX + reason)
+        write_audit_records(connection, [*map(_build_failure_columns, unchanged)], "requeue", by, reason)
         keys_and_ids = [(_delivery_ordering_key(delivery, partitions), delivery.event.id) for delivery in unchanged]
         holds.release_by_head(connection, heads, keys_and_ids)
     return len(unchanged)
@@ -276,8 +269,8 @@ def _delete_receipts(connection: Connection, deliveries: Sequence[DeliveryState]
     published = [delivery for delivery in deliveries if delivery.state == "SENT"]
     if not published:
         return
-    # A row of outbox_range stands for the receipts of consecutive events, and a single event cannot be removed from it.
-    # So first replace the row with individual receipts.
+    # A row of outbox_receipt_range stands for the receipts of consecutive events, and a single event cannot be
+    # removed from it. So first replace the row with individual receipts.
     for first_id, last_id in group_ids(sorted(delivery.event.id for delivery in published), gap=MAX_RANGE_LENGTH):
         after: int | None = first_id - 1
         while after is not None and after < last_id:

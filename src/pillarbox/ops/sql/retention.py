@@ -6,10 +6,11 @@ from typing import Final
 
 from sqlalchemy import Connection, text
 
-from pillarbox.db import clock, incidents
+from pillarbox.db import clock
 from pillarbox.db.inspection import has_table
+from pillarbox.db.outbox_state import read_state
 from pillarbox.ops.facts import RetentionFacts
-from pillarbox.retention.inbox_pruner import DEFAULT_KEEP, FORCED_PRUNE, REDELIVERY_WINDOW
+from pillarbox.retention.inbox_pruner import DEFAULT_KEEP, REDELIVERY_WINDOW
 from pillarbox.retention.policy import RetentionPeriods
 
 SAMPLE_SIZE: Final = 1_000
@@ -17,9 +18,8 @@ SAMPLE_SIZE: Final = 1_000
 
 def read_retention(connection: Connection) -> RetentionFacts:
     """Return the period and the error that the latest pruner recorded, and the age of the oldest published event."""
-    for recorded in incidents.newest(connection, incidents.RETENTION, 1):
-        return RetentionFacts(float(recorded.subject), recorded.body, oldest_prunable_age(connection))
-    return RetentionFacts(RetentionPeriods().sent, "", oldest_prunable_age(connection))
+    keep, error = read_state(connection, "retention_seconds", "pruning_error") or (RetentionPeriods().sent, "")
+    return RetentionFacts(keep, error, oldest_prunable_age(connection))
 
 
 def read_unpruned_inbox_age(connection: Connection) -> float | None:
@@ -34,15 +34,15 @@ def read_unpruned_inbox_age(connection: Connection) -> float | None:
     if oldest is None or oldest < 2 * DEFAULT_KEEP:
         return None
     since = clock.after(connection, str(-DEFAULT_KEEP))
-    sql = f"SELECT 1 FROM inbox_resolution WHERE verdict = 'prune' AND resolved_at > {since} LIMIT 1"
+    sql = f"SELECT 1 FROM inbox_audit WHERE action = 'prune' AND acted_at > {since} LIMIT 1"
     return None if connection.scalar(text(sql)) else float(oldest)
 
 
 def has_forced_prune(connection: Connection) -> bool:
     """Return whether inbox records were pruned with `--force` so recently that their events may be delivered again."""
     since = clock.after(connection, str(-REDELIVERY_WINDOW))
-    sql = f"SELECT 1 FROM inbox_resolution WHERE resolved_at > {since} AND reason = :reason LIMIT 1"
-    return bool(connection.scalar(text(sql), {"reason": FORCED_PRUNE}))
+    sql = f"SELECT 1 FROM inbox_audit WHERE action = 'prune' AND acted_at > {since} AND forced LIMIT 1"
+    return bool(connection.scalar(text(sql)))
 
 
 def oldest_prunable_age(connection: Connection) -> float | None:
@@ -57,9 +57,10 @@ def oldest_prunable_age(connection: Connection) -> float | None:
         " WHERE r.id < (SELECT MAX(id) FROM outbox_event) AND (SELECT COUNT(*) FROM outbox_parked p"
         " WHERE p.state IN ('DEAD', 'DISCARDED', 'HELD', 'RETRY', 'CANCELED') AND p.id = r.id) = 0"
     )
-    # A row of `outbox_range` is one receipt for consecutive events that were published from the transaction log.
+    # A row of `outbox_receipt_range` is one receipt for consecutive events published from the transaction log.
     oldest_range = (
-        f"SELECT {clock.age(connection, 'sent_at')} FROM (SELECT * FROM outbox_range ORDER BY last_id LIMIT 1) r"
+        f"SELECT {clock.age(connection, 'sent_at')}"
+        " FROM (SELECT * FROM outbox_receipt_range ORDER BY last_id LIMIT 1) r"
         " WHERE (SELECT MIN(id) FROM outbox_event WHERE id BETWEEN r.first_id AND r.last_id)"
         " < (SELECT MAX(id) FROM outbox_event)"
     )

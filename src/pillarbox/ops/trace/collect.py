@@ -63,7 +63,7 @@ class OutboxRecord:
     content: events.EventContent | None
     deliveries: tuple[DeliveryState, ...]
     attempts: tuple[events.FailedAttempt, ...]
-    replays: tuple[events.ReplayRecord, ...]
+    repairs: tuple[events.RepairRecord, ...]
     neighbors: tuple[DeliveryState, ...]
     by_debezium: bool = False
 
@@ -138,7 +138,7 @@ def _read_outbox(connection: Connection, name: str, event_id: str) -> TraceFacts
         content=events.read_content(connection, event.id),
         deliveries=tuple(deliveries),
         attempts=tuple(events.read_attempts(connection, event.id)),
-        replays=tuple(events.read_replays(connection, event.id)),
+        repairs=tuple(events.read_repairs(connection, event.id)),
         neighbors=() if event.key is None else tuple(read_deliveries(connection, _with_neighbors(connection, event))),
         by_debezium=read_mode(connection) == modes.DEBEZIUM,
     )

@@ -17,7 +17,6 @@ from pillarbox.i18n import gettext
 from pillarbox.ops.sql.deliveries import DeliveryState
 from pillarbox.ops.sql.inbox import IN_DOUBT_STATES
 from pillarbox.ops.sql.parked_health import ParkedRow
-from pillarbox.ops.sql.repair import CANCELED_PREFIX, DISCARDED_PREFIX, REDIRECTED_PREFIX, REQUEUED_PREFIX
 from pillarbox.ops.systems import format_consumer_options
 from pillarbox.ops.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
 
@@ -220,20 +219,17 @@ def _outbox_steps(outbox: OutboxRecord) -> list[Step]:
         else:
             description = gettext("rejected by {to} (relay {relay})", to=destination, relay=attempt.relay)
         history.append(Step(attempt.attempted_at, outbox.name, description, attempt.error, "bad"))
-    for action in outbox.replays:
-        destination, user = destination_names.get(action.destination_no), action.replayed_by
-        if action.reason.startswith(DISCARDED_PREFIX):
-            prefix, description = DISCARDED_PREFIX, gettext("discarded for {to} by {user}", to=destination, user=user)
-        elif action.reason.startswith(REQUEUED_PREFIX):
-            prefix, description = REQUEUED_PREFIX, gettext("requeued for {to} by {user}", to=destination, user=user)
-        elif action.reason.startswith(REDIRECTED_PREFIX):
-            prefix, description = REDIRECTED_PREFIX, gettext("redirected to {to} by {user}", to=destination, user=user)
-        elif action.reason.startswith(CANCELED_PREFIX):
-            prefix, description = CANCELED_PREFIX, gettext("canceled for {to} by {user}", to=destination, user=user)
-        else:
-            prefix, description = "", gettext("replayed for {to} by {user}", to=destination, user=user)
-        detail = f"{action.reason.removeprefix(prefix)} (was: {action.error})"
-        history.append(Step(action.replayed_at, outbox.name, description, detail, "operator"))
+    for repair in outbox.repairs:
+        destination, user = destination_names.get(repair.destination_no), repair.acted_by
+        description = {
+            "replay": gettext("replayed for {to} by {user}", to=destination, user=user),
+            "discard": gettext("discarded for {to} by {user}", to=destination, user=user),
+            "requeue": gettext("requeued for {to} by {user}", to=destination, user=user),
+            "redirect": gettext("redirected to {to} by {user}", to=destination, user=user),
+            "cancel": gettext("canceled for {to} by {user}", to=destination, user=user),
+        }.get(repair.action, repair.action)
+        detail = f"{repair.reason} (was: {repair.error})"
+        history.append(Step(repair.acted_at, outbox.name, description, detail, "operator"))
     added = gettext("{type} added and committed, row {row}", type=event.event_type, row=event.id)
     current_steps = [_delivery_step(delivery, outbox.name) for delivery in outbox.deliveries]
     return [Step(event.recorded_at, outbox.name, added), *_sort_by_time(history), *current_steps]

@@ -1,6 +1,6 @@
 """Records which broker an outbox publishes to, and decides whether a relay's broker is the same one.
 
-The record is one row of `outbox_incident`, a table that otherwise stores problems and audit entries for operators.
+The record is stored in `outbox_state`.
 """
 
 from __future__ import annotations
@@ -13,17 +13,18 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, select, text
 
 from pillarbox.brokers.publishing import BrokerIdentity
-from pillarbox.db import clock, incidents
-from pillarbox.db.dialects import dialect_of
+from pillarbox.db import incidents
+from pillarbox.db.audit_log import Action
+from pillarbox.db.outbox_state import write_state
 from pillarbox.db.persistent_connection import Database
-from pillarbox.db.schema import outbox_incident, outbox_partition
+from pillarbox.db.schema import outbox_partition, outbox_state
 from pillarbox.errors import BrokerMismatchError
 from pillarbox.logs import get_logger
 from pillarbox.relay.polling.leases import NO_OWNER, Registration
 
 log = get_logger("pillarbox.db")
 
-_SELECT_RECORD: Final = select(outbox_incident.c.body).where(outbox_incident.c.incident_id == incidents.BROKER)
+_COLUMNS: Final = tuple(f"broker_{name}" for name in (*BrokerIdentity._fields, "previous_ids"))
 _MAX_LIST_LENGTH: Final = 32  # The record keeps at most this many addresses, and this many previous cluster IDs.
 _LOOPBACK: Final = ("localhost:", "127.", "[::1]:")
 
@@ -107,7 +108,7 @@ class DatabaseBrokerRegistry:
     def check(self, broker: BrokerIdentity, *, connected: bool) -> None:
         """If the broker is not the recorded one, put this relay on standby and raise BrokerMismatchError."""
         try:
-            record = self._database.read(lambda connection: _decode(connection.scalar(_SELECT_RECORD)))
+            record = self._database.read(_read_record)
             if check_broker(record, broker, connected=connected) != record:
                 self._database.write(partial(self._update, broker=broker))
         except BrokerMismatchError:
@@ -121,19 +122,19 @@ class DatabaseBrokerRegistry:
     def _update(self, connection: Connection, broker: BrokerIdentity) -> None:
         """Repeat the check under a lock: another relay may have written the record since it was read."""
         relay_id = self._registration.relay_id
-        old = _lock_record(connection, relay_id)
+        old = _lock_record(connection)
         new = check_broker(old, broker, connected=True)
         assert new is not None
-        _write_record(connection, new, relay_id)
+        _write_record(connection, new)
         if old is not None and new.previous_ids != old.previous_ids:
             change = f"expected {old.broker}, found {broker}"
-            incidents.write(connection, incidents.BROKER_CHANGED, by=relay_id, body=change)
+            incidents.write(connection, incidents.BROKER_CHANGED, by=relay_id, detail=change)
             log.warning("the broker's identity has changed (%s); see `pillarbox runbook broker-changed`", change)
 
 
 def read_broker(connection: Connection) -> BrokerIdentity | None:
     """Return the broker that the outbox publishes to, or None if no relay has connected to one yet."""
-    record = _decode(connection.scalar(_SELECT_RECORD))
+    record = _read_record(connection)
     return record.broker if record else None
 
 
@@ -146,38 +147,31 @@ def switch_broker(connection: Connection, broker: BrokerIdentity, *, by: str, re
     partitions = outbox_partition.c.partition_no
     connection.execute(select(partitions).order_by(partitions).with_for_update()).all()
     connection.execute(text(f"UPDATE outbox_partition SET {NO_OWNER}, in_flight_max_id = 0"))
-    old = _lock_record(connection, by)
-    _write_record(connection, BrokerRecord(broker), by)
-    entry = {"action": "switch-broker", "reason": reason, "count": 1, "detail": f"was {old.broker}" if old else ""}
-    incidents.write(connection, incidents.ACTION, by=by, subject=str(broker), body=json.dumps(entry))
+    old = _lock_record(connection)
+    _write_record(connection, BrokerRecord(broker))
+    Action("switch-broker", str(broker), by, reason).record(connection, 1, detail=f"was {old.broker}" if old else None)
     return old.broker if old else None
 
 
-def _lock_record(connection: Connection, by: str) -> BrokerRecord | None:
-    """Lock and return the record. An empty row is inserted first, because a missing row cannot be locked."""
-    insert = (
-        "INSERT INTO outbox_incident (incident_id, kind, reported_at, reported_by, subject, body, first_id, last_id)"
-        f" VALUES (:name, :name, {clock.now(connection)}, :by, '', '', 0, 0)"
-    )
-    on_conflict = dialect_of(connection).on_conflict_ignore("first_id")
-    connection.execute(text(f"{insert}{on_conflict}"), {"name": incidents.BROKER, "by": by[:255]})
-    return _decode(connection.scalar(_SELECT_RECORD.with_for_update()))
+def _lock_record(connection: Connection) -> BrokerRecord | None:
+    write_state(connection)  # This locks the row, and creates it if it is missing.
+    return _read_record(connection, lock=True)
 
 
-def _write_record(connection: Connection, record: BrokerRecord, by: str) -> None:
-    body = json.dumps({**record.broker._asdict(), "previous_ids": record.previous_ids})
-    incidents.write(
-        connection, incidents.BROKER, by=by, subject=str(record.broker), body=body, incident_id=incidents.BROKER
-    )
+def _write_record(connection: Connection, record: BrokerRecord) -> None:
+    kind, addresses, *identity = record.broker
+    values = kind, json.dumps(addresses), *identity, json.dumps(record.previous_ids)
+    write_state(connection, **dict(zip(_COLUMNS, values, strict=True)))
 
 
-def _decode(body: str | None) -> BrokerRecord | None:
-    if not body:
+def _read_record(connection: Connection, *, lock: bool = False) -> BrokerRecord | None:
+    query = select(*outbox_state.c[_COLUMNS]).where(outbox_state.c.broker_type.is_not(None))
+    if (row := connection.execute(query.with_for_update() if lock else query).first()) is None:
         return None
+    kind, addresses, *identity, previous_ids = row
     try:
-        fields = json.loads(body)
-        broker = BrokerIdentity(*(fields[name] for name in BrokerIdentity._fields))
-        return BrokerRecord(broker._replace(addresses=tuple(broker.addresses)), tuple(fields["previous_ids"]))
-    except (ValueError, KeyError, TypeError):
+        broker = BrokerIdentity(kind, tuple(json.loads(addresses)), *identity)
+        return BrokerRecord(broker, tuple(json.loads(previous_ids)))
+    except (ValueError, TypeError):
         # No broker matches this record, so relays refuse to publish until `switch-broker` replaces it.
-        return BrokerRecord(BrokerIdentity("a broker whose record in outbox_incident is damaged"))
+        return BrokerRecord(BrokerIdentity("a broker whose record in outbox_state is damaged"))

@@ -71,7 +71,7 @@ class Registration:
             f" VALUES (:relay, {dialect.now_plus(f'{seconds:f}')}, {seconds * 1000:.0f}, TRUE, :version, :host,"
             f" {dialect.now})"
         )
-        connection.execute(text(sql), {"relay": self.relay_id, "version": self.version[:32], "host": self.host[:255]})
+        connection.execute(text(sql), {"relay": self.relay_id, "version": self.version[:64], "host": self.host[:255]})
 
     def renew_existing(self, connection: Connection, seconds: float) -> bool:
         """Extend the registration with one statement, which needs no transaction. Return False if it is missing."""

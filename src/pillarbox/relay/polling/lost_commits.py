@@ -164,8 +164,8 @@ class RewindDetector:
             f" AND NOT EXISTS (SELECT 1 FROM outbox_receipt WHERE {is_delivery})"
         )
         # A replay by an operator also queues the event again, but is not a rewind. The check is a separate query, so
-        # that outbox_replay is read only in the rare case that the first query finds a row.
-        was_replayed = f"SELECT 1 FROM outbox_replay WHERE {is_delivery}"
+        # that outbox_repair is read only in the rare case that the first query finds a row.
+        was_replayed = f"SELECT 1 FROM outbox_repair WHERE {is_delivery}"
         return bool(fetch(connection, is_ready_again)) and not fetch(connection, was_replayed)
 
 
@@ -179,15 +179,15 @@ def report_rewind(connection: Connection, lost: SeenEvent, relay_id: str) -> Non
     survivor = _read_newest_survivor(connection, lost)
     first_lost_id = survivor.id + 1 if survivor else 1
     if first_lost_id <= lost.row_id:
-        body = f"read event {lost.event_id} from row {lost.row_id}, which no longer contains it"
+        detail = f"read event {lost.event_id} from row {lost.row_id}, which no longer contains it"
     else:
-        body = f"cannot find the last receipt that it wrote; events up to row {lost.row_id} are published again"
+        detail = f"cannot find the last receipt that it wrote; events up to row {lost.row_id} are published again"
     incidents.write(
         connection,
         incidents.DATABASE_REWOUND,
         by=relay_id,
-        subject=clock.aware(survivor.recorded_at).isoformat() if survivor else "",
-        body=body,
+        affected_since=clock.aware(survivor.recorded_at) if survivor else None,
+        detail=detail,
         ids=(first_lost_id, lost.row_id),
         incident_id=f"lost-{lost.event_id}",
     )

@@ -125,7 +125,7 @@ def test_an_interrupted_install_is_completed_by_the_next_one(engine: Engine) -> 
     with engine.begin() as connection:
         connection.execute(text("DROP VIEW outbox_status"))
         connection.execute(text("DROP TABLE outbox_meta"))
-        connection.execute(text("DROP TABLE outbox_replay"))
+        connection.execute(text("DROP TABLE outbox_repair"))
         on_table = " ON outbox_parked" if engine.dialect.name == "mysql" else ""
         connection.execute(text(f"DROP INDEX outbox_parked_state{on_table}"))
         connection.execute(text("DELETE FROM outbox_alembic"))

@@ -322,7 +322,10 @@ def test_an_install_or_migration_killed_at_any_statement_is_completed_by_the_nex
     assert schema_differences(engine) == []
     assert scalar(engine, "SELECT count(*) FROM outbox_partition") == 16
     assert kill_at_each_statement(engine, lambda: install(engine, ["inbox"])) > 3
-    assert [index["name"] for index in inspect(engine).get_indexes("inbox_resolution")] == ["inbox_resolution_effect"]
+    assert {index["name"] for index in inspect(engine).get_indexes("inbox_audit")} == {
+        "inbox_audit_effect",
+        "inbox_audit_time",
+    }
     insert_unfinished_events(engine)
     add_second_revision(monkeypatch, tmp_path)
     assert kill_at_each_statement(engine, lambda: install(engine, ["outbox"])) > 2

@@ -6,6 +6,7 @@ from pillarbox import install
 from pillarbox.db import clock, incidents
 from pillarbox.inbox import heartbeats
 from pillarbox.ops.sql.facts import read_relays
+from pillarbox.ops.status import Monitor, acknowledge
 from pillarbox.relay.store import Span
 from pillarbox_lab.conformance.store_harness import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
@@ -78,10 +79,13 @@ def test_the_heartbeat_of_a_dead_consumer_does_not_look_recent(outbox: SqlOutbox
 
 def test_an_incident_and_its_resolution_keep_their_order(outbox: SqlOutbox) -> None:
     """Otherwise an earlier resolution would hide a new loss of data."""
-    kinds = [incidents.DATABASE_REWOUND, incidents.SETTLED]
-    for kind in kinds * 2:
+    cause = incidents.DATABASE_REWOUND
+    stored_times: dict[str, tuple[str, ...]] = {"outbox_incident": ("reported_at",), "outbox_audit": ("acted_at",)}
+    for is_closing in (False, True, False, True):
         with outbox.engine.begin() as connection:
-            incidents.write(connection, kind, by="test", subject=incidents.DATABASE_REWOUND)
-            written = incidents.newest_of_each(connection, kinds, 1)
-        assert max(written, key=lambda incident: incident.reported_at).kind == kind
-        set_clock_back(outbox, {"outbox_incident": ("reported_at",)})
+            if is_closing:
+                acknowledge(connection, cause, by="test", reason="handled", resolved=True)
+            else:
+                incidents.write(connection, cause, by="test")
+        assert bool(Monitor(outbox.engine).status().facts.open_incidents(cause)) != is_closing
+        set_clock_back(outbox, stored_times)

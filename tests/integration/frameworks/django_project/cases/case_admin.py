@@ -76,7 +76,7 @@ class Admin(TransactionTestCase):
         self.assertContains(self.client.post("/pillarbox/deadletter/", replay, follow=True), "1 of 1")
         relay_for(engines.standalone_engine("default"), "memory:").run(until_empty=True)
         assert column("SELECT status FROM outbox_status") == ["SENT", "SENT"]
-        assert column("SELECT replayed_by FROM outbox_replay") == ["ada"]
+        assert column("SELECT acted_by FROM outbox_repair") == ["ada"]
 
     @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
     def test_a_consumers_dead_letter_is_listed_without_its_error_and_replayed(self):
@@ -107,11 +107,11 @@ class Admin(TransactionTestCase):
 
         url, replay = "/pillarbox/parkedevent/?consumer=mailer", {"action": "replay", "_selected_action": "e-1"}
         self.client.post(url, replay)
-        assert column("SELECT acted_by FROM inbox_replay") == []
+        assert column("SELECT acted_by FROM inbox_repair") == []
         user.user_permissions.add(Permission.objects.get(codename="replay_deadletter"))
         self.assertContains(self.client.post(url, replay, follow=True), "1 of 1")
         assert column("SELECT state FROM inbox_parked ORDER BY consumer") == ["DEAD", "RETRY"]
-        assert column("SELECT acted_by FROM inbox_replay") == ["ada"]
+        assert column("SELECT acted_by FROM inbox_repair") == ["ada"]
 
     @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
     def test_payloads_and_headers_are_shown_only_through_the_dashboard(self):
@@ -177,4 +177,4 @@ class Admin(TransactionTestCase):
         form = "application/x-www-form-urlencoded"
         assert client.post(discard, "reason=test&number=1", form).status_code == 403
         assert client.post(discard, f"reason=test&number=1&ticket={ticket}", form).status_code == 303
-        assert column("SELECT replayed_by FROM outbox_replay") == ["ada"]
+        assert column("SELECT acted_by FROM outbox_repair") == ["ada"]

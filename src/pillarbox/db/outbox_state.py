@@ -1,0 +1,42 @@
+"""Read and write ``outbox_state``, the single row in which relays and pruners keep their shared state."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from sqlalchemy import Connection, Row, select
+
+from pillarbox.db import clock
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.schema import outbox_state
+
+
+class ScheduledRun(NamedTuple):
+    """When the latest run with ``--until-empty --interval`` ended, and that interval in seconds."""
+
+    ended_at: datetime
+    interval: float
+
+
+def read_state(connection: Connection, *names: str) -> Row[Any] | None:
+    """Return these columns, or None if the first of them has never been written."""
+    return connection.execute(select(*outbox_state.c[names]).where(outbox_state.c[names[0]].is_not(None))).first()
+
+
+def write_state(connection: Connection, **values: Any) -> None:
+    """Set these columns, and create the row if necessary. The row stays locked until the transaction ends."""
+    row = {"singleton": 1, **values}
+    connection.execute(
+        dialect_of(connection).upsert(outbox_state, [row], lambda new: {name: new[name] for name in row})
+    )
+
+
+def record_scheduled_run(connection: Connection, interval: float) -> None:
+    """Record that a scheduled run has just ended, and that the next one starts within ``interval`` seconds."""
+    write_state(connection, last_run_at=clock.read(connection), run_interval_seconds=interval)
+
+
+def read_scheduled_run(connection: Connection) -> ScheduledRun | None:
+    row = read_state(connection, "last_run_at", "run_interval_seconds")
+    return None if row is None else ScheduledRun(clock.aware(row.last_run_at), row.run_interval_seconds)
