@@ -15,7 +15,12 @@ from pillarbox.db import clock
 from pillarbox.db.audit_log import Action
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import AccessDeniedError, ArchiveFailedError, DatabaseUnavailableError, PillarboxError
+from pillarbox.errors import (
+    AccessDeniedError,
+    ArchiveFailedError,
+    DatabaseError,
+    PillarboxError,
+)
 from pillarbox.logs import get_logger
 from pillarbox.masking import mask_text
 from pillarbox.relay.health import RelayStats
@@ -119,7 +124,7 @@ class BackgroundPruner:
         if error:
             log.error("old events cannot be pruned, but publishing continues: %s", error)
         # If this write fails too, the next run repeats it. The relay's loop reports database outages.
-        with suppress(DatabaseUnavailableError):
+        with suppress(DatabaseError):
             record = partial(record_retention, keep=self._settings.keep.sent, error=error)
             Transactions(engine, tries=2).write(record)
             self._recorded_error = error
