@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
-from sqlalchemy import Connection, Row, delete, insert, select, text, update
+from sqlalchemy import Connection, delete, insert, select, text, update
 
 from pillarbox.db import clock
 from pillarbox.db.backlog import combine_selects
@@ -107,6 +107,6 @@ def remove(connection: Connection, incident_id: str) -> None:
     connection.execute(delete(outbox_incident).where(outbox_incident.c.incident_id == incident_id))
 
 
-def _to_incident(row: Row[Any]) -> Incident:
+def _to_incident(row: Any) -> Incident:
     affected_since = row.affected_since and clock.aware(row.affected_since)
     return Incident(*row)._replace(reported_at=clock.aware(row.reported_at), affected_since=affected_since)

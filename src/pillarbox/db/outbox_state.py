@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from sqlalchemy import Connection, Row, select
+from sqlalchemy import Connection, select
 
 from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
@@ -19,9 +19,10 @@ class ScheduledRun(NamedTuple):
     interval: float
 
 
-def read_state(connection: Connection, *names: str) -> Row[Any] | None:
+def read_state(connection: Connection, *names: str) -> tuple[Any, ...] | None:
     """Return these columns, or None if the first of them has never been written."""
-    return connection.execute(select(*outbox_state.c[names]).where(outbox_state.c[names[0]].is_not(None))).first()
+    row = connection.execute(select(*outbox_state.c[names]).where(outbox_state.c[names[0]].is_not(None))).first()
+    return None if row is None else tuple(row)
 
 
 def write_state(connection: Connection, **values: Any) -> None:
@@ -39,4 +40,4 @@ def record_scheduled_run(connection: Connection, interval: float) -> None:
 
 def read_scheduled_run(connection: Connection) -> ScheduledRun | None:
     row = read_state(connection, "last_run_at", "run_interval_seconds")
-    return None if row is None else ScheduledRun(clock.aware(row.last_run_at), row.run_interval_seconds)
+    return None if row is None else ScheduledRun(clock.aware(row[0]), row[1])

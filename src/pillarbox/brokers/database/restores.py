@@ -41,7 +41,8 @@ class RestoreDetector:
         # Get the expected number first. Another relay or thread may be raising both numbers.
         if (expected := self._expected) is None:
             row = self.outbox.read(lambda connection: read_state(connection, "broker_database", "broker_messages"))
-            expected = row.broker_messages if row and row.broker_database == self.broker_name else 0
+            name, count = row or (None, 0)
+            expected = count if name == self.broker_name else 0
         published = int(self._broker.query("SELECT SUM(next_offset) FROM outbox_broker_partition")[0][0] or 0)
         if published < expected:
             lost = counted(expected - published, "message")

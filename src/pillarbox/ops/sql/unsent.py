@@ -108,5 +108,5 @@ def discard_waiting(connection: Connection, event_ids: Sequence[str], *, by: str
         for event, destination_no, state, _, _, error, *_ in waiting
     ]
     if history:
-        repair.write_audit_records(connection, history, by, repair.DISCARDED_PREFIX + reason)
+        repair.write_audit_records(connection, history, "discard", by, reason)
     return sorted({delivery.event.event_id for delivery in waiting})

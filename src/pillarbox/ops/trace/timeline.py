@@ -227,7 +227,7 @@ def _outbox_steps(outbox: OutboxRecord) -> list[Step]:
             "requeue": gettext("requeued for {to} by {user}", to=destination, user=user),
             "redirect": gettext("redirected to {to} by {user}", to=destination, user=user),
             "cancel": gettext("canceled for {to} by {user}", to=destination, user=user),
-        }.get(repair.action, repair.action)
+        }[repair.action]
         detail = f"{repair.reason} (was: {repair.error})"
         history.append(Step(repair.acted_at, outbox.name, description, detail, "operator"))
     added = gettext("{type} added and committed, row {row}", type=event.event_type, row=event.id)
