@@ -26,7 +26,7 @@ LOG_RECOVERED: Final = "log-recovered"
 BROKER_CHANGED: Final = "broker-changed"
 """The broker at the recorded address reported a new cluster ID, or the database broker has lost messages."""
 DEBEZIUM_SKIPPED: Final = "debezium-skipped"
-"""`pillarbox debezium settle` did not find some events in Kafka."""
+"""`pillarbox debezium confirm` did not find some events in Kafka."""
 
 
 class Incident(NamedTuple):

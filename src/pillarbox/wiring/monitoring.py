@@ -41,7 +41,7 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
 def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
     """Read the backlog for the metrics, on a new connection.
 
-    If the database is unavailable, do not raise. Return an empty backlog with a finding (a diagnosed problem).
+    If the database is unavailable, do not raise. Return an empty backlog with a finding.
     """
     from pillarbox.ops.diagnose.database import diagnose_database_error
     from pillarbox.ops.facts import Backlog
@@ -50,4 +50,4 @@ def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog
         with open_monitor(config, inboxes) as monitor:
             return monitor.backlog()
     except DatabaseError as error:
-        return Backlog({}, {}, None, 0, 0, findings=[diagnose_database_error(str(error))])
+        return Backlog({}, {}, None, 0, 0, findings=[diagnose_database_error(error)])
