@@ -7,8 +7,8 @@ import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
-from dataclasses import asdict
 from datetime import datetime
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, overload
 from uuid import UUID
 
@@ -16,8 +16,8 @@ from sqlalchemy import URL, Engine, MetaData, make_url
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox import test_mode
-from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.publishing import Publisher
+from pillarbox.config import Config, load_in_application
 from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.background import BackgroundConsumers
 from pillarbox.consumer.consumer import runtime_of
@@ -30,14 +30,14 @@ from pillarbox.db.sessions import AsyncTarget, Target, is_async_target
 from pillarbox.errors import ConfigError, InvalidConsumerError
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event
-from pillarbox.events.limits import DEFAULT_RETENTION
 from pillarbox.flask import FlaskMiddleware
 from pillarbox.logs import get_logger
 from pillarbox.outbox import AsyncOutbox, CancelResult, Queued
 from pillarbox.outbox.drafts import Routes
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.wiring.brokers import install_broker, publisher_for
-from pillarbox.wiring.relays import relay_for
+from pillarbox.wiring.brokers import create_publisher, install_broker
+from pillarbox.wiring.relays import create_embedded_relay
+from pillarbox.wiring.settings import settings_from_arguments
 
 if TYPE_CHECKING:
     from pillarbox.litestar import PillarboxPlugin
@@ -51,6 +51,9 @@ class Pillarbox:
     """The outbox, relay and consumers of one application. This is the recommended way to use Pillarbox.
 
     Creating the object opens no connections, so you can create it at import time.
+
+    A setting that you do not pass comes from the ``PILLARBOX_*`` variables or ``pillarbox.toml``, and otherwise has
+    its default. They are read when the relay or a consumer starts. The table prefix always comes from the argument.
 
     In test mode (see `pillarbox.testing.enable_test_mode`), the relay and the consumers switch to the engine that
     the test uses to add events. A test can therefore replace the database, for example with ``dependency_overrides``.
@@ -66,8 +69,8 @@ class Pillarbox:
         run_consumers: Whether `lifespan` also runs this object's consumers, on background threads. In test mode, they
             run only if the relay does and the application has no ``dependency_overrides``. Defaults to False.
         relay_settings: The relay's settings. Defaults to ``RelaySettings()``.
-        retention: The relay deletes each event this many seconds after it was published. With None, it deletes
-            nothing. Defaults to 7 days.
+        retention: The relay deletes each event this long after it was published: seconds, or a duration such as
+            ``"30d"``. With None, it deletes nothing. Defaults to the setting ``retention.keep``, which is 7 days.
         options: Options for the broker's publisher, as in `pillarbox.relay_for`.
         table_prefix: A prefix for the table names. Defaults to no prefix.
         schema_registry: The URL of the schema registry that the relay and the consumers use. Defaults to none.
@@ -100,7 +103,7 @@ class Pillarbox:
         run_relay: bool | None = None,
         run_consumers: bool = False,
         relay_settings: RelaySettings | None = None,
-        retention: float | None = DEFAULT_RETENTION,
+        retention: float | str | EllipsisType | None = ...,
         options: Mapping[str, Any] | None = None,
         table_prefix: str = "",
         schema_registry: str | None = None,
@@ -126,7 +129,7 @@ class Pillarbox:
         self._relay_settings = relay_settings
         self._retention = retention
         self._options = options
-        self._webhooks = webhooks or {}
+        self._webhooks = webhooks
         self._table_prefix = table_prefix
         self._schema_registry = schema_registry
         self._async_outbox = AsyncOutbox(routes=routes, table_prefix=table_prefix, **outbox_options)
@@ -435,38 +438,27 @@ class Pillarbox:
         Returns:
             A publisher that is not connected yet.
         """
-        broker = bind(self.broker, lambda: self.database, self._table_prefix)
-        return publisher_for(broker, self._relay_settings or RelaySettings(), self._options)
+        return create_publisher(self._load_config(lambda: self.database))
 
-    def _command_settings(self, name: str) -> dict[str, Any]:
-        """Return the settings for ``pillarbox --app NAME``, where ``name`` is the import path of this object.
-
-        As in a configuration file, the engine and the publisher are given as import paths.
-        """
-        is_plain_url = isinstance(self.broker, str) and not self._options
-        settings, defaults = asdict(self._relay_settings or RelaySettings()), asdict(RelaySettings())
-        retention = {"by_relay": False} if self._retention is None else {"keep": self._retention}
-        return {
-            "database": f"{name}.database",
-            "broker": self.broker if is_plain_url else f"{name}.publisher",
-            "table_prefix": self._table_prefix,
-            "webhooks": self._webhooks,
-            "relay": {key: value for key, value in settings.items() if value != defaults[key]},
-            "retention": {} if self._retention == DEFAULT_RETENTION else retention,
-            **({"schema_registry": self._schema_registry} if self._schema_registry else {}),
-        }
-
-    def _start_relay(self, database: Database) -> None:
-        self._stop_relay()
-        relay = relay_for(
-            database,
-            self.publisher(),
+    def _settings(self) -> dict[str, Any]:
+        """Return this application's settings, for its relay and for ``pillarbox --app``."""
+        return settings_from_arguments(
+            self._configured_database if callable(self._database) else self._database,
+            self.broker,
             self._relay_settings,
+            options=self._options,
             webhooks=self._webhooks,
             retention=self._retention,
             table_prefix=self._table_prefix,
             schema_registry=self._schema_registry,
         )
+
+    def _load_config(self, database: Database | Callable[[], Database]) -> Config:
+        return load_in_application(self._settings() | {"database": database})
+
+    def _start_relay(self, database: Database) -> None:
+        self._stop_relay()
+        relay = create_embedded_relay(self._load_config(database))
         self.relay, self._relay_url = self._relay_stack.enter_context(relay.started()), url_of(database)
 
     def _stop_relay(self) -> None:

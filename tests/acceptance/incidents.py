@@ -37,7 +37,7 @@ from pillarbox.brokers.registry import make_publisher
 
 consumer = Consumer(
     "stock", database={database!r}, broker={broker!r}, sources=[{to!r}],
-    failures=FailurePolicy(retry=RetryPolicy(0.1, 0.1, 2)),
+    failures=FailurePolicy(retry=RetryPolicy(base=0.1, cap=0.1, max_attempts=2)),
 )
 
 @consumer.on("order.created")

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, install, relay_for
+from pillarbox.config import Config
 from pillarbox.db.engines import relay_engine
 from pillarbox.ops import dead_letters
 from pillarbox.ops.sql.dead_letters import DeadLetterFilter
-from pillarbox.wiring.databases import config_for, open_tables
+from pillarbox.wiring.databases import open_tables
 from tests.acceptance.incidents import until
 from tests.acceptance.processes import Finished, Inline
 from tests.acceptance.shop import Shop, parked_event
@@ -143,7 +144,7 @@ def test_holds_are_retried_released_and_skipped(shop: Shop, run: Run) -> None:
 
 def test_an_action_leaves_out_a_dead_letter_that_failed_after_the_confirmation(shop: Shop) -> None:
     shop.park(parked_event("a-1", "a", "KeyError: 1"), parked_event("b-1", "b", "KeyError: 1"))
-    with open_tables(config_for(shop.database), "inbox") as transactions:
+    with open_tables(Config(database=shop.database), "inbox") as transactions:
         letters = transactions.read(partial(dead_letters.take_snapshot, selection=DeadLetterFilter(), consumer="stock"))
         shop.execute("UPDATE inbox_parked SET failed_at = '2999-01-01 00:00:00.000' WHERE event_id = 'a-1'")
         assert dead_letters.discard(transactions, letters, by="ann", reason="spam") == 1

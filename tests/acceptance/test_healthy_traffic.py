@@ -14,7 +14,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from pillarbox.wiring.databases import config_for
+from pillarbox.config import Config
 from pillarbox.wiring.monitoring import open_monitor
 from tests.acceptance.pipeline import KAFKA, RABBITMQ, Pipeline
 from tests.acceptance.processes import Cli, Started
@@ -68,7 +68,7 @@ def test_bursts_and_rolling_restarts_raise_no_finding(pipeline: Pipeline, cli: C
                 processes.append(start(command))
         raise AssertionError("the cycle is endless")
 
-    with ExitStack() as stack, open_monitor(config_for(shop.database, broker)) as monitor:
+    with ExitStack() as stack, open_monitor(Config(database=shop.database, broker=broker)) as monitor:
         processes = deque(map(start, commands))
         wait_until(
             lambda: [(c.instances, c.members) for c in monitor.status().facts.consumers] == [(2, 2)], 90, interval=1

@@ -27,7 +27,7 @@ from pillarbox import FailurePolicy, Pillarbox, Received, RetryPolicy
 pillarbox = Pillarbox(os.environ["DATABASE"], broker=os.environ["BROKER"])
 
 def add_consumer(name):
-    retry = RetryPolicy(base=0.1, cap=0.3, max_attempts=100_000)
+    retry = RetryPolicy(base=0.1, cap=0.3, max_attempts=30_000)
     failures = FailurePolicy(retry=retry, on_error={PermissionError: "dead_letter"})
 
     @pillarbox.consumer(name, sources=[os.environ["TOPIC"]], failures=failures).on("order.created")

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Event, FailurePolicy, Pillarbox, Received, RetryPolicy
 
 pillarbox = Pillarbox("sqlite:///shop.db", broker=os.environ.get("BROKER", "database"))
-failures = FailurePolicy(retry=RetryPolicy(3600, 3600), on_error={LookupError: "dead_letter"})
+failures = FailurePolicy(retry=RetryPolicy(base=3600, cap=3600), on_error={LookupError: "dead_letter"})
 stock = pillarbox.consumer("stock", sources=["orders"], failures=failures)
 mail = pillarbox.consumer("mail", sources=["mails"])
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from pillarbox.brokers.webhooks.publisher import WebhookPublisher
-from pillarbox.config.loading import parse_webhooks
+from pillarbox.config import Config
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher import PublisherConformance
@@ -31,7 +31,7 @@ class Webhooks:
 
     def publisher(self, timeout: float = 60, url: str = "") -> WebhookPublisher:
         endpoints = self.server.endpoints(*NAMES, url=url, timeout=timeout)
-        return WebhookPublisher(parse_webhooks(endpoints), timeout=FOREVER)
+        return WebhookPublisher(Config(webhooks=endpoints).webhooks, timeout=FOREVER)
 
     def new_destination(self) -> Destination:
         return Topic(f"webhook:{next(self._unused_names)}")

@@ -49,7 +49,11 @@ def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool
     crashing_publisher = CrashingPublisher(broker, timeout=lease / 3)
     crashing_publisher.harmless = harmless
     settings = RelaySettings(
-        lease=lease, broker_timeout=lease / 3, retry=RetryPolicy(0.05, 0.1, 1_000), poll_max=0.1, due_interval=0.05
+        lease=lease,
+        broker_timeout=lease / 3,
+        retry=RetryPolicy(base=0.05, cap=0.1, max_attempts=1_000),
+        poll_max=0.1,
+        due_interval=0.05,
     )
     return RelayLoop(PollingStore(relay_engine(database), relay_id=name, lease=lease), crashing_publisher, settings)
 

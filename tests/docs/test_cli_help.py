@@ -8,9 +8,8 @@ import pytest
 import typer.main
 from typer.testing import CliRunner
 
+from pillarbox import RelaySettings
 from pillarbox.cli.app import make_app
-from pillarbox.config import RelayConfig
-from pillarbox.relay import RelaySettings
 
 
 def walk_commands(command: Any, path: str = "pillarbox") -> Iterator[tuple[str, Any]]:
@@ -44,10 +43,10 @@ def test_relay_help_states_the_default_of_each_setting() -> None:
     settings = {"lease", "broker_timeout", "shutdown_timeout", "on_failure"}
     helps = {parameter.name.removeprefix("relay__"): parameter.help for parameter in COMMANDS["pillarbox relay"].params}
     for name in settings:
-        default = getattr(RelayConfig(), name)
+        default = getattr(RelaySettings(), name)
         formatted = f"{default:g}" if isinstance(default, float) else str(default)
         assert re.search(rf"\bdefault {formatted}\b|\b{formatted}\b.*\(default\)", helps[name]), name
-    defaults = RelaySettings(batch=RelayConfig().batch)
+    defaults = RelaySettings()
     assert (
         f"default {defaults.batch_size('polling')}; {defaults.batch_size('log')} from the transaction log"
         in helps["batch"]

@@ -13,7 +13,6 @@ from pillarbox import faultpoints
 from pillarbox.cdc import reader
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.relay import RelaySettings
-from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.engines import relay_engine
 from pillarbox.relay import housekeeping, leases, watermark
 from pillarbox.relay.loop import RelayLoop
@@ -70,7 +69,7 @@ def relay(task: Task, lab: LabConnection) -> None:
     for name, module in TIMING_CONSTANTS.items():
         setattr(module, name, task["timing"][name])
     random, broker = Random(task["seed"]), FileBroker(Path(task["path"]))
-    settings = RelaySettings(**{**task["settings"], "retry": RetryPolicy(**task["settings"]["retry"])})
+    settings = RelaySettings(**task["settings"])
     engine = relay_engine(task["url"])
     store = ModeSwitchingStore(engine, relay_id=task["relay"], lease=settings.lease)
     injector = SelfKillingInjector(task["relay"], broker, random)

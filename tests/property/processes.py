@@ -4,7 +4,6 @@ import signal
 import threading
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import asdict
 from random import Random
 from typing import cast
 
@@ -41,7 +40,7 @@ class ProcessRelay:
             "url": cast("SqlHarness", harness).url,
             "path": str(cast("FileBroker", broker).path),
             "seed": random.random(),
-            "settings": asdict(settings),
+            "settings": settings.model_dump(),
             "timing": {name: getattr(module, name) for name, module in child.TIMING_CONSTANTS.items()},
         }
         self._log = launcher.log_path_for(name)

@@ -103,9 +103,9 @@ class Round:
             lease=harness.lease,
             broker_timeout=harness.lease / 2.5,
             batch=self._random.choice((1, 3, 10, 50)),
-            retry=RetryPolicy(0.5, 0.5, 6, False)
+            retry=RetryPolicy(base=0.5, cap=0.5, max_attempts=6, jitter=False)
             if slow_retries
-            else RetryPolicy(0.01, 0.05, self._random.choice((2, 6))),
+            else RetryPolicy(base=0.01, cap=0.05, max_attempts=self._random.choice((2, 6))),
             poll_max=0.05 * harness.interval_factor,
             due_interval=0.02 * harness.interval_factor,
             probe_interval=0.05,

@@ -12,9 +12,9 @@ import pytest
 import typer.main
 import yaml
 
+from pillarbox import RelaySettings
 from pillarbox.cli.app import make_app
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.config import RelayConfig
 from pillarbox.telemetry.server import ListenAddress, relay_routes
 from tests.paths import ROOT
 
@@ -40,7 +40,7 @@ def test_the_systemd_unit_has_a_valid_command_timeout_and_exit_codes() -> None:
     settings = dict(re.findall(r"^(\w+)=(.*)$", UNIT, re.MULTILINE))
     command = shlex.split(settings["ExecStart"])
     ListenAddress.parse(check_command(["pillarbox", *command[1:]])["--http"])
-    assert int(settings["TimeoutStopSec"]) > RelayConfig().shutdown_timeout
+    assert int(settings["TimeoutStopSec"]) > RelaySettings().shutdown_timeout
     fatal_codes = {ExitCode.USAGE, ExitCode.CONFIG}
     assert set(map(int, settings["RestartPreventExitStatus"].split())) == fatal_codes
 
@@ -81,4 +81,4 @@ def test_the_probes_use_existing_endpoints() -> None:
 
 
 def test_the_grace_period_exceeds_the_shutdown_timeout() -> None:
-    assert POD["terminationGracePeriodSeconds"] > RelayConfig().shutdown_timeout
+    assert POD["terminationGracePeriodSeconds"] > RelaySettings().shutdown_timeout

@@ -159,4 +159,4 @@ def _load_application(path: str) -> Application:
     pillarbox = import_object(path)
     if not isinstance(pillarbox, Pillarbox):
         raise ObjectImportError(f"{path} is a {type(pillarbox).__name__}, not a Pillarbox.")
-    return Application(pillarbox._command_settings(path), lambda: pillarbox.consumers)
+    return Application(pillarbox._settings(), lambda: pillarbox.consumers)

@@ -16,7 +16,6 @@ from typer.core import TyperGroup
 from pillarbox.cli import options
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.output import print_json, print_lines
-from pillarbox.logs import get_logger
 from pillarbox.masking import mask_whole_url
 from pillarbox.wording import OPTIONS
 
@@ -95,10 +94,12 @@ class Application(NamedTuple):
     Attributes:
         settings: Settings in the same structure as the configuration file.
         consumers: Returns the application's consumers by name.
+        find_database: Returns the engine that a value of `--database` names, such as a Django alias, or else None.
     """
 
     settings: Mapping[str, Any]
     consumers: Callable[[], Mapping[str, Consumer]]
+    find_database: Callable[[str], Engine | None] = lambda _: None
 
 
 class CommandContext:
@@ -110,11 +111,12 @@ class CommandContext:
         self.json: bool = values["json"]
         self.database: str | None = values.get("database")
         self.outbox: str | None = values.get("outbox")
+        self.named_engine = application.find_database(self.database) if application and self.database else None
 
     def load(self) -> LoadedConfig:
         """Merge the configuration file, environment and options. Also configure logging and log any warnings."""
         from pillarbox.cli.logs import configure_logging
-        from pillarbox.config import load
+        from pillarbox.config.loading import load, warn_once
 
         if self.outbox is not None and (self.database, self.values["table_prefix"]) != (None, None):
             raise typer.BadParameter("cannot be used with --database or --table-prefix", param_hint="--outbox")
@@ -123,11 +125,13 @@ class CommandContext:
         flags = {
             name.replace("__", "."): value for name, value in self.values.items() if name not in non_setting_options
         }
+        if self.named_engine is not None:
+            flags["database"] = self.named_engine
         application_settings = self.application.settings if self.application else None
         loaded = load(flags, os.environ, file=self.values["config"], application=application_settings)
         configure_logging(loaded.config.log, keep_handlers=self.application is not None)
         for warning in loaded.warnings:
-            get_logger("pillarbox.config").warning(warning)
+            warn_once(warning)
         return loaded
 
     def settings(self, *, require_outbox: bool = True) -> Config:
@@ -205,7 +209,7 @@ def command(
         @functools.wraps(function)
         def run(**values: Any) -> None:
             context = CommandContext({name: values.pop(name) for name in names}, values.pop("_context").obj)
-            OPTIONS.set(_options_to_repeat(context.values))
+            OPTIONS.set(_options_to_repeat(context))
             result = function(context, **values)  # type: ignore[call-arg]
             if result is not None:
                 _print_and_exit(result, as_json=context.json)
@@ -218,12 +222,15 @@ def command(
     return decorate
 
 
-def _options_to_repeat(values: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
+def _options_to_repeat(context: CommandContext) -> tuple[tuple[str, str], ...]:
     """Return the options that a suggested command needs to act on the same outbox. Passwords are masked."""
     return tuple(
-        (f"--{name.replace('_', '-')}", mask_whole_url(value) if name == "database" else str(value))
+        (
+            f"--{name.replace('_', '-')}",
+            mask_whole_url(value) if name == "database" and not context.named_engine else str(value),
+        )
         for name in ("config", *OUTBOX_OPTIONS)
-        if (value := values.get(name)) is not None
+        if (value := context.values.get(name)) is not None
     )
 
 

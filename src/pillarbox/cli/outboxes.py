@@ -42,16 +42,16 @@ def select_databases(context: CommandContext, consumer: str | None) -> dict[str,
     if consumer is None:
         reject_options({"--inbox": inbox_url}, "requires --consumer")
         return context.settings_by_outbox()
+    from pillarbox.config import Config
     from pillarbox.config.models import DEFAULT_OUTBOX
     from pillarbox.ops.sql import consumer_dead_letters, inbox
-    from pillarbox.wiring.databases import config_for
 
     outboxes = context.settings_by_outbox()
     if inbox_url is not None:
-        outboxes = {DEFAULT_OUTBOX: config_for(inbox_url)}
+        outboxes = {DEFAULT_OUTBOX: Config(database=inbox_url)}
     is_selected = (inbox_url, context.database, context.outbox) != (None, None, None)
     if not is_selected and context.application and (defined := context.application.consumers().get(consumer)):
-        return {DEFAULT_OUTBOX: config_for(defined._runtime.database_for_probe())}
+        return {DEFAULT_OUTBOX: Config(database=defined._runtime.database_for_probe())}
     # Outboxes with different table prefixes share the inbox of their database.
     databases = dict({config.database: (name, config) for name, config in outboxes.items()}.values())
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from pillarbox.config.locations import describe_location
 from pillarbox.config.models import DEFAULT_OUTBOX, Config
 from pillarbox.db import incidents
 from pillarbox.db.credentials import url_of
@@ -19,14 +20,13 @@ from pillarbox.db.event_rows import DEAD_STATES
 from pillarbox.db.naming import check_prefix
 from pillarbox.errors import ConfigError, PillarboxError
 from pillarbox.logs import get_logger
-from pillarbox.masking import mask_whole_url
 from pillarbox.memory_limit import limit_malloc_caching, reduced_garbage_collection
 from pillarbox.ops.sql.facts import read_backlog
 from pillarbox.relay.health import Health
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
-from pillarbox.wiring.brokers import broker_url
-from pillarbox.wiring.databases import database_url, dialect_name, open_tables, resolve_database
+from pillarbox.wiring.brokers import require_broker
+from pillarbox.wiring.databases import dialect_name, open_tables, resolve_database
 from pillarbox.wiring.monitoring import collect_backlog
 from pillarbox.wiring.relays import build_relay, new_relay_id
 
@@ -66,15 +66,15 @@ def plan_relays(outboxes: Mapping[str, Config]) -> list[PlannedRelay]:
 
 def _validate(config: Config) -> None:
     dialect_name(resolve_database(config))  # Raises an error if the URL is missing or invalid.
-    broker_url(config)  # Raises an error if no broker is configured.
+    require_broker(config)
     check_prefix(config.table_prefix)
 
 
 def _reject_shared_tables(relays: Sequence[PlannedRelay]) -> None:
     """Reject two outboxes that use the same tables. Each event would reach only one of their two brokers."""
-    outbox_by_tables: dict[tuple[str, str], str] = {}
+    outbox_by_tables: dict[tuple[object, str], str] = {}
     for relay in relays:
-        other = outbox_by_tables.setdefault((database_url(relay.config), relay.config.table_prefix), relay.outbox)
+        other = outbox_by_tables.setdefault((relay.config.database, relay.config.table_prefix), relay.outbox)
         if other != relay.outbox:
             raise ConfigError(
                 f"The outboxes {other} and {relay.outbox} use the same tables of the same database.",
@@ -166,7 +166,7 @@ class RelayRunner:
             stack.enter_context(self._track(relay))
             prefix = f" ({config.table_prefix}…)" if config.table_prefix else ""
             database = mask_database_url(url_of(resolve_database(config))) + prefix
-            log.info("relay %s: database %s, broker %s", relay_id, database, mask_whole_url(broker_url(config)))
+            log.info("relay %s: database %s, broker %s", relay_id, database, describe_location(config.broker))
             limit_malloc_caching()
             stack.enter_context(reduced_garbage_collection())
             relay.run(until_empty=until_empty, broker_timeout=broker_timeout)

@@ -1,9 +1,6 @@
-"""The settings of the command line, merged from the configuration file, the environment and the options.
+"""The settings of relays, consumers and commands, and how they are merged from their sources (`loading.py`)."""
 
-Library classes such as `Outbox`, `Relay` and `Consumer` never read these settings. They only use their arguments.
-"""
+from pillarbox.config.loading import load, load_in_application, setting_keys
+from pillarbox.config.models import FLAGS, Config, OutboxConfig, environment_variable
 
-from pillarbox.config.loading import load, setting_keys
-from pillarbox.config.models import FLAGS, Config, OutboxConfig, RelayConfig, environment_variable
-
-__all__ = ["FLAGS", "Config", "OutboxConfig", "RelayConfig", "environment_variable", "load", "setting_keys"]
+__all__ = ["FLAGS", "Config", "OutboxConfig", "environment_variable", "load", "load_in_application", "setting_keys"]

@@ -1,4 +1,4 @@
-"""Loading the settings from the configuration file, the environment and the command-line options.
+"""Loading the settings from the configuration file, the environment, the application and the command-line options.
 
 An unknown key in the file is an error. An unknown `PILLARBOX_*` variable only causes a warning, because it may belong
 to another program.
@@ -13,6 +13,7 @@ import sys
 import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl
@@ -20,9 +21,12 @@ from urllib.parse import parse_qsl
 from pydantic import BaseModel, ValidationError
 
 from pillarbox.config.import_path import is_import_path
-from pillarbox.config.models import ENV_PREFIX, FLAGS, NAMED_SECTIONS, Config, WebhookConfig, environment_variable
+from pillarbox.config.locations import describe_location
+from pillarbox.config.models import ENV_PREFIX, FLAGS, NAMED_SECTIONS, Config, environment_variable
+from pillarbox.config.section import LOADING, Section, explain
 from pillarbox.errors import ConfigError, UntrustedConfigFileError
-from pillarbox.masking import MASK, mask_text, mask_whole_url
+from pillarbox.logs import get_logger
+from pillarbox.masking import MASK, mask_text
 
 _FILE_NAME: Final = "pillarbox.toml"
 _FILE_VARIABLE: Final = "PILLARBOX_CONFIG"
@@ -74,7 +78,7 @@ class LoadedConfig:
         """Return all settings in the order of their definition, with secrets masked."""
         return [
             Setting(key, _mask(key, value), self.sources.get(key, "default"))
-            for key, value in _flatten(self.config.model_dump())
+            for key, value in _flatten(dict(self.config))
         ]
 
 
@@ -119,27 +123,38 @@ def load(
     return LoadedConfig(_validate(merged, sources), sources, tuple(_unknown_variable_warnings(environ)), path)
 
 
-def parse_webhooks(webhooks: Mapping[str, Mapping[str, Any]]) -> dict[str, WebhookConfig]:
-    """Validate a `webhooks` argument, which has the same structure as the setting. Raise ConfigError (PB-001)."""
-    _check_keys({"webhooks": webhooks}, Config, _APPLICATION_SOURCE)
-    return _validate({"webhooks": webhooks}, {}).webhooks
+def load_in_application(application: Mapping[str, Any], file: Path | None = None) -> Config:
+    """Load the settings for a relay or a consumer inside an application, exactly as a command of that application does.
+
+    Args:
+        application: The application's own settings, as for `load`.
+        file: The configuration file, as for `load`.
+    """
+    loaded = load({}, os.environ, file=file, application=application)
+    for warning in loaded.warnings:
+        warn_once(warning)
+    return loaded.config
+
+
+@lru_cache(maxsize=100)
+def warn_once(warning: str) -> None:
+    """Log a warning unless it was logged already. The relay and each consumer of a process load the settings."""
+    get_logger("pillarbox.config").warning(warning)
 
 
 def setting_keys() -> list[str]:
     """Return the dotted key of every setting."""
-    return [key for key, _ in _flatten(Config().model_dump())]
+    return [key for key, _ in _flatten(dict(Config()))]
 
 
 def _validate(values: dict[str, Any], sources: Mapping[str, str]) -> Config:
     try:
-        return Config(**values)
+        return Config.model_validate(values, context=LOADING)
     except ValidationError as error:
-        first_error = error.errors(include_url=False)[0]
-        key = ".".join(str(part) for part in first_error["loc"])
+        key, problem, value = explain(error)
         source = f" from {sources[key]}" if key in sources else ""
-        problem = first_error["msg"].removeprefix("Value error, ")
-        value = "" if isinstance(first_error["input"], Mapping) else f" (got {_mask(key, first_error['input'])!r})"
-        raise ConfigError(f"Invalid setting `{key}`{source}: {problem}{value}.") from error
+        shown = "" if isinstance(value, Mapping) else f" (got {_mask(key, value)!r})"
+        raise ConfigError(f"Invalid setting `{key}`{source}: {problem}{shown}.") from error
 
 
 def _describe_source(layer: str, key: str) -> str:
@@ -154,7 +169,7 @@ def _mask(key: str, value: object) -> object:
     if name in ("secret", "authorization", "webhooks") and value is not None:
         return MASK
     if name in ("database", "broker", "url", "schema_registry") and value is not None:
-        return mask_whole_url(value) if isinstance(value, str) else MASK
+        return describe_location(value)
     return mask_text(value) if isinstance(value, str) else value
 
 
@@ -180,8 +195,8 @@ def _nest(values: Mapping[str, object], separator: str = ".") -> dict[str, Any]:
 
 def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     for name, value in tree.items():
-        if isinstance(value, Mapping):
-            yield from _flatten(value, f"{prefix}{name}.")
+        if isinstance(value, Mapping | Section):
+            yield from _flatten(dict(value), f"{prefix}{name}.")
         else:
             yield prefix + name, value
 

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Final, Literal, Self
+from typing import Annotated, Final, Literal
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
+from pydantic import BaseModel, BeforeValidator, Field
 
+from pillarbox.config.locations import BrokerSetting, DatabaseSetting
 from pillarbox.config.relay import RelaySettings
+from pillarbox.config.section import Seconds, Section
 from pillarbox.errors import ConfigError
 
 ENV_PREFIX: Final = "PILLARBOX_"
-
-_RELAY_DEFAULTS: Final = RelaySettings()
 
 DEFAULT_OUTBOX: Final = "default"
 """The name of the outbox that the top-level `database` setting defines. Other outboxes are named in `[outboxes]`."""
@@ -49,7 +49,6 @@ def environment_variable(key: str) -> str:
     return ENV_PREFIX + key.upper().replace(".", "__")
 
 
-Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
 Level = Annotated[
     Literal["debug", "info", "warning", "error"], BeforeValidator(lambda v: v.lower() if isinstance(v, str) else v)
 ]
@@ -76,75 +75,7 @@ Duration = Annotated[float, Field(ge=0, le=100 * 366 * 86_400, allow_inf_nan=Fal
 Rate = Annotated[float, Field(ge=0, allow_inf_nan=False), BeforeValidator(_parse_rate)]
 
 
-class _Section(BaseModel):
-    # `loading.py` handles unknown keys, so that it can suggest the correct name.
-    model_config = ConfigDict(frozen=True, extra="ignore", hide_input_in_errors=True)
-
-
-class RetryConfig(_Section):
-    """The backoff and limits for events that fail to publish.
-
-    Attributes:
-        base: The delay after the first failure, in seconds. It doubles with each further failure.
-        cap: The longest delay, in seconds.
-        max_attempts: The number of failed attempts after which an event becomes a dead letter.
-        max_unknown: The limit that applies instead of `max_attempts` if the latest attempt had an unknown outcome,
-            because the broker was available but did not answer. Defaults to `max_attempts`.
-        jitter: Randomize each delay, so that failed events are not all retried at the same time.
-    """
-
-    base: Seconds = _RELAY_DEFAULTS.retry.base
-    cap: Seconds = _RELAY_DEFAULTS.retry.cap
-    max_attempts: Annotated[int, Field(ge=1, le=30_000)] = _RELAY_DEFAULTS.retry.max_attempts
-    max_unknown: Annotated[int, Field(ge=1, le=30_000)] | None = None
-    jitter: bool = _RELAY_DEFAULTS.retry.jitter
-
-    @model_validator(mode="after")
-    def _check_delays(self) -> Self:
-        if self.base > self.cap:
-            raise ValueError(f"base ({self.base:g}) must not be greater than cap ({self.cap:g})")
-        return self
-
-
-class RelayConfig(_Section):
-    """How a relay reads and publishes events. All durations are in seconds.
-
-    Attributes:
-        id: The relay's unique name in the outbox tables. Defaults to the host name, process ID and a random suffix.
-        on_failure: With `hold`, later events with the same key wait for a failed event. With `skip`, they overtake it.
-        source: With `polling`, relays poll the tables. With `log`, they read the transaction log (CDC). The value must
-            match the source that `pillarbox init --source` stored in the outbox. `auto` uses the stored source.
-        lease: How long a relay owns a partition without renewing it. A frozen relay's events wait this long.
-        broker_timeout: How long to wait for the broker's acknowledgment.
-        batch: The number of events to read at once. Defaults to 2,000 with polling, and up to 8,000 with CDC.
-        max_bytes: The total payload size that may be in flight. A larger event is published alone.
-        poll_max: The longest pause between polls. It limits the delay of an event that does not wake the relay.
-        late_commit: The longest time that a transaction is expected to stay open after `add`. On MySQL and MariaDB
-            without the `PROCESS` privilege, the events of a longer transaction can be published out of order. In all
-            other setups, the order is kept, and the relay only logs a warning.
-        due_interval: How often to look for retries and scheduled events that are due.
-        probe_interval: How often to try publishing one event while the broker is unavailable.
-        shutdown_timeout: How long the relay may take to stop. Events still in flight after that are published again.
-        http: The `HOST:PORT` on which to serve `/health`, `/ready` and `/metrics`. Disabled by default.
-    """
-
-    id: Annotated[str, Field(min_length=1, max_length=64, pattern=r"^[!-~]+$")] | None = None
-    on_failure: Literal["hold", "skip"] = _RELAY_DEFAULTS.on_failure
-    source: Literal["auto", "polling", "log"] = _RELAY_DEFAULTS.source
-    lease: Seconds = _RELAY_DEFAULTS.lease
-    broker_timeout: Seconds = _RELAY_DEFAULTS.broker_timeout
-    batch: Annotated[int, Field(ge=1, le=10_000)] | None = None
-    max_bytes: Annotated[int, Field(ge=1_048_576)] = _RELAY_DEFAULTS.max_bytes
-    poll_max: Seconds = _RELAY_DEFAULTS.poll_max
-    late_commit: Seconds = _RELAY_DEFAULTS.late_commit
-    due_interval: Seconds = _RELAY_DEFAULTS.due_interval
-    probe_interval: Seconds = _RELAY_DEFAULTS.probe_interval
-    shutdown_timeout: Seconds = 25.0
-    http: Annotated[str, Field(min_length=1, max_length=300)] | None = None
-    retry: RetryConfig = RetryConfig()
-
-
-class RetentionConfig(_Section):
+class RetentionConfig(Section):
     """When old events are deleted. `keep` and `keep_dead` take seconds, or a number with s, m, h, d or w: `"7d"`.
 
     Attributes:
@@ -169,7 +100,7 @@ class RetentionConfig(_Section):
     minimal_row_image: bool = False
 
 
-class OutboxConfig(_Section):
+class OutboxConfig(Section):
     """One of several outboxes. Most commands work on all of them, unless you pass `--outbox NAME`.
 
     Attributes:
@@ -178,12 +109,12 @@ class OutboxConfig(_Section):
         table_prefix: The prefix of this outbox's table names. Defaults to the top-level `table_prefix`.
     """
 
-    database: Annotated[str, Field(min_length=1, repr=False)]
-    broker: str | None = Field(default=None, repr=False)
+    database: DatabaseSetting
+    broker: BrokerSetting = None
     table_prefix: str | None = None
 
 
-class WebhookConfig(_Section):
+class WebhookConfig(Section):
     """An HTTP endpoint that receives the events whose destination is `webhook:NAME`. NAME must be in lower case.
 
     Attributes:
@@ -202,7 +133,7 @@ class WebhookConfig(_Section):
     concurrency: Annotated[int, Field(ge=1, le=256)] = 16
 
 
-class LogConfig(_Section):
+class LogConfig(Section):
     """The logs that the command line writes to stderr.
 
     Attributes:
@@ -214,14 +145,16 @@ class LogConfig(_Section):
     json_lines: bool = False
 
 
-class Config(_Section):
+class Config(Section):
     """All settings, in the same structure as `pillarbox.toml`.
+
+    In code, `database` can also be an engine, and `broker` a publisher.
 
     Attributes:
         database: The SQLAlchemy URL of the outbox's database, or the `module:attribute` of an engine.
         broker: The URL of the broker, such as `kafka://host:9092`, or the `module:attribute` of a publisher.
         table_prefix: The prefix of the outbox's table names, such as `shop_`. Defaults to no prefix.
-        schema_registry: The URL of the schema registry in which relays look up the schemas of Avro and Protobuf events.
+        schema_registry: The URL of the schema registry in which relays and consumers look up Avro and Protobuf schemas.
         outboxes: Several outboxes by name, each with its own `database`, and optionally `broker` and `table_prefix`.
         webhooks: The webhook endpoints by name.
         relay: The settings of the `[relay]` section.
@@ -234,13 +167,13 @@ class Config(_Section):
         15.0
     """
 
-    database: str | None = Field(default=None, repr=False)
-    broker: str | None = Field(default=None, repr=False)
+    database: DatabaseSetting = None
+    broker: BrokerSetting = None
     table_prefix: str = ""
     schema_registry: str | None = Field(default=None, repr=False)
-    outboxes: dict[Annotated[str, Field(pattern=OUTBOX_NAME_PATTERN)], OutboxConfig] = {}
-    webhooks: dict[Annotated[str, Field(pattern=WEBHOOK_NAME_PATTERN)], WebhookConfig] = {}
-    relay: RelayConfig = RelayConfig()
+    outboxes: dict[Annotated[str, Field(pattern=OUTBOX_NAME_PATTERN)], OutboxConfig] = Field(default={})
+    webhooks: dict[Annotated[str, Field(pattern=WEBHOOK_NAME_PATTERN)], WebhookConfig] = Field(default={})
+    relay: RelaySettings = RelaySettings()
     retention: RetentionConfig = RetentionConfig()
     log: LogConfig = LogConfig()
 

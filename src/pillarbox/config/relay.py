@@ -1,42 +1,46 @@
-"""The relay's settings and their validation."""
+"""The relay's settings."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Literal
+from typing import Annotated, Literal
+
+from pydantic import Field
 
 from pillarbox.config.retry import RetryPolicy
-from pillarbox.errors import ConfigError
+from pillarbox.config.section import Seconds, Section
 
 
-@dataclass(frozen=True, slots=True)
-class RelaySettings:
-    """Settings for a relay. All durations are in seconds.
+class RelaySettings(Section):
+    """How a relay reads and publishes events. All durations are in seconds.
 
-    Args:
-        lease: How long the relay owns a partition without renewing its lease. If the relay freezes or its host fails,
-            its events wait this long before another relay takes over. A crash is usually detected within 2 seconds,
-            whatever the lease. Defaults to 15.
-        broker_timeout: How long to wait for the broker to confirm a batch. The relay keeps renewing its leases
-            meanwhile. Defaults to 20.
-        batch: The maximum number of events in a batch, from 1 to 10,000. Defaults to 2,000 with polling and to 8,000
-            when events are read from the database's transaction log.
-        retry: The backoff and attempt limit for events that the broker rejects. Defaults to ``RetryPolicy()``.
-        poll_max: The longest pause between polls. New events usually wake the relay, so this limits the delay only
-            when a wake-up is missed. Defaults to 0.56.
-        due_interval: How often to check for scheduled events and retries that are due. Defaults to 0.5.
-        probe_interval: How often to try a single event while the broker is unavailable. Defaults to 1.
-        on_failure: With ``"hold"`` (the default), a failed event blocks the later events of its key. With ``"skip"``,
-            the later events are published without waiting for it.
-        max_bytes: The maximum total size of the payloads in flight, in bytes. Defaults to 32 MiB.
-        late_commit: How long a transaction is assumed to stay open after it adds an event. This applies only if the
-            relay lacks the privileges to list open transactions. An event that commits later is still published, but
-            possibly after later events of its key. Defaults to 900.
-        source: With ``"auto"`` (the default), the relay uses the source chosen with ``pillarbox init --source``. With
-            ``"polling"`` or ``"log"``, it refuses to run on an outbox that uses the other source.
+    Attributes:
+        id: The relay's unique name in the outbox tables. Defaults to the host name, process ID and a random suffix.
+            In a relay inside an application, it replaces only the host name, because all workers share the settings.
+        on_failure: With `hold` (the default), later events with the same key wait for a failed event. With `skip`,
+            they overtake it.
+        source: With `polling`, relays poll the tables. With `log`, they read the transaction log (CDC). The value must
+            match the source that `pillarbox init --source` stored. `auto` (the default) uses the stored source.
+        lease: How long a relay owns a partition without renewing it. If the relay freezes or its host fails, its
+            events wait this long. A crash is usually detected within 2 seconds. Defaults to 15.
+        broker_timeout: How long to wait for the broker's acknowledgment. Defaults to 20.
+        batch: The number of events to read at once. Defaults to 2,000 with polling, and up to 8,000 with CDC.
+        max_bytes: The total payload size that may be in flight. A larger event is published alone. Defaults to 32 MiB,
+            and is lowered automatically in a process with a small memory limit.
+        poll_max: The longest pause between polls. It limits the delay of an event that does not wake the relay.
+            Defaults to 0.56.
+        late_commit: The longest time that a transaction is expected to stay open after `add`. On MySQL and MariaDB
+            without the `PROCESS` privilege, the events of a longer transaction can be published out of order. In all
+            other setups, the order is kept, and the relay only logs a warning. Defaults to 900.
+        due_interval: How often to look for retries and scheduled events that are due. Defaults to 0.5.
+        probe_interval: How often to try publishing one event while the broker is unavailable. Defaults to 1.
+        shutdown_timeout: How long `pillarbox relay` and `pillarbox run` may take to stop. Events still in flight after
+            that are published again. Defaults to 25.
+        http: The `HOST:PORT` on which `pillarbox relay` and `pillarbox run` serve `/health`, `/ready` and `/metrics`.
+            Disabled by default.
+        retry: The backoff and attempt limit for events that the broker rejects. Defaults to `RetryPolicy()`.
 
     Raises:
-        ConfigError: A value is out of range (PB-001).
+        ConfigError: A name is unknown, or a value is out of range (PB-001).
 
     Example:
         >>> from pillarbox import RelaySettings, RetryPolicy
@@ -45,36 +49,20 @@ class RelaySettings:
         'hold'
     """
 
-    lease: float = 15.0
-    broker_timeout: float = 20.0
-    batch: int | None = None
-    retry: RetryPolicy = field(default_factory=RetryPolicy)
-    poll_max: float = 0.56
-    due_interval: float = 0.5
-    probe_interval: float = 1.0
+    id: Annotated[str, Field(min_length=1, max_length=64, pattern=r"^[!-~]+$")] | None = None
     on_failure: Literal["hold", "skip"] = "hold"
-    max_bytes: int = 32 * 1024 * 1024
-    late_commit: float = 900.0
     source: Literal["auto", "polling", "log"] = "auto"
-
-    def __post_init__(self) -> None:
-        if self.batch is not None and not 1 <= self.batch <= 10_000:
-            raise ConfigError(f"The batch must be between 1 and 10,000 events, got {self.batch}.")
-        for name in (
-            "lease",
-            "broker_timeout",
-            "poll_max",
-            "due_interval",
-            "probe_interval",
-            "max_bytes",
-            "late_commit",
-        ):
-            if not getattr(self, name) > 0:
-                raise ConfigError(f"{name} must be positive, got {getattr(self, name)}.")
-        if self.on_failure not in ("hold", "skip"):
-            raise ConfigError(f"on_failure must be 'hold' or 'skip', got {self.on_failure!r}.")
-        if self.source not in ("auto", "polling", "log"):
-            raise ConfigError(f"source must be 'auto', 'polling' or 'log', got {self.source!r}.")
+    lease: Seconds = 15.0
+    broker_timeout: Seconds = 20.0
+    batch: Annotated[int, Field(ge=1, le=10_000)] | None = None
+    max_bytes: Annotated[int, Field(ge=1)] = 32 * 1024 * 1024
+    poll_max: Seconds = 0.56
+    late_commit: Seconds = 900.0
+    due_interval: Seconds = 0.5
+    probe_interval: Seconds = 1.0
+    shutdown_timeout: Seconds = 25.0
+    http: Annotated[str, Field(min_length=1, max_length=300)] | None = None
+    retry: RetryPolicy = RetryPolicy()
 
     def batch_size(self, source: Literal["polling", "log"]) -> int:
         """Return the maximum number of events in a batch.

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Final
+from typing import Annotated, Final
 
-from pillarbox.errors import ConfigError
+from pydantic import Field
+
+from pillarbox.config.section import Section
+
+_Delay = Annotated[float, Field(gt=0, le=366 * 86_400, allow_inf_nan=False)]
+_Attempts = Annotated[int, Field(ge=1, le=30_000)]  # The tables count attempts in SMALLINT columns.
 
 
-@dataclass(frozen=True, slots=True)
-class RetryPolicy:
+class RetryPolicy(Section):
     """Exponential backoff with full jitter and a limit on the number of attempts.
 
     After the n-th failure, the event waits for a random time between 0 and ``min(cap, base * 2 ** (n - 1))`` seconds.
     Full jitter spreads retries best (M. Brooker, "Exponential Backoff and Jitter", AWS Architecture Blog, 2015).
 
-    Args:
+    Attributes:
         base: The longest delay after the first failure, in seconds. Defaults to 1.
         cap: The longest delay after any failure, in seconds. Defaults to 60.
         max_attempts: The number of failed attempts after which the event becomes a dead letter. Defaults to 10.
@@ -24,7 +27,7 @@ class RetryPolicy:
             destination was working, but neither confirmed nor rejected the event. Defaults to ``max_attempts``.
 
     Raises:
-        ConfigError: ``base`` is not between 0 and ``cap``, or a limit is below 1 (PB-001).
+        ConfigError: ``base`` is not between 0 and ``cap``, or a limit is not between 1 and 30,000 (PB-001).
 
     Example:
         >>> from pillarbox import RetryPolicy
@@ -33,19 +36,15 @@ class RetryPolicy:
         [2.0, 4.0, 8.0]
     """
 
-    base: float = 1.0
-    cap: float = 60.0
-    max_attempts: int = 10
+    base: _Delay = 1.0
+    cap: _Delay = 60.0
+    max_attempts: _Attempts = 10
     jitter: bool = True
-    max_unknown: int | None = None
+    max_unknown: _Attempts | None = None
 
-    def __post_init__(self) -> None:
-        if (
-            not (0 < self.base <= self.cap)
-            or self.max_attempts < 1
-            or (self.max_unknown is not None and self.max_unknown < 1)
-        ):
-            raise ConfigError(f"A retry policy needs 0 < base <= cap and attempt limits of at least 1, got {self}.")
+    def model_post_init(self, context: object, /) -> None:
+        if self.base > self.cap:
+            raise ValueError(f"base ({self.base:g}) must not be greater than cap ({self.cap:g})")
 
     def delay(self, attempts: int, random_fraction: float) -> float:
         """Calculate the backoff before the next attempt.
@@ -82,5 +81,5 @@ class RetryPolicy:
         return attempts >= limit
 
 
-OUTAGE_RETRY: Final = RetryPolicy(base=0.5, cap=10.0, max_attempts=2**31)
-"""The backoff during a database or broker outage. It practically never gives up, because the event is not at fault."""
+OUTAGE_RETRY: Final = RetryPolicy(base=0.5, cap=10.0)
+"""The backoff during a database or broker outage. Only its delays are used: an outage has no attempt limit."""

@@ -77,7 +77,8 @@ class Consumer:
         failures: Retries and dead-lettering. By default, an event is retried for about 7 hours.
         broker_options: Keyword arguments for the broker's client, such as ``{"instance_id": "stock-1"}`` on Kafka.
             Defaults to none.
-        schema_registry: The URL of the schema registry, for Avro and Protobuf records. Defaults to none.
+        schema_registry: The URL of the schema registry, for Avro and Protobuf records. Defaults to the setting
+            ``schema_registry`` in the environment or in ``pillarbox.toml``.
 
     Attributes:
         stats: The counters of received, applied and failed messages, as a ``ConsumerStats``.

@@ -237,7 +237,8 @@ class HandlerRegistry:
             if isinstance(codec := find_codec(cls), AvroCodec) and codec.registry:
                 raise InvalidConsumerError(
                     f"The handler for {declared.name!r} needs a schema registry, but the consumer has none.",
-                    fix='Pass schema_registry=URL, or in Django set PILLARBOX["SCHEMA_REGISTRY"].',
+                    fix="Set PILLARBOX_SCHEMA_REGISTRY, pass schema_registry=URL, or in Django set"
+                    ' PILLARBOX["SCHEMA_REGISTRY"].',
                 )
 
     def add_type_headers(self, incoming: IncomingMessage) -> dict[str, str]:

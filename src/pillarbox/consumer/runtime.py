@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, nullcontext
 from functools import partial
+from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from sqlalchemy.engine import URL, Engine
@@ -18,6 +19,7 @@ from sqlalchemy.pool import SingletonThreadPool
 from pillarbox.brokers.consuming import IncomingMessage, PrefetchingSource, Source
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
+from pillarbox.config import Config, load_in_application
 from pillarbox.consumer.claiming import HoldWatch
 from pillarbox.consumer.database_outage import describe_database_error
 from pillarbox.consumer.failure_handling import Succeeded
@@ -88,6 +90,7 @@ class ConsumerRuntime:
         self.stop_flag = Flag()
         self.pause_flag = Flag()
         self.interval: float | None = None  # The seconds between scheduled runs, for the last heartbeat.
+        self.config_file: Path | None = None  # The command's --config option.
         self.hold_watch = HoldWatch()
         self._database = database
         self._unchecked_handlers: list[Callable[..., object]] = []  # registered before the database was known
@@ -101,6 +104,11 @@ class ConsumerRuntime:
         self.outage = OutageTracker(_log, f"consumer {name}", "its database or broker", settings.clock.monotonic)
         self._loop: ConsumerLoop | None = None
 
+    def load_config(self) -> Config:
+        """Merge the consumer's arguments with the environment and the configuration file."""
+        registry = {"schema_registry": self._schema_registry_url} if self._schema_registry_url else {}
+        return load_in_application({"database": self._database, "broker": self._broker, **registry}, self.config_file)
+
     def run(self, on_ready: Callable[[], None], *, retry_on_start: bool = True) -> None:
         """Consume until the stop flag is set.
 
@@ -112,7 +120,7 @@ class ConsumerRuntime:
             raise InvalidConsumerError(
                 f"The consumer {self.name!r} has no handlers.", fix="Register one with @consumer.on(EventType)."
             )
-        self.handlers.use_schema_registry(self._schema_registry_url)
+        self.handlers.use_schema_registry(self.load_config().schema_registry)
         if not self._run_lock.acquire(blocking=False):
             raise InvalidConsumerError(
                 f"The consumer {self.name!r} is already running.", fix="Start a second process to consume faster."

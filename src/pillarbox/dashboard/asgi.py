@@ -13,6 +13,7 @@ from starlette import requests, responses
 from starlette.concurrency import run_in_threadpool
 from starlette.types import Receive, Scope, Send
 
+from pillarbox.config import Config
 from pillarbox.config.models import DEFAULT_OUTBOX, OUTBOX_NAME_PATTERN
 from pillarbox.dashboard.http import MAX_FORM_BYTES, Request, Response, redirect
 from pillarbox.dashboard.options import DashboardOptions, User
@@ -20,7 +21,6 @@ from pillarbox.dashboard.outbox_list import OutboxList, build_site
 from pillarbox.dashboard.site import Site
 from pillarbox.db.credentials import Database
 from pillarbox.errors import AuthenticationRequiredError, ConfigError
-from pillarbox.wiring.databases import config_for
 
 Login = Callable[[requests.Request], User | Awaitable[User | None] | None]
 
@@ -76,7 +76,12 @@ class Dashboard:
         if not databases or not all(re.fullmatch(OUTBOX_NAME_PATTERN, str(name)) for name in databases):
             fix = "Give each outbox a name of at most 20 lowercase letters, digits, hyphens and underscores."
             raise ConfigError(f"The outbox names {[*databases]} are not valid.", fix=fix)
-        outboxes = {name: config_for(outbox, broker, table_prefix) for name, outbox in databases.items()}
+        if any(outbox is None for outbox in databases.values()):
+            raise ConfigError("The dashboard's database is None.", fix="Pass an engine or a URL.")
+        outboxes = {
+            name: Config(database=outbox, broker=broker, table_prefix=table_prefix)
+            for name, outbox in databases.items()
+        }
         self._adapter = AsgiAdapter(build_site(outboxes, options or DashboardOptions(), secret))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

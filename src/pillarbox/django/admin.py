@@ -22,6 +22,7 @@ from django.utils.crypto import salted_hmac
 from django.utils.html import format_html
 from django.views.decorators.csrf import csrf_exempt
 
+from pillarbox.config import Config
 from pillarbox.django import conf, engines
 from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview, ParkedEvent
 from pillarbox.django.transactions import borrow_connection
@@ -31,7 +32,7 @@ from pillarbox.ops import dead_letters
 from pillarbox.ops.sql.deliveries import read_state_names
 from pillarbox.ops.sql.repair import replay
 from pillarbox.relay.store import EVERY_KEY
-from pillarbox.wiring.databases import config_for, open_tables
+from pillarbox.wiring.databases import open_tables
 from pillarbox.wording import running_as
 
 if TYPE_CHECKING:
@@ -197,7 +198,7 @@ class ParkedEventAdmin(_ReadOnlyAdmin):
             ids_by_consumer[consumer].append(event_id)
         count, by = 0, request.user.get_username()
         # Changes to parked events need READ COMMITTED, and the project's connection may have another isolation level.
-        with open_tables(config_for(engines.standalone_engine(queryset.db)), "inbox") as transactions:
+        with open_tables(Config(database=engines.standalone_engine(queryset.db)), "inbox") as transactions:
             for consumer, event_ids in ids_by_consumer.items():
                 letters = transactions.read(partial(dead_letters.take_snapshot, selection=event_ids, consumer=consumer))
                 count += sum(dead_letters.replay(transactions, letters, by=by, reason="Django admin", rate=0))
@@ -262,6 +263,6 @@ def get_site(settings: conf.Settings) -> Site | OutboxList:
         raise ConfigError(
             f'PILLARBOX["DASHBOARD"]: {error}.', fix="Use the names of pillarbox.dashboard.DashboardOptions."
         ) from error
-    broker = settings.values["BROKER"] or None
-    outboxes = {alias: config_for(engines.standalone_engine(alias), broker) for alias in settings.databases}
-    return build_site(outboxes, options, salted_hmac(__name__, "dashboard", algorithm="sha256").hexdigest())
+    return build_site(
+        engines.load_config_by_alias(), options, salted_hmac(__name__, "dashboard", algorithm="sha256").hexdigest()
+    )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -12,6 +11,7 @@ from django.core import checks
 from django.db import Error, connections
 
 from pillarbox.brokers.webhooks.routing import make_webhook_publisher
+from pillarbox.config import load_in_application
 from pillarbox.db.inspection import check_schema
 from pillarbox.django import conf, engines
 from pillarbox.django.consumer import Consumer, discover
@@ -27,19 +27,15 @@ from pillarbox.errors import (
     TablesMissingError,
 )
 from pillarbox.schemas.registry import SchemaRegistry
-from pillarbox.wiring.brokers import publisher_for, resolve_broker
-from pillarbox.wiring.relays import relay_settings
+from pillarbox.wiring.brokers import create_publisher
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:
     """Check the settings, the broker URL and the consumers, without opening any connection."""
-    from pillarbox.config import load
-
     try:
-        config = load({}, os.environ, application=engines.command_settings()).config
-        settings = relay_settings(config.relay)
+        config = load_in_application(engines.project_settings())
         if config.broker != "database":  # Its publisher would refuse the in-memory database of a test run.
-            publisher_for(resolve_broker(config), settings)  # Called only to validate the URL.
+            create_publisher(config)  # Called only to validate the URL.
         make_webhook_publisher(config.webhooks, config.relay.broker_timeout)
         if config.schema_registry:
             SchemaRegistry(config.schema_registry)

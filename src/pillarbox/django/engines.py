@@ -8,6 +8,8 @@ from typing import Any, Final
 from django.db import connections
 from sqlalchemy import URL, Engine, create_engine, event
 
+from pillarbox.config import Config, load_in_application
+from pillarbox.config.models import config_for_outbox
 from pillarbox.db.sharing import CREDENTIALS_OPTION
 from pillarbox.django import conf
 from pillarbox.errors import ConfigError
@@ -62,39 +64,35 @@ def standalone_engine(alias: str) -> Engine:
     return engine
 
 
-def command_settings() -> dict[str, Any]:
-    """Convert the ``PILLARBOX`` setting to the nested configuration that the commands read."""
+def find_engine(alias: str) -> Engine | None:
+    """Return a new `standalone_engine`, or None if the project has no database with this alias."""
+    return standalone_engine(alias) if alias in connections else None
+
+
+def project_settings() -> dict[str, Any]:
+    """Convert the ``PILLARBOX`` setting to the structure of the configuration file."""
     settings = conf.current()
     common_settings = {
         "broker": settings.broker,
+        "table_prefix": "",  # Django's models and migrations have fixed table names.
         "webhooks": settings.values["WEBHOOKS"],
         "relay": settings.values["RELAY"],
         "retention": settings.values["RETENTION"],
     }
     if settings.values["SCHEMA_REGISTRY"]:
         common_settings["schema_registry"] = settings.values["SCHEMA_REGISTRY"]
-    outboxes = {outbox_name(alias): {"database": engine_import_path(alias)} for alias in settings.databases}
+    outboxes = {_outbox_name(alias): {"database": standalone_engine(alias)} for alias in settings.databases}
     # Several databases become named outboxes. A single database becomes the top-level `database` setting.
     return common_settings | ({"outboxes": outboxes} if len(outboxes) > 1 else outboxes.popitem()[1])
 
 
-def outbox_name(alias: str) -> str:
+def load_config_by_alias() -> dict[str, Config]:
+    """Load the settings of each database that has an outbox, as ``manage.py pillarbox`` does."""
+    config, aliases = load_in_application(project_settings()), conf.current().databases
+    if len(aliases) == 1:
+        return {aliases[0]: config}
+    return {alias: config_for_outbox(config, _outbox_name(alias)) for alias in aliases}
+
+
+def _outbox_name(alias: str) -> str:
     return re.sub(r"[^a-z0-9]", "_", alias.lower())
-
-
-def engine_import_path(alias: str) -> str:
-    """Return the ``module:attribute`` path of a database's engine, for use as the ``database`` setting."""
-    return f"{__name__}:DATABASES.{outbox_name(alias)}"
-
-
-class _EngineLookup:
-    """Exposes each database's engine as an attribute, so that `engine_import_path` can refer to it."""
-
-    def __getattr__(self, name: str) -> Engine:
-        for alias in () if name.startswith("__") else connections:
-            if outbox_name(alias) == name:
-                return standalone_engine(alias)
-        raise AttributeError(name)
-
-
-DATABASES: Final = _EngineLookup()

@@ -20,7 +20,7 @@ from pillarbox.django import conf, engines
 from pillarbox.errors import PillarboxError
 from pillarbox.relay import Relay
 from pillarbox.relay.leases import crash_log
-from pillarbox.wiring.relays import build_relay
+from pillarbox.wiring.relays import create_embedded_relay
 
 AsgiApplication = Callable[[Any, Any, Any], Awaitable[None]]
 
@@ -53,22 +53,12 @@ def start() -> None:
             if os.environ.get(DJANGO_AUTORELOAD_ENV) == "true":
                 # When runserver is stopped, its reloader kills this process. The next relay must not report a crash.
                 crash_log.setLevel(logging.ERROR)
-            for alias in conf.current().databases:
-                worker.relays[alias] = _start_relay(alias, worker.stack)
+            for alias, config in engines.load_config_by_alias().items():
+                worker.relays[alias] = worker.stack.enter_context(create_embedded_relay(config).started())
             atexit.register(stop)
     except Exception:  # Undo the start, so that the next request tries again and also reports the error.
         stop()
         raise
-
-
-def _start_relay(alias: str, stack: ExitStack) -> Relay:
-    from pillarbox.config import load
-
-    config = load(
-        {"database": engines.engine_import_path(alias)}, os.environ, application=engines.command_settings()
-    ).config
-    relay = stack.enter_context(build_relay(config))
-    return stack.enter_context(relay.started())
 
 
 def stop() -> None:

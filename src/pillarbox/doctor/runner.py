@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from pillarbox.config import Config
+from pillarbox.config.locations import describe_location
 from pillarbox.db.engines import Timeouts
 from pillarbox.db.errors import mask_database_url
 from pillarbox.doctor.checks import (
@@ -32,7 +33,6 @@ from pillarbox.doctor.context import (
 from pillarbox.doctor.report import Evidence, Report, Result, Skipped, Verdict
 from pillarbox.errors import CheckCrashedError, ConfigError, InvalidUrlError, MissingDependencyError
 from pillarbox.logs import get_logger
-from pillarbox.masking import mask_whole_url
 from pillarbox.wiring.databases import open_engine
 
 log = get_logger("pillarbox.doctor")
@@ -117,7 +117,7 @@ def examine(config: Config, options: Options | None = None) -> Report:
         outcomes = [_run_check(check, context) for check in checks]
     return Report(
         database=mask_database_url(outbox_engine.url),
-        broker=config.broker and mask_whole_url(config.broker),
+        broker=describe_location(config.broker) if config.broker else None,
         results=tuple(outcome for outcome in outcomes if isinstance(outcome, Result)),
         skipped=tuple(outcome for outcome in outcomes if isinstance(outcome, Skipped)),
         errors=tuple(failures.errors.values()),

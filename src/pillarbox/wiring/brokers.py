@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from pillarbox.brokers.database.connection import bind, has_separate_database, is_database_broker, locate
+from pillarbox.brokers.database.connection import SCHEME, bind, has_separate_database, is_database_broker, locate
+from pillarbox.config.import_path import is_import_path
+from pillarbox.config.locations import BrokerWithOptions
 from pillarbox.errors import ConfigError
 from pillarbox.masking import mask_whole_url
 from pillarbox.signatures import signature_of
@@ -16,24 +17,25 @@ from pillarbox.wiring.settings import import_setting, require_setting
 if TYPE_CHECKING:
     from pillarbox.brokers.publishing import Publisher
     from pillarbox.config import Config
-    from pillarbox.relay import RelaySettings
 
 
-def publisher_for(
-    broker: str | Publisher, settings: RelaySettings, options: Mapping[str, Any] | None = None
-) -> Publisher:
-    """Create an unopened publisher from a URL, or validate a custom one. Raise ConfigError (PB-001) if that fails."""
+def create_publisher(config: Config) -> Publisher:
+    """Create an unopened publisher from the URL, or validate a custom one. Raise ConfigError (PB-001) if that fails."""
+    setting, options = require_broker(config), None
+    if isinstance(setting, BrokerWithOptions):
+        options, setting = setting.options, setting.url
+    broker = bind(_import_broker(setting), partial(resolve_database, config), config.table_prefix)
     if not isinstance(broker, str):
         if problem := _find_publisher_problem(broker) or (
             options and "is an object, but options can only be used with a broker URL"
         ):
             fix = "Pass a broker URL, or a fully configured object that implements pillarbox.brokers.Publisher."
             raise ConfigError(f"The publisher {type(broker).__name__} {problem}.", fix=fix)
-        return broker
+        return cast("Publisher", broker)
     from pillarbox.brokers.registry import make_publisher
 
     try:
-        return make_publisher(broker, timeout=settings.broker_timeout, **options or {})
+        return make_publisher(broker, timeout=config.relay.broker_timeout, **options or {})
     except TypeError as error:
         if not options:
             raise
@@ -55,19 +57,26 @@ def _find_publisher_problem(publisher: object) -> str:
     return ""
 
 
-def broker_url(config: Config) -> str:
+def require_broker(config: Config) -> object:
     """Return the ``broker`` setting, or raise ConfigError (PB-001) if it is missing."""
     return require_setting(config.broker, "broker", "kafka://host:9092")
 
 
-def resolve_broker(config: Config) -> Any:
-    """Return the configured broker URL, or import the URL or publisher that the setting names."""
-    return bind(_resolve_broker_setting(broker_url(config)), partial(resolve_database, config), config.table_prefix)
+def require_broker_url(config: Config) -> str:
+    """Return the broker's URL. Raise ConfigError (PB-001) if the broker is missing or is an object."""
+    if not isinstance(broker := require_broker(config), str):
+        raise ConfigError(
+            "This command needs a broker URL, but the application has a publisher object or publisher options.",
+            fix="Pass --broker URL.",
+        )
+    return broker
 
 
 def resolve_consumer_broker(config: Config) -> Any:
     """Like `import_consumer_broker`, but for the configured broker. The URL ``database`` gets its database."""
-    return bind(import_consumer_broker(broker_url(config)), partial(resolve_database, config), config.table_prefix)
+    if isinstance(config.broker, BrokerWithOptions):  # Without the options, the URL may lack its credentials.
+        return create_publisher(config)
+    return bind(import_consumer_broker(require_broker(config)), partial(resolve_database, config), config.table_prefix)
 
 
 def resolve_database_broker(config: Config) -> str | None:
@@ -85,36 +94,37 @@ def list_database_brokers(config: Config) -> list[str]:
     The tables in the outbox's database are always included, because they can be left from before a move.
 
     Raises:
-        ConfigError: No broker is configured, but the outbox publishes to a separate database (PB-001).
+        ConfigError: No broker is configured, but the outbox may publish to a separate database (PB-001).
     """
     from pillarbox.relay.polling.broker_registry import read_broker
 
     if not config.broker:
         with open_tables(config) as transactions:
             recorded = transactions.read(read_broker)
-        if "database at " in str(recorded):  # This also matches a Celery publisher whose events go to such a database.
+        # Only a separate database has an address. A Celery publisher can send its events to such a database too.
+        if recorded and (recorded.type == "celery" or (recorded.type == SCHEME and recorded.addresses)):
             raise ConfigError(f"This outbox publishes to {recorded}, but no broker is given.", fix="Pass --broker URL.")
     own = bind("database", partial(resolve_database, config), config.table_prefix)
     return [own, url] if has_separate_database(url := resolve_database_broker(config)) else [own]
 
 
-def import_consumer_broker(text: str) -> Any:
+def import_consumer_broker(setting: object) -> Any:
     """Resolve a broker setting for a consumer. Return a URL if possible, and otherwise the imported object.
 
     If the setting names a Celery publisher with a second broker for non-task events, return that broker's URL.
     """
-    broker = _resolve_broker_setting(text)
+    broker = _import_broker(setting)
     return url if isinstance(url := getattr(broker, "events", None), str) else broker
 
 
-def _resolve_broker_setting(text: str) -> Any:
+def _import_broker(setting: object) -> object:
+    """Import the URL or the object that an import path names. Return any other setting unchanged."""
     from pillarbox.brokers.registry import is_registered
-    from pillarbox.config.import_path import is_import_path
 
     # A URL such as "memory:name" also looks like an import path.
-    if not is_import_path(text) or is_registered(text.partition(":")[0].lower()):
-        return text
-    return import_setting(text, "a publisher or URL", _is_broker)
+    if isinstance(setting, str) and is_import_path(setting) and not is_registered(setting.partition(":")[0].lower()):
+        return import_setting(setting, "a publisher or URL", _is_broker)
+    return setting
 
 
 def _is_broker(value: object) -> bool:

@@ -5,21 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
-from sqlalchemy import URL, Engine
+from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
 
+from pillarbox.config import Config
+from pillarbox.config.import_path import is_import_path
+from pillarbox.config.locations import is_database
 from pillarbox.db.credentials import Database, url_of
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.errors import parse_url, require_sqlite_file, translate_error
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError
 from pillarbox.wiring.settings import import_setting, require_setting
-
-if TYPE_CHECKING:
-    from pillarbox.config import Config
 
 
 @contextmanager
@@ -67,32 +66,16 @@ def open_tables(config: Config, part: str = "outbox") -> Iterator[Transactions]:
         yield Transactions(engine)
 
 
-def database_url(config: Config) -> str:
-    """Return the ``database`` setting, or raise ConfigError (PB-001) if it is missing."""
-    return require_setting(config.database, "database", "mysql+pymysql://user:password@host/name")
-
-
-def config_for(database: Database, broker: str | None = None, table_prefix: str = "") -> Config:
-    """Create a configuration without a file. An engine is not converted to a URL, so it keeps its authentication."""
-    from pillarbox.config import Config
-
-    if not isinstance(database, str) and not _is_database(database):
-        raise ConfigError(f"The database is a {type(database).__name__}.", fix="Pass an engine or a URL.")
-    return Config(table_prefix=table_prefix).model_copy(update={"database": database, "broker": broker})
-
-
 def resolve_database(config: Config) -> Database:
-    """Return the configured database URL, or import the object that the setting names as ``module:attribute``."""
-    from pillarbox.config.import_path import is_import_path
+    """Return the configured URL or engine. Follow an import path, and call a function.
 
-    text = database_url(config)
-    if _is_database(text) or not is_import_path(text):
-        return text
-    return cast("Database", import_setting(text, "an engine or URL", _is_database))
-
-
-def _is_database(value: object) -> bool:
-    return isinstance(value, (Engine, URL)) or hasattr(value, "sync_engine")
+    Raises:
+        ConfigError: No database is configured (PB-001).
+    """
+    database = require_setting(config.database, "database", "mysql+pymysql://user:password@host/name")
+    if isinstance(database, str) and is_import_path(database):
+        database = import_setting(database, "an engine or URL", is_database)
+    return cast("Database", database() if callable(database) else database)
 
 
 def dialect_name(database: Database) -> str:

@@ -7,30 +7,28 @@ import secrets
 import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import fields
 from functools import partial
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Engine, event
 
 from pillarbox import __version__
 from pillarbox.brokers.database.connection import bind
+from pillarbox.config import Config, load_in_application
 from pillarbox.db.credentials import Database
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.errors import require_sqlite_file
 from pillarbox.db.naming import naming_of
-from pillarbox.events.limits import DEFAULT_RETENTION
 from pillarbox.memory_limit import cap_to_memory_limit
-from pillarbox.wiring.brokers import publisher_for, resolve_broker
+from pillarbox.wiring.brokers import create_publisher
 from pillarbox.wiring.databases import open_checked_engine, open_engine, resolve_database
 from pillarbox.wiring.pruning import load_archive_function, prune_settings
+from pillarbox.wiring.settings import settings_from_arguments
 
 if TYPE_CHECKING:
     from pillarbox.brokers.publishing import Publisher
-    from pillarbox.config import Config, RelayConfig
-    from pillarbox.config.models import WebhookConfig
     from pillarbox.relay import Relay, RelaySettings
-    from pillarbox.retention.pruner import PruneSettings
 
 
 @contextmanager
@@ -43,22 +41,17 @@ def build_relay(config: Config, relay_id: str | None = None, *, wait_for_databas
         wait_for_database: If False, check the database and its tables now and raise any error. By default, nothing
             is checked now, and the running relay waits until both are available. An invalid URL always raises an error.
     """
-    settings = relay_settings(config.relay)
-    publisher = publisher_for(resolve_broker(config), settings)
-    retention = config.retention
-    pruning = prune_settings(config, load_archive_function(retention.archive)) if retention.by_relay else None
+    publisher = create_publisher(config)
     open_relay_engine = open_engine if wait_for_database else open_checked_engine
-    with open_relay_engine(config, timeouts=Timeouts().for_lease(settings.lease)) as engine:
-        yield _create_relay(
-            resolve_database(config),
-            engine,
-            publisher,
-            settings,
-            pruning,
-            config.webhooks,
-            config.schema_registry,
-            relay_id,
-        )
+    with open_relay_engine(config, timeouts=Timeouts().for_lease(config.relay.lease)) as engine:
+        yield _create_relay(config, engine, publisher, relay_id or new_relay_id())
+
+
+def create_embedded_relay(config: Config) -> Relay:
+    """Create a relay that runs inside an application. It closes its connections when it stops."""
+    publisher, timeouts = create_publisher(config), Timeouts().for_lease(config.relay.lease)
+    engine = relay_engine(resolve_database(config), timeouts=timeouts, table_prefix=config.table_prefix)
+    return _create_relay(config, engine, publisher, new_relay_id(config.relay.id))
 
 
 def relay_for(
@@ -68,7 +61,7 @@ def relay_for(
     *,
     options: Mapping[str, Any] | None = None,
     webhooks: Mapping[str, Mapping[str, Any]] | None = None,
-    retention: float | None = DEFAULT_RETENTION,
+    retention: float | str | EllipsisType | None = ...,
     table_prefix: str = "",
     schema_registry: str | None = None,
 ) -> Relay:
@@ -76,6 +69,9 @@ def relay_for(
 
     The relay has its own threads and its own connection pool, so requests never wait for it. Nothing connects until it
     runs, and an unavailable database or broker does not keep your application from starting.
+
+    A setting that you do not pass comes from the ``PILLARBOX_*`` variables or ``pillarbox.toml``, as for
+    ``pillarbox relay``, and otherwise has its default. The table prefix always comes from the argument.
 
     Args:
         database: An ``Engine``, an ``AsyncEngine`` or a database URL. The relay asks an engine for its credentials on
@@ -87,8 +83,8 @@ def relay_for(
         webhooks: The HTTP endpoints by name, each with a ``url`` and a ``secret``, and optionally
             ``authorization``, ``timeout`` and ``concurrency``. Events for the destination ``webhook:NAME`` are posted
             there. Defaults to none.
-        retention: Delete each event this many seconds after it was published. With 0, an event is deleted as soon as
-            it is published. With None, this relay deletes nothing. Defaults to 7 days.
+        retention: Delete each event this long after it was published: seconds, or a duration such as ``"30d"``.
+            With None, this relay deletes nothing. Defaults to the setting ``retention.keep``, which is 7 days.
         table_prefix: The same prefix as that of the ``Outbox``. Defaults to no prefix.
         schema_registry: The URL of the schema registry, for codecs with ``registry=True``. Defaults to none.
 
@@ -99,42 +95,27 @@ def relay_for(
         InvalidUrlError: The database URL or the broker URL is invalid.
         MissingDependencyError: The database driver or the broker's client is not installed.
         InvalidTablePrefixError: ``table_prefix`` is invalid.
-        ConfigError: ``broker`` is not a publisher or does not accept ``options``, or another argument is invalid.
+        ConfigError: ``broker`` is not a publisher or does not accept ``options``, or a setting is invalid.
 
     Example:
         relay = relay_for(engine, "kafka://localhost:9092", RelaySettings(lease=30, broker_timeout=10))
         with relay.started():
             serve_requests()
     """
-    from pillarbox.relay import RelaySettings
-    from pillarbox.retention.policy import RetentionPeriods
-    from pillarbox.retention.pruner import PruneSettings
-
-    pruning = None if retention is None else PruneSettings(RetentionPeriods(sent=retention))
-    settings = settings or RelaySettings()
-    publisher = publisher_for(bind(broker, lambda: database, table_prefix), settings, options)
-    engine = relay_engine(database, timeouts=Timeouts().for_lease(settings.lease), table_prefix=table_prefix)
-    return _create_relay(database, engine, publisher, settings, pruning, _parse_webhooks(webhooks), schema_registry)
-
-
-def _parse_webhooks(webhooks: Mapping[str, Mapping[str, Any]] | None) -> dict[str, WebhookConfig]:
-    if not webhooks:
-        return {}
-    from pillarbox.config.loading import parse_webhooks
-
-    return parse_webhooks(webhooks)
+    application = settings_from_arguments(
+        database,
+        broker,
+        settings,
+        options=options,
+        webhooks=webhooks,
+        retention=retention,
+        table_prefix=table_prefix,
+        schema_registry=schema_registry,
+    )
+    return create_embedded_relay(load_in_application(application))
 
 
-def _create_relay(
-    database: Database,
-    engine: Engine,
-    publisher: Publisher,
-    settings: RelaySettings,
-    pruning: PruneSettings | None,
-    webhooks: Mapping[str, WebhookConfig],
-    schema_registry: str | None,
-    relay_id: str | None = None,
-) -> Relay:
+def _create_relay(config: Config, engine: Engine, publisher: Publisher, relay_id: str) -> Relay:
     from pillarbox.brokers.database import maintenance
     from pillarbox.brokers.database.publisher import DatabasePublisher
     from pillarbox.brokers.greenlets import adapt_to_greenlets
@@ -145,12 +126,15 @@ def _create_relay(
     from pillarbox.retention.background import BackgroundPruner
     from pillarbox.schemas.registry import SchemaRegistry
 
+    database, retention = resolve_database(config), config.retention
+    settings = config.relay.model_copy(update={"max_bytes": cap_to_memory_limit(config.relay.max_bytes)})
+    pruning = prune_settings(config, load_archive_function(retention.archive)) if retention.by_relay else None
     if engine.dialect.name == "sqlite":
         event.listen(engine, "do_connect", lambda *_: require_sqlite_file(str(engine.url)))
     store = ModeSwitchingStore(
         engine,
         source=settings.source,
-        relay_id=relay_id or new_relay_id(),
+        relay_id=relay_id,
         lease=settings.lease,
         host=socket.gethostname(),
         version=__version__,
@@ -166,14 +150,14 @@ def _create_relay(
     publisher = adapt_to_greenlets(publisher, engine.driver)
     relay = RelayLoop(
         store,
-        WebhookRouter(publisher, make_webhook_publisher(webhooks, settings.broker_timeout)),
+        WebhookRouter(publisher, make_webhook_publisher(config.webhooks, settings.broker_timeout)),
         settings,
         journal=store.journal,
         transaction_log=store,
         broker_registry=store.broker_registry,
         create_watcher=partial(CommitWatcher, engine, database=database),
         crash_detector=store.crash_detector,
-        schema_registry=SchemaRegistry(schema_registry) if schema_registry else None,
+        schema_registry=SchemaRegistry(config.schema_registry) if config.schema_registry else None,
     )
     if pruning is not None:
         create_engine = partial(relay_engine, database, pool_size=1, timeouts=Timeouts(lock=1), table_prefix=prefix)
@@ -181,19 +165,11 @@ def _create_relay(
     return relay
 
 
-def relay_settings(relay: RelayConfig) -> RelaySettings:
-    """Convert the ``relay`` section of the configuration, which has a key for every field of ``RelaySettings``."""
-    from pillarbox.config.retry import RetryPolicy
-    from pillarbox.relay import RelaySettings
+def new_relay_id(name: str | None = None) -> str:
+    """Return ``name-pid-random``, which is unique even if a new container has the same host name and process ID.
 
-    values = {field.name: getattr(relay, field.name) for field in fields(RelaySettings)}
-    values["retry"] = RetryPolicy(**relay.retry.model_dump())
-    values["max_bytes"] = cap_to_memory_limit(relay.max_bytes)
-    return RelaySettings(**values)
-
-
-def new_relay_id() -> str:
-    """Return ``host-pid-random``, which is unique even if a new container has the same host name and process ID."""
+    The name defaults to the host name.
+    """
     suffix = f"-{os.getpid()}-{secrets.token_hex(3)}"
-    host = socket.gethostname().encode("ascii", "replace").decode().replace(" ", "_")
-    return host[: 64 - len(suffix)] + suffix
+    name = name or socket.gethostname().encode("ascii", "replace").decode().replace(" ", "_")
+    return name[: 64 - len(suffix)] + suffix

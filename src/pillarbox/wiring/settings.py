@@ -1,16 +1,20 @@
-"""Read the settings that every part needs: require a value, or import the object that a setting names."""
+"""Convert an application's arguments to settings, and read the settings that are required or name an object."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from types import EllipsisType
+from typing import Any
 
+from pillarbox.config import environment_variable
+from pillarbox.config.import_path import import_object
+from pillarbox.config.locations import BrokerWithOptions
+from pillarbox.config.relay import RelaySettings
 from pillarbox.errors import ConfigError, ObjectImportError
 
 
 def import_setting(name: str, expected: str, is_valid: Callable[[object], bool]) -> object:
     """Import an object. If it is a class or a factory function, call it, so that each use gets a new instance."""
-    from pillarbox.config.import_path import import_object
-
     value = import_object(name)
     if isinstance(value, type) or (callable(value) and not is_valid(value)):
         value = value()
@@ -22,13 +26,45 @@ def import_setting(name: str, expected: str, is_valid: Callable[[object], bool])
     return value
 
 
-def require_setting(value: str | None, key: str, example: str) -> str:
-    if value:
+def require_setting(value: object, key: str, example: str) -> object:
+    """Return the value of a setting, or raise ConfigError (PB-001) if it is missing."""
+    if value is not None and value != "":
         return value
-    from pillarbox.config import environment_variable
-
     raise ConfigError(
         f"No {key} is given.",
         fix="If your code creates a Pillarbox object, run `pillarbox --app MODULE:NAME …` or set PILLARBOX_APP."
         f" Otherwise set {environment_variable(key)}={example}, or `{key} = …` in pillarbox.toml, or pass --{key}.",
     )
+
+
+def settings_from_arguments(
+    database: object,
+    broker: object,
+    relay: RelaySettings | None,
+    *,
+    options: Mapping[str, Any] | None,
+    webhooks: Mapping[str, Mapping[str, Any]] | None,
+    retention: float | str | EllipsisType | None,
+    table_prefix: str,
+    schema_registry: str | None,
+) -> dict[str, Any]:
+    """Convert the arguments of `Pillarbox` or `relay_for` to the structure of the configuration file.
+
+    An omitted argument is left out, so that the environment or the file can set it. The table prefix is never left
+    out, because the relay must read the tables that the application writes to.
+    """
+    settings = {
+        "database": database,
+        "broker": BrokerWithOptions(broker, options) if options else broker,
+        "table_prefix": table_prefix,
+        "webhooks": webhooks or {},
+    }
+    if relay is not None:
+        if not isinstance(relay, RelaySettings):
+            raise ConfigError(f"The relay's settings are a {type(relay).__name__}.", fix="Pass RelaySettings(...).")
+        settings["relay"] = relay.model_dump(exclude_unset=True)
+    if retention is not ...:
+        settings["retention"] = {"by_relay": False} if retention is None else {"keep": retention}
+    if schema_registry:
+        settings["schema_registry"] = schema_registry
+    return settings

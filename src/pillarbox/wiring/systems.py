@@ -15,7 +15,7 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.ops.systems import BrokerAccess, Gap, InboxAccess, OutboxAccess, Systems
 from pillarbox.wiring.brokers import resolve_consumer_broker
-from pillarbox.wiring.databases import check_database_responds, config_for, open_engine, open_tables
+from pillarbox.wiring.databases import check_database_responds, open_engine, open_tables
 
 
 @contextmanager
@@ -59,7 +59,7 @@ def open_systems(
             return mask_database_url(engine.url), Transactions(engine, tries=2)
 
         outbox_databases = {name: open_database(config) for name, config in outboxes.items()}
-        inbox_databases = dict(open_database(config_for(url)) for url in inboxes)
+        inbox_databases = dict(open_database(Config(database=url)) for url in inboxes)
         all_databases = dict(outbox_databases.values()) | inbox_databases
         yield Systems(
             tuple(

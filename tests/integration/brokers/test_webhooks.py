@@ -19,7 +19,7 @@ from standardwebhooks import Webhook, WebhookVerificationError
 from pillarbox.brokers import Confirmed, Outcome, Unavailable, Unknown, Withheld
 from pillarbox.brokers.webhooks import health, http
 from pillarbox.brokers.webhooks.publisher import WebhookPublisher
-from pillarbox.config.loading import parse_webhooks
+from pillarbox.config import Config
 from pillarbox.errors import ConfigError
 from pillarbox.events.destination import Topic
 from pillarbox.relay.retries import classify
@@ -45,7 +45,7 @@ def make_publisher(server: WebhookServer) -> Iterator[MakePublisher]:
     with ExitStack() as stack:
 
         def make(**settings: Any) -> WebhookPublisher:
-            endpoints = parse_webhooks(server.endpoints("shop", **{"timeout": FOREVER, **settings}))
+            endpoints = Config(webhooks=server.endpoints("shop", **{"timeout": FOREVER, **settings})).webhooks
             return stack.enter_context(closing(WebhookPublisher(endpoints, timeout=FOREVER)))
 
         yield make
@@ -208,7 +208,9 @@ def test_endpoints_together_use_at_most_half_of_the_file_limit(
     server: WebhookServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1_024, 1_024))
-    publisher = WebhookPublisher(parse_webhooks(server.endpoints(*(f"c{n}" for n in range(100)))), timeout=FOREVER)
+    publisher = WebhookPublisher(
+        Config(webhooks=server.endpoints(*(f"c{n}" for n in range(100)))).webhooks, timeout=FOREVER
+    )
     assert {endpoint.concurrency for endpoint in publisher.endpoints.values()} == {5}
     assert "raise `ulimit -n` to 3200" in caplog.text
 

@@ -21,7 +21,7 @@ FAST_SETTINGS: dict[str, Any] = {
     "poll_max": 0.05,
     "due_interval": 0.05,
     "probe_interval": 0.05,
-    "retry": RetryPolicy(0.01, 0.05),
+    "retry": RetryPolicy(base=0.01, cap=0.05),
 }
 
 

@@ -86,7 +86,7 @@ def end_connection(direct: Engine, session: Session) -> None:
 
 @pytest.fixture(autouse=True)
 def _short_outage_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
+    monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1))
 
 
 def test_outage_between_events_does_not_count_as_an_attempt(proxied: ProxiedDatabase) -> None:

@@ -20,7 +20,7 @@ def test_process_gives_up_its_partitions_and_rejoins_while_a_handler_without_a_t
     broker: str, postgres_url: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pillarbox.consumer.loop.LEAVE_AFTER_SECONDS", 0.3)
-    monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
+    monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1))
     engine, url, numbers = consumer_engine(postgres_url), make_url(postgres_url), count()
     request.addfinalizer(engine.dispose)
     install(engine, ["inbox"])

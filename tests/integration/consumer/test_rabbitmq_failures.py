@@ -53,7 +53,7 @@ def proxied(rabbitmq_url: str, engine: Engine) -> Iterator[ProxiedBroker]:
 
 @pytest.fixture(autouse=True)
 def _short_outage_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    quick = RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31)
+    quick = RetryPolicy(base=0.01, cap=0.1)
     monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", quick)
 
 

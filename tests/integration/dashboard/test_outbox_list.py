@@ -10,10 +10,10 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 from starlette.testclient import TestClient
 
+from pillarbox.config import Config
 from pillarbox.dashboard import Dashboard, DashboardOptions
 from pillarbox.dashboard.outbox_list import OutboxList
 from pillarbox.errors import ConfigError
-from pillarbox.wiring.databases import config_for
 from tests.acceptance.shop import Shop
 from tests.integration.dashboard.harness import SECRET, DashboardHarness, DashboardPage, login
 
@@ -63,7 +63,8 @@ def test_events_of_another_outbox_are_not_ghosts(dashboard: DashboardHarness, ot
     for table in ("outbox_receipt", "outbox_event"):
         other.execute(f"DELETE FROM {table} WHERE id = 2")
     outboxes = {
-        name: config_for(shop.database, shop.broker) for name, shop in (("one", dashboard.shop), ("two", other))
+        name: Config(database=shop.database, broker=shop.broker)
+        for name, shop in (("one", dashboard.shop), ("two", other))
     }
     with closing(OutboxList(outboxes, DashboardOptions(), SECRET)) as site:
         report = site.sites["one"].sources.ghosts(None, timedelta(hours=1)).result().value

@@ -6,6 +6,7 @@ import time
 import httpx
 import pytest
 
+from pillarbox.config import Config
 from pillarbox.dashboard import Dashboard, DashboardOptions, User
 from pillarbox.dashboard.actions import ACTIONS
 from pillarbox.dashboard.http import FORM_TOKEN_SECONDS, HttpError, Ticket, TicketSigner
@@ -13,7 +14,6 @@ from pillarbox.dashboard.redaction import mask_json
 from pillarbox.dashboard.standalone import serving
 from pillarbox.errors import AuthenticationRequiredError, ConfigError
 from pillarbox.telemetry.server import ListenAddress
-from pillarbox.wiring.databases import config_for
 from tests.acceptance.processes import Inline
 from tests.integration.dashboard.harness import HOSTILE, SCREENS, SECRET, DashboardHarness
 
@@ -99,7 +99,9 @@ def test_a_secret_does_not_slip_through_the_mask(payload: bytes) -> None:
 def test_login_url_works_once_and_its_session_expires(dashboard: DashboardHarness, seconds: int, status: int) -> None:
     urls, address = list[str](), ListenAddress("127.0.0.1", 0)
     with (
-        serving({"shop": config_for(dashboard.engine)}, DashboardOptions(), User("ann"), address, urls.append, seconds),
+        serving(
+            {"shop": Config(database=dashboard.engine)}, DashboardOptions(), User("ann"), address, urls.append, seconds
+        ),
         httpx.Client(follow_redirects=True, timeout=60, trust_env=False) as client,
     ):
         assert client.get(f"{urls[0]}x").status_code == 403
@@ -112,7 +114,7 @@ def test_login_url_works_once_and_its_session_expires(dashboard: DashboardHarnes
 def test_the_standalone_dashboard_answers_only_to_loopback_host_names(dashboard: DashboardHarness) -> None:
     urls, address = list[str](), ListenAddress("127.0.0.1", 0)
     with (
-        serving({"shop": config_for(dashboard.engine)}, DashboardOptions(), User("ann"), address, urls.append),
+        serving({"shop": Config(database=dashboard.engine)}, DashboardOptions(), User("ann"), address, urls.append),
         httpx.Client(timeout=60, trust_env=False) as client,
     ):
         for host in ("evil.example", "localhost.evil.example:9470", "127.0.0.1@evil.example", "[", ""):

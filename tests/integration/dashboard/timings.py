@@ -12,10 +12,10 @@ import time
 from contextlib import closing
 from statistics import median
 
+from pillarbox.config import Config
 from pillarbox.dashboard import DashboardOptions, User, cache, screens
 from pillarbox.dashboard.http import Request
 from pillarbox.dashboard.site import Site
-from pillarbox.wiring.databases import config_for
 from tests.integration.dashboard.harness import SCREENS
 
 
@@ -32,7 +32,7 @@ def timed(site: Site, link: str) -> tuple[float, str]:
 
 def main(database: str) -> None:
     cache.WAIT_SECONDS = screens.SHORT_WAIT_SECONDS = 60
-    with closing(Site(config_for(database), DashboardOptions(), secrets.token_hex())) as site:
+    with closing(Site(Config(database=database), DashboardOptions(), secrets.token_hex())) as site:
         for link in (*SCREENS, "events?q=nowhere", re.findall(r'event\?id=[^"]+', timed(site, "events")[1])[0]):
             timed(site, link)
             started_at = time.process_time()

@@ -20,7 +20,7 @@ from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.polling.watcher import CommitWatcher
 from tests.crash.relay_harness import RelayHarness
 
-RETRY = RetryPolicy(0.05, 0.2, 50)
+RETRY = RetryPolicy(base=0.05, cap=0.2, max_attempts=50)
 
 
 def settings(lease: float = 3.0, **overrides: Any) -> RelaySettings:

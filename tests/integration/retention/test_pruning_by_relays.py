@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 
 import pytest
 
@@ -11,7 +10,6 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops import audit
 from pillarbox.ops.status import Monitor
-from pillarbox.retention import pruner
 from tests.integration.ops.events import TOMORROW, add, statuses
 from tests.sql_outbox import SUBTRACT_SECONDS, SqlOutbox
 from tests.waiting import wait_until
@@ -21,7 +19,7 @@ pytestmark = pytest.mark.matrix("each_case")
 
 @pytest.fixture(autouse=True)
 def short_interval(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pruner, "PruneSettings", partial(pruner.PruneSettings, interval=0.05))
+    monkeypatch.setenv("PILLARBOX_RETENTION__INTERVAL", "0.05")
 
 
 def add_old_events(outbox: SqlOutbox) -> None:
@@ -63,11 +61,26 @@ def test_status_uses_the_retention_period_of_the_relay(outbox: SqlOutbox) -> Non
     assert statuses(outbox).count("SENT") == 3
 
 
-def test_the_message_of_an_archive_error_is_not_stored(outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch) -> None:
-    def archive(events: object) -> None:
-        raise ValueError("cannot store ann@example.org")
+def test_an_embedded_relay_keeps_and_archives_events_as_the_environment_says(
+    outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PILLARBOX_RETENTION__KEEP", "90d")
+    monkeypatch.setenv("PILLARBOX_RETENTION__ARCHIVE", "table")
+    add_old_events(outbox)
+    add(outbox, "newest")
+    with running_relay(outbox):
+        wait_until(lambda: not growth_findings(outbox) and statuses(outbox).count("SENT") == 4)
+    with running_relay(outbox, retention=7 * 86_400) as relay:  # The argument wins, although it equals the default.
+        wait_until(lambda: relay.stats.pruned == 3)
+    assert outbox.rows("SELECT COUNT(*) FROM outbox_archive") == [(3,)]
 
-    monkeypatch.setattr(pruner, "PruneSettings", partial(pruner.PruneSettings, archive=archive))
+
+def fail_to_archive(events: object) -> None:
+    raise ValueError("cannot store ann@example.org")
+
+
+def test_the_message_of_an_archive_error_is_not_stored(outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PILLARBOX_RETENTION__ARCHIVE", f"{__name__}:fail_to_archive")
     add_old_events(outbox)
     with running_relay(outbox):
         wait_until(lambda: growth_findings(outbox) == ["The relay cannot prune old events"])

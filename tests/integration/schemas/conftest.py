@@ -17,7 +17,7 @@ ON_APICURIO = (pytest.mark.long, pytest.mark.timeout(2_400))
 
 @pytest.fixture(autouse=True)
 def _short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", RetryPolicy(base=0.02, cap=0.1, max_attempts=2**31))
+    monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", RetryPolicy(base=0.02, cap=0.1))
     monkeypatch.setattr("pillarbox.relay.outages.MIN_PROBE_DELAY", 0.1)
     monkeypatch.setattr("pillarbox.relay.outages.MAX_PROBE_DELAY", 0.2)
     monkeypatch.setattr("pillarbox.schemas.lookups.ERROR_SECONDS", 0.1)

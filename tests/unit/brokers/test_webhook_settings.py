@@ -61,5 +61,5 @@ def test_secret_can_come_from_the_environment_and_is_masked(tmp_path: Path) -> N
 
 def test_application_passes_its_endpoints_to_the_commands(tmp_path: Path) -> None:
     application = Pillarbox("sqlite://", broker="memory:", webhooks={"shop": {"url": URL, "secret": SECRET}})
-    config = load({}, {}, folder=tmp_path, application=application._command_settings("shop:pillarbox")).config
+    config = load({}, {}, folder=tmp_path, application=application._settings()).config
     assert config.webhooks["shop"].url == URL

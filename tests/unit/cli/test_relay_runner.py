@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from pillarbox import RelaySettings
 from pillarbox.cli.relay_runner import PlannedRelay, RestartBackoff, plan_relays
-from pillarbox.config import Config, OutboxConfig, RelayConfig
+from pillarbox.config import Config, OutboxConfig
 from pillarbox.config.models import config_by_outbox
 from pillarbox.errors import ConfigError, InvalidUrlError
 
@@ -24,14 +25,14 @@ def plan_for(settings: Config) -> list[PlannedRelay]:
 
 
 def test_single_outbox_gets_one_relay_with_the_configured_id() -> None:
-    (plan,) = plan_for(config(relay=RelayConfig(id="r")))
+    (plan,) = plan_for(config(relay=RelaySettings(id="r")))
     assert (plan.outbox, plan.relay_id) == ("default", "r")
 
 
 def test_several_outboxes_get_distinct_relay_ids_within_the_length_limit() -> None:
     several = config(
         outboxes={"shop": OutboxConfig(database=MYSQL), "billing": OutboxConfig(database=POSTGRES, broker="amqp://b")},
-        relay=RelayConfig(id="r" * 64),
+        relay=RelaySettings(id="r" * 64),
     )
     plans = plan_for(several)
     assert [plan.outbox for plan in plans] == ["shop", "billing"]

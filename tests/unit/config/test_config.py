@@ -1,26 +1,23 @@
 """Loading settings: flags override the environment, which overrides the file, and mistyped names are reported."""
 
-from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
+from sqlalchemy import create_engine
 
+from pillarbox import RelaySettings
 from pillarbox.config.loading import LoadedConfig, load, setting_keys
+from pillarbox.config.locations import BrokerWithOptions
 from pillarbox.config.models import Config, environment_variable
-from pillarbox.config.retry import RetryPolicy
 from pillarbox.errors import ConfigError
-from pillarbox.relay import RelaySettings
-from pillarbox.wiring.relays import new_relay_id, relay_settings
+from pillarbox.wiring.relays import new_relay_id
 
 
 def read(folder: Path, text: str = "", **environ: str) -> LoadedConfig:
     if text:
         (folder / "pillarbox.toml").write_text(text, encoding="utf-8")
     return load({}, environ, folder=folder)
-
-
-def test_defaults_match_those_of_the_library(tmp_path: Path) -> None:
-    assert relay_settings(read(tmp_path).config.relay) == RelaySettings(retry=RetryPolicy())
 
 
 def test_flags_override_the_environment_which_overrides_the_file(tmp_path: Path) -> None:
@@ -60,6 +57,8 @@ def test_the_file_may_be_named_by_argument_or_environment(tmp_path: Path) -> Non
         ("[relay.retry]\nbase = 70.0", "base .* must not be greater than cap"),
         ("[retention]\nkeep_dead = false", "`retention.keep_dead` from file .*must be a duration"),
         ("[log]\nlevel = 'loud'", "`log.level` from file .*'debug', 'info'"),
+        ("database = 5", "`database` from file .*must be a URL or an engine"),
+        ("broker = ['kafka://a']", "`broker` from file .*must be a URL or a publisher"),
         ("database =", "not valid TOML"),
     ],
 )
@@ -68,8 +67,27 @@ def test_invalid_file_is_rejected_with_the_setting_and_its_source(tmp_path: Path
         read(tmp_path, text)
 
 
-def test_relay_section_has_the_defaults_of_relay_settings() -> None:
-    assert replace(relay_settings(Config().relay), max_bytes=Config().relay.max_bytes) == RelaySettings()
+@pytest.mark.parametrize(
+    "values", [{"batch": 10_001}, {"lease": float("inf")}, {"max_bytes": 0}, {"retry": {"max_attempts": 40_000}}]
+)
+def test_code_and_configuration_have_the_same_limits(tmp_path: Path, values: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match=r"Invalid setting `(RelaySettings|RetryPolicy)\."):
+        RelaySettings(**values)
+    with pytest.raises(ConfigError, match=r"Invalid setting `relay\..* from the application"):
+        load({}, {}, folder=tmp_path, application={"relay": values})
+
+
+def test_a_misspelled_argument_is_rejected() -> None:
+    with pytest.raises(ConfigError, match=r"RelaySettings\.bacth"):
+        RelaySettings(bacth=5)
+
+
+def test_objects_are_listed_without_their_secrets(tmp_path: Path) -> None:
+    broker = BrokerWithOptions("kafka://k:9092", {"config": {"sasl.password": "s3cret"}})
+    application = {"database": create_engine("postgresql+psycopg://u:s3cret@h/d"), "broker": broker}
+    loaded = load({}, {}, folder=tmp_path, application=application)
+    assert [setting.value for setting in loaded.settings()[:2]] == ["postgresql+psycopg://u:***@h/d", "kafka://k:9092"]
+    assert "s3cret" not in f"{loaded.settings()} {loaded}"
 
 
 def test_unknown_environment_names_are_warned_about_and_have_no_effect(tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ def harness(under_test: InMemory, tmp_path: Path) -> Iterator[ConsumerHarness]:
 
 @pytest.fixture(autouse=True)
 def _short_outage_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
+    monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1))
 
 
 def test_a_consumer_without_handlers_does_not_run(harness: ConsumerHarness) -> None:

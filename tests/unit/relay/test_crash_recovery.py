@@ -24,7 +24,7 @@ from tests.waiting import wait_until
 SETTINGS = RelaySettings(
     lease=6.0,
     broker_timeout=1.0,
-    retry=RetryPolicy(0.01, 0.02, 100, jitter=False),
+    retry=RetryPolicy(base=0.01, cap=0.02, max_attempts=100, jitter=False),
     poll_max=0.02,
     due_interval=0.02,
     probe_interval=0.02,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from dataclasses import replace
 
 import pytest
 
@@ -89,7 +88,7 @@ def test_failing_events_become_dead_letters_and_do_not_block_their_partition(
     monkeypatch.setattr(outages, "MAX_PROBE_DELAY", 0.02)
     outbox, failing_ids = MemoryOutbox(), {f"e-{number}" for number in range(failing)}
     publisher = MemoryPublisher(lambda published: failure if published.event_id in failing_ids else None)
-    settings = replace(SETTINGS, lease=60, retry=RetryPolicy(max_attempts=1))
+    settings = SETTINGS.model_copy(update={"lease": 60, "retry": RetryPolicy(max_attempts=1)})
     with RelayLoop(MemoryStore(outbox, relay_id="a", lease=60), publisher, settings).started() as relay:
         for number in range(failing):
             outbox.add([message(number, key_in_partition(0, number))])

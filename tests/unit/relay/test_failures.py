@@ -7,7 +7,6 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -99,7 +98,7 @@ def test_retry_moved_below_the_watermark_is_published_although_the_response_was_
     failures = iter([Rejected("not now", permanent=False)])
     publisher = MemoryPublisher(lambda published: next(failures, None) if published.event_id == "e-1" else None)
     store = MemoryStore(outbox, relay_id="a", lease=0.5, fault=dropper)
-    relay = RelayLoop(store, publisher, replace(SETTINGS, on_failure="skip", retry=SLOW_RETRY))
+    relay = RelayLoop(store, publisher, SETTINGS.model_copy(update={"on_failure": "skip", "retry": SLOW_RETRY}))
     with relay.started():
         outbox.add([message(1), message(2), message(3)])
         numbers = itertools.count(4)
@@ -285,7 +284,7 @@ def test_stopped_relay_does_not_publish_batches_queued_behind_a_hanging_publish(
 
     outbox.add([message(1, key_in_partition(0)), message(2, key_in_partition(1))])
     store = MemoryStore(outbox, relay_id="a", lease=SETTINGS.lease)
-    relay = RelayLoop(store, MemoryPublisher(answer), replace(SETTINGS, batch=1))
+    relay = RelayLoop(store, MemoryPublisher(answer), SETTINGS.model_copy(update={"batch": 1}))
     with relay.started():
         wait_until(lambda: relay._sender.in_flight == 2)
     assert not any(row.owner for row in outbox.tables.partitions.values()), "the partitions were not released"
@@ -356,7 +355,9 @@ def test_backoff_is_respected_under_the_skip_policy_while_a_destination_recovers
         return None
 
     store = MemoryStore(outbox, relay_id="a", lease=5.0)
-    slow = replace(SETTINGS, on_failure="skip", retry=replace(SLOW_RETRY, base=0.2, cap=0.2))
+    slow = SETTINGS.model_copy(
+        update={"on_failure": "skip", "retry": SLOW_RETRY.model_copy(update={"base": 0.2, "cap": 0.2})}
+    )
     with RelayLoop(store, MemoryPublisher(answer), slow).started():
         outbox.add([message(1), message(2)])
         wait_until(lambda: bool(outbox.tables.holds))
@@ -399,7 +400,7 @@ def test_partitions_take_turns_when_their_parked_events_are_released() -> None:
     outbox.replay(short)
     outbox.add([message(number, key_in_partition(2)) for number in range(2_000, 3_000)])
     store = MemoryStore(outbox, relay_id="a", lease=5.0)
-    with RelayLoop(store, publisher, replace(SETTINGS, batch=10)).started():
+    with RelayLoop(store, publisher, SETTINGS.model_copy(update={"batch": 10})).started():
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
     arrived = [published.event_id for published in publisher.arrived]
     assert arrived.index("e-1000") < arrived.index("e-250")
@@ -423,7 +424,9 @@ def test_draining_a_long_hold_does_not_delay_other_keys_of_its_partition() -> No
         outbox.replay(number)
     outbox.add([message(2_000, head)])
     store = MemoryStore(outbox, relay_id="a", lease=5.0)
-    quick = replace(SETTINGS, batch=10, retry=replace(SLOW_RETRY, base=0.001, cap=0.001))
+    quick = SETTINGS.model_copy(
+        update={"batch": 10, "retry": SLOW_RETRY.model_copy(update={"base": 0.001, "cap": 0.001})}
+    )
     with RelayLoop(store, publisher, quick).started():
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
     arrived = [published.event_id for published in publisher.arrived]

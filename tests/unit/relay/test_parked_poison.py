@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
@@ -23,7 +22,9 @@ from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.relay.test_crash_recovery import SETTINGS, events_of_key, states
 
-SLOW_RETRY_SETTINGS = replace(SETTINGS, retry=RetryPolicy(0.1, 0.1, 100, jitter=False))
+SLOW_RETRY_SETTINGS = SETTINGS.model_copy(
+    update={"retry": RetryPolicy(base=0.1, cap=0.1, max_attempts=100, jitter=False)}
+)
 """These retries wait long enough that crash recovery could wrongly end in the meantime."""
 LONG_AGO = datetime(2026, 1, 1, tzinfo=UTC)
 

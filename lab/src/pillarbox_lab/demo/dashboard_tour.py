@@ -14,6 +14,7 @@ from typing import Any, Final
 from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
+from pillarbox.config import Config
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import Consumer, FailurePolicy, Received
 from pillarbox.dashboard import DashboardOptions, User
@@ -26,7 +27,6 @@ from pillarbox.ops.status import acknowledge
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.drafts import Routes
 from pillarbox.telemetry.server import ListenAddress
-from pillarbox.wiring.databases import config_for
 from pillarbox_lab.demo.comparison import Environment, demo_environment
 from pillarbox_lab.demo.options import DemoOptions
 from pillarbox_lab.demo.servers import create_demo_engine
@@ -150,7 +150,7 @@ def running_shop(options: DemoOptions, announce: Callable[[str], None]) -> Itera
         for consumer in _consumers(shop, environment.stock, Effects("payments", effects), broker_url):
             stack.enter_context(consumer.start(60))
         shop.warm_up(environment.stock)
-        config = config_for(environment.task["shop_url"], broker_url)
+        config = Config(database=environment.task["shop_url"], broker=broker_url)
         dashboard_options = DashboardOptions("shop", inboxes=(environment.task["stock_url"], effects_url))
         with serving(
             {"shop": config}, dashboard_options, User("Ann", "operator"), ListenAddress("127.0.0.1", 0), announce

@@ -19,6 +19,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from pillarbox import faultpoints
 from pillarbox.brokers.publishing import Confirmed, Publisher
 from pillarbox.brokers.registry import make_source, open_publisher
+from pillarbox.config import Config
+from pillarbox.config.locations import BrokerWithOptions
 from pillarbox.consumer import Consumer, ConsumerSettings, Received
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event, to_message
@@ -26,7 +28,7 @@ from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.types import event_type
 from pillarbox.outbox import Outbox
 from pillarbox.relay import RelaySettings
-from pillarbox.wiring.relays import relay_for
+from pillarbox.wiring.relays import create_embedded_relay
 from pillarbox_lab.demo.options import Strategy
 from pillarbox_lab.demo.servers import create_demo_engine
 from pillarbox_lab.processes.child import LabConnection, Role, Task
@@ -125,7 +127,8 @@ def run_relay(task: Task, lab: LabConnection) -> None:
     # A short lease lets a new relay take over within seconds. Batches are small, so that the relay still
     # has events to publish when it is killed.
     settings = RelaySettings(lease=3.0, broker_timeout=1.4, batch=25)
-    relay = relay_for(task["shop_url"], task["broker_url"], settings, options=task.get("publisher"))
+    broker = BrokerWithOptions(task["broker_url"], task.get("publisher") or {})
+    relay = create_embedded_relay(Config(database=task["shop_url"], broker=broker, relay=settings))
     lab.on_stop_request(relay.stop)
     relay.run()
 

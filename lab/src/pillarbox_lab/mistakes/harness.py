@@ -11,13 +11,14 @@ from uuid import uuid4
 from sqlalchemy import Engine, Table, func, insert, select
 from sqlalchemy.orm import Session
 
+from pillarbox.config import Config
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import Consumer, FailurePolicy, Received
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.schema import inbox_parked
 from pillarbox.errors import LabError
 from pillarbox.relay import RelaySettings
-from pillarbox.wiring.relays import relay_for
+from pillarbox.wiring.relays import create_embedded_relay
 from pillarbox_lab.alarms import Alarm, AlarmRaised, create_plain_engine, lab_alarm, lab_notification
 from pillarbox_lab.model import Model
 from pillarbox_lab.processes.child import InjectedError
@@ -66,7 +67,8 @@ class Harness(ExitStack):
 
     def start_relay(self, database: DatabaseSandbox) -> None:
         """Start a Pillarbox relay in a background thread."""
-        self.enter_context(relay_for(database.shop_url, self.broker.url, RelaySettings(poll_max=0.05)).started())
+        config = Config(database=database.shop_url, broker=self.broker.url, relay=RelaySettings(poll_max=0.05))
+        self.enter_context(create_embedded_relay(config).started())
 
     def drain(self, database: DatabaseSandbox) -> None:
         """Wait until the relay has published all events."""

@@ -17,6 +17,8 @@ from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String,
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
+from pillarbox.config import Config
+from pillarbox.config.models import WebhookConfig
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import Consumer, ConsumerSettings, FailurePolicy
 from pillarbox.db.engines import Timeouts, relay_engine, sqlite_engine
@@ -28,7 +30,7 @@ from pillarbox.events.webhooks import DESTINATION_PREFIX, is_webhook
 from pillarbox.logs import get_logger
 from pillarbox.outbox import Outbox
 from pillarbox.relay import RelaySettings
-from pillarbox.wiring.relays import relay_for
+from pillarbox.wiring.relays import create_embedded_relay
 from pillarbox_lab.alarms import lab_alarm
 from pillarbox_lab.processes.child import LabConnection, Role, Task
 from pillarbox_lab.soak.broker import SoakBroker
@@ -142,9 +144,11 @@ def run_relay(task: Task, lab: LabConnection) -> None:
     settings = RelaySettings(lease=3.0, broker_timeout=1.4, batch=200, retry=retry)
     broker, destination, webhooks = task["broker_url"], task["destination"][0], {}
     if is_webhook(destination):  # The URL is the endpoint's, and the secret is the receiver's.
-        endpoint = {"url": broker, "secret": task["options"]["secret"], "timeout": 3.0}
+        endpoint = WebhookConfig(url=broker, secret=task["options"]["secret"], timeout=3.0)
         broker, webhooks = "memory:", {destination.removeprefix(DESTINATION_PREFIX): endpoint}
-    instance = relay_for(task["shop_url"], broker, settings, webhooks=webhooks)
+    instance = create_embedded_relay(
+        Config(database=task["shop_url"], broker=broker, relay=settings, webhooks=webhooks)
+    )
     lab.on_stop_request(instance.stop)
     instance.run()
 

@@ -64,7 +64,7 @@ def consume(
     check_options(until_empty, timeout, interval)
     context.load()
     address = None if http is None else ListenAddress.parse(http)
-    consumer = load_consumer(name, context.application)
+    consumer = load_consumer(name, context)
     log.info("consumer %s: reading %s", consumer.name, ", ".join(consumer.sources))
     code = ExitCode.OK
     existing_threads = set(threading.enumerate())
@@ -112,7 +112,16 @@ def report_stopped(consumer: Consumer) -> dict[str, object]:
     return {"consumer": consumer.name, **counters}
 
 
-def load_consumer(name: str | None, application: Application | None) -> Consumer:
+def load_consumer(name: str | None, context: CommandContext) -> Consumer:
+    """Find a consumer, and make it use the command's configuration file."""
+    from pillarbox.consumer.consumer import runtime_of
+
+    consumer = _find_consumer(name, context.application)
+    runtime_of(consumer).config_file = context.values["config"]
+    return consumer
+
+
+def _find_consumer(name: str | None, application: Application | None) -> Consumer:
     """Return a consumer by its import path or by its name in the application.
 
     The name may be None if the application has exactly one consumer.

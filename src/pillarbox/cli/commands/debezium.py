@@ -68,7 +68,7 @@ def print_config(
     """Print the connector configuration, with secrets masked."""
     from pillarbox.cdc.debezium.manager import identify_connector
     from pillarbox.cdc.debezium.settings import connector_settings, mask_settings
-    from pillarbox.wiring.brokers import broker_url
+    from pillarbox.wiring.brokers import require_broker_url
     from pillarbox.wiring.databases import open_checked_engine
 
     options, config = _connector_options(no_tuning, no_plugin, overrides), context.settings()
@@ -76,7 +76,7 @@ def print_config(
         event_table, name = identify_connector(connection, name)
     data = {
         "name": name,
-        "config": mask_settings(connector_settings(name, event_table, engine.url, broker_url(config), options)),
+        "config": mask_settings(connector_settings(name, event_table, engine.url, require_broker_url(config), options)),
     }
     return Result(data, json.dumps(data, indent=2).splitlines)
 
@@ -98,11 +98,11 @@ def register(
 
     Afterwards, relays stay idle, and `Outbox.add` writes only the event row.
     """
-    from pillarbox.wiring.brokers import broker_url
+    from pillarbox.wiring.brokers import require_broker_url
 
     options, config = _connector_options(no_tuning, no_plugin, overrides), context.settings()
     with _open_manager(context, connect, name) as manager:
-        manager.register(broker_url(config), options, snapshot=snapshot, webhooks=config.webhooks)
+        manager.register(require_broker_url(config), options, snapshot=snapshot, webhooks=config.webhooks)
     message = f"The connector {manager.name} is running. Running applications switch to it within a minute."
     return Result({"name": manager.name}, lambda: message)
 
@@ -186,9 +186,9 @@ def _open_manager(context: CommandContext, url: str, name: str | None = None) ->
 def _open_topic_reader(context: CommandContext) -> TopicReader:
     from pillarbox.brokers.registry import load_topic_reader_factory
     from pillarbox.cdc.debezium.settings import bootstrap_servers
-    from pillarbox.wiring.brokers import broker_url
+    from pillarbox.wiring.brokers import require_broker_url
 
-    url = broker_url(context.settings())
+    url = require_broker_url(context.settings())
     bootstrap_servers(url)  # Called only for its check: it raises an error unless the broker is Kafka.
     reader_factory = load_topic_reader_factory(url)
     assert reader_factory is not None

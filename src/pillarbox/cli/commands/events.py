@@ -129,12 +129,13 @@ def erase(
     any other broker. Consumers' parked events, including dead letters, are deleted without being handled.
     """
     from pillarbox.brokers.database import maintenance
+    from pillarbox.config import Config
     from pillarbox.db.errors import require_sqlite_file
     from pillarbox.db.inspection import check_schema
     from pillarbox.db.transactions import Transactions
     from pillarbox.ops.erase import Erasure
     from pillarbox.wiring.brokers import list_database_brokers
-    from pillarbox.wiring.databases import config_for, open_engine, open_tables
+    from pillarbox.wiring.databases import open_engine, open_tables
 
     erasure, configs = Erasure(aggregate_type, aggregate_id, by, reason, cancel_unsent), context.settings_by_outbox()
 
@@ -156,7 +157,7 @@ def erase(
     event_ids |= {event_id for config in configs.values() for event_id in erase_in_broker(config, dry_run=True)}
     with ExitStack() as stack:
         databases = {config.database: config for config in configs.values()} | {
-            url: config_for(url) for url in inboxes or ()
+            url: Config(database=url) for url in inboxes or ()
         }
         inbox_by_url = {
             url: Transactions(stack.enter_context(open_engine(config))) for url, config in databases.items()

@@ -128,7 +128,8 @@ def reconcile(
     # Outboxes on one broker may share topics and consumers. They are checked together, so that each is read only once.
     groups: dict[object, list[str]] = {}
     for name, config in selected.items():
-        groups.setdefault((name,) if config.broker == "database" else config.broker, []).append(name)
+        broker = config.broker if isinstance(config.broker, str) else id(config.broker)  # It may not be hashable.
+        groups.setdefault((name,) if broker == "database" else broker, []).append(name)
 
     def reconcile_group(names: list[str]) -> Result:
         file = Path(f"{out}.{names[0]}") if out and len(groups) > 1 else out

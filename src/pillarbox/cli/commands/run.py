@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from pillarbox.cli.command import Application, CommandContext, command
+from pillarbox.cli.command import CommandContext, command
 from pillarbox.cli.commands.consume import exit_if_threads_remain, load_consumer, report_stopped
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import LOG_OPTIONS, RELAY_OPTIONS, option
@@ -51,7 +51,7 @@ def run(
     check_options(until_empty, timeout, interval)
     outboxes = context.settings_by_outbox()
     settings = next(iter(outboxes.values())).relay  # The [relay] settings are the same for all outboxes.
-    consumers = _load_consumers(names or [], context.application)
+    consumers = _load_consumers(names or [], context)
     relays = RelayGroup(plan_relays(outboxes))
     runtimes = [runtime_of(consumer) for consumer in consumers]
     drain = Drain(runtimes, relays, timeout, interval)
@@ -91,11 +91,9 @@ def run(
         raise typer.Exit(code)
 
 
-def _load_consumers(names: list[str], application: Application | None) -> list[Consumer]:
-    if names:
-        return list(dict.fromkeys(load_consumer(name, application) for name in names))
-    if application is not None and (consumers := application.consumers()):
-        return list(consumers.values())
+def _load_consumers(names: list[str], context: CommandContext) -> list[Consumer]:
+    if names := names or list(context.application.consumers() if context.application else ()):
+        return list(dict.fromkeys(load_consumer(name, context) for name in names))
     raise ObjectImportError(
         "There is no consumer to run.",
         fix="Run `pillarbox --app MODULE:PILLARBOX run`, and define the consumers in a module that the application"

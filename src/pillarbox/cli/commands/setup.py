@@ -66,11 +66,11 @@ def init(
     It is safe to run this command again: tables that are up to date are not changed.
     """
     from pillarbox.cdc.switching import use_log, use_polling
+    from pillarbox.config.locations import describe_location
     from pillarbox.db.engines import Timeouts
     from pillarbox.db.migrations.install import MIGRATION_TIMEOUTS, PARTS, ddl, install
-    from pillarbox.masking import mask_whole_url
     from pillarbox.wiring.brokers import install_broker
-    from pillarbox.wiring.databases import database_url, dialect_name, open_engine, resolve_database
+    from pillarbox.wiring.databases import dialect_name, open_engine, resolve_database
 
     if not sql:
         reject_options({"--since": since, "--dialect": dialect}, "requires --sql")
@@ -94,7 +94,7 @@ def init(
             # The statement timeout is long, because creating a replication slot waits for all open transactions.
             with open_engine(config, timeouts=Timeouts(statement=120, lock=1)) as engine:
                 actions += use_log(engine) if source is Source.LOG else use_polling(engine)
-        return Result({"database": mask_whole_url(database_url(config)), "done": actions}, lambda: list(actions))
+        return Result({"database": describe_location(config.database), "done": actions}, lambda: list(actions))
 
     return run_on_outboxes(context, init_outbox)
 
@@ -125,13 +125,12 @@ def switch_broker(context: CommandContext, reason: Reason, by: By = "") -> Resul
     """
     from pillarbox.relay.broker_guard import identify_broker
     from pillarbox.relay.polling import broker_registry
-    from pillarbox.wiring.brokers import publisher_for, resolve_broker
+    from pillarbox.wiring.brokers import create_publisher
     from pillarbox.wiring.databases import open_tables
-    from pillarbox.wiring.relays import relay_settings
 
     config = context.settings()
     with open_tables(config) as transactions:
-        with closing(publisher_for(resolve_broker(config), relay_settings(config.relay))) as publisher:
+        with closing(create_publisher(config)) as publisher:
             publisher.open()
             broker = identify_broker(publisher)
         previous = transactions.write(

@@ -30,7 +30,7 @@ class Command(BaseCommand):
         parser.add_argument("args", metavar="run | relay | consume | status | dead-letters …", nargs=argparse.REMAINDER)
 
     def handle(self, *arguments: str, **options: Any) -> None:
-        application = Application(engines.command_settings(), discover)
+        application = Application(engines.project_settings(), discover, engines.find_engine)
         try:
             with (
                 redirect_stdout(options.get("stdout") or sys.stdout),
@@ -49,7 +49,7 @@ class Command(BaseCommand):
 
 
 def _translate_arguments(arguments: Sequence[str]) -> Iterator[str]:
-    """Resolve the alias in ``--database``, and drop ``--settings`` and ``--pythonpath``, which Django has handled."""
+    """Check the alias in ``--database``, and drop ``--settings`` and ``--pythonpath``, which Django has handled."""
     remaining = iter(arguments)
     for argument in remaining:
         option, _, value = argument.partition("=")
@@ -64,4 +64,4 @@ def _translate_arguments(arguments: Sequence[str]) -> Iterator[str]:
                 raise CommandError(
                     f"[PB-001] There is no database {alias!r}. Fix: Use one of {', '.join(connections)}."
                 )
-            yield f"{option}={engines.engine_import_path(value) if value in connections else value}"
+            yield f"{option}={value}"

@@ -15,12 +15,13 @@ from django.urls import path
 
 from pillarbox import Event, relay_for
 from pillarbox.brokers.publishing import Rejected, Withheld
+from pillarbox.config import Config
 from pillarbox.django import clear_tables, conf, engines, outbox, register_admin
 from pillarbox.django.admin import get_site
 from pillarbox.django.models import DeadLetter, OutboxEvent
 from pillarbox.inbox import parking
 from pillarbox.testing import MemoryPublisher
-from pillarbox.wiring.databases import config_for, open_tables
+from pillarbox.wiring.databases import open_tables
 
 from .case_adding import column
 
@@ -86,7 +87,7 @@ class Admin(TransactionTestCase):
         event = parking.NewEvent(
             parking.hash_key("orders", "order-7"), "e-1", "orders", "0/1", "order-7", {}, b"{}", failure
         )
-        with open_tables(config_for(engines.standalone_engine("default")), "inbox") as transactions:
+        with open_tables(Config(database=engines.standalone_engine("default")), "inbox") as transactions:
             for consumer in ("mailer", "ledger"):
                 transactions.write(partial(parking.park, consumer=consumer, events=[event]))
         user = User.objects.create(username="ada", is_staff=True)

@@ -51,7 +51,7 @@ class Consuming(TransactionTestCase):
             "stock",
             sources=["orders"],
             settings=ConsumerSettings(**{"workers": 1, **settings}),
-            failures=FailurePolicy(retry=RetryPolicy(0.01, 0.01, attempts)),
+            failures=FailurePolicy(retry=RetryPolicy(base=0.01, cap=0.01, max_attempts=attempts)),
         )
 
         @consumer.on(OrderPlaced)
@@ -188,7 +188,7 @@ def reserved():
 
 
 def create_consumer(attempts=3, **arguments):
-    failures = FailurePolicy(retry=RetryPolicy(0.01, 0.01, attempts))
+    failures = FailurePolicy(retry=RetryPolicy(base=0.01, cap=0.01, max_attempts=attempts))
     return Consumer("stock", sources=["orders"], failures=failures, **arguments)
 
 

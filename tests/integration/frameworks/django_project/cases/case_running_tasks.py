@@ -39,7 +39,9 @@ class RunningTasks(TransactionTestCase):
         actions["action"] = action
         call.enqueue("action")
         publish()
-        consumer = TaskConsumer(atomic=atomic, failures=FailurePolicy(retry=RetryPolicy(0.01, 0.01, attempts)))
+        consumer = TaskConsumer(
+            atomic=atomic, failures=FailurePolicy(retry=RetryPolicy(base=0.01, cap=0.01, max_attempts=attempts))
+        )
         with consumer.start() as running:
             running.wait_until(lambda: running.stats.applied + running.stats.dead, 60)
         return consumer.stats
@@ -83,7 +85,7 @@ class RunningTasks(TransactionTestCase):
         assert (stats.retried, stats.dead) == (1, 1)
 
     def test_an_unknown_task_runs_as_soon_as_a_process_has_it(self):
-        failures = FailurePolicy(retry=RetryPolicy(3_600, 3_600))
+        failures = FailurePolicy(retry=RetryPolicy(base=3_600, cap=3_600))
         reserve.enqueue(1)
         publish()
         with (

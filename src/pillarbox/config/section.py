@@ -1,0 +1,50 @@
+"""The base class of every group of settings, and the limits that the groups share."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Self
+
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    ModelWrapValidatorHandler,
+    ValidationError,
+    ValidationInfo,
+    model_validator,
+)
+
+from pillarbox.errors import ConfigError
+
+LOADING: Final = "loading"
+"""The validation context of `load`, which reports an invalid value itself, together with the value's origin."""
+
+Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
+
+
+class Section(BaseModel):
+    """Immutable settings. ``model_fields_set`` tells the values that the caller passed from the defaults."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid", hide_input_in_errors=True, defer_build=True)
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _raise_config_error(
+        cls, values: object, handler: ModelWrapValidatorHandler[Self], info: ValidationInfo
+    ) -> Self:
+        try:
+            return handler(values)
+        except ValidationError as error:
+            if info.context == LOADING:
+                raise
+            key, problem, value = explain(error)
+            # Only a number is shown, because any other value may contain a secret.
+            shown = f" (got {value})" if isinstance(value, int | float) else ""
+            setting = f"{cls.__name__}.{key}" if key else cls.__name__
+            raise ConfigError(f"Invalid setting `{setting}`: {problem}{shown}.", fix="Correct the argument.") from error
+
+
+def explain(error: ValidationError) -> tuple[str, str, object]:
+    """Return the dotted key of the first invalid setting, what is wrong with it, and its value."""
+    first = error.errors(include_url=False)[0]
+    return ".".join(map(str, first["loc"])), first["msg"].removeprefix("Value error, "), first["input"]

@@ -1,0 +1,66 @@
+"""Relays and consumers get the same settings, however they are started."""
+
+import json
+import os
+import subprocess
+import sys
+from functools import reduce
+from operator import getitem
+from pathlib import Path
+from typing import Any
+
+REGISTRY, OTHER_REGISTRY = "http://127.0.0.1:1", "http://127.0.0.1:2"
+FILE = f"""
+schema_registry = "{REGISTRY}"
+[relay]
+batch = 1
+lease = 11
+broker_timeout = 11
+retry = {{ cap = 11, max_attempts = 11 }}
+[retention]
+keep_dead = "1d"
+"""
+ENVIRONMENT = {
+    "PILLARBOX_RELAY__BATCH": "2",
+    "PILLARBOX_RELAY__LEASE": "22",
+    "PILLARBOX_RETENTION__KEEP": "90d",
+    "PILLARBOX_RETENTION__ARCHIVE": "table",
+}
+EXPECTED = {
+    # From the file:
+    "schema_registry": REGISTRY,
+    "relay.broker_timeout": 11,
+    "relay.retry.cap": 11,
+    "retention.keep_dead": 86_400,
+    # From the environment:
+    "relay.lease": 22,
+    "retention.archive": "table",
+    # From the application:
+    "relay.batch": 3,
+    "relay.retry.max_attempts": 10,
+    "retention.keep": 7 * 86_400,
+}
+
+
+def test_all_entry_points_apply_the_same_settings_in_the_same_order(tmp_path: Path) -> None:
+    (tmp_path / "pillarbox.toml").write_text(FILE)
+    (tmp_path / "other.toml").write_text(f'schema_registry = "{OTHER_REGISTRY}"')
+    command = [sys.executable, "-m", "tests.integration.frameworks.entry_points"]
+    result = json.loads(subprocess.check_output(command, cwd=tmp_path, env=os.environ | ENVIRONMENT, timeout=100))
+
+    shown = {setting["key"]: setting["value"] for setting in result["shown"] if setting["key"] != "database"}
+    assert shown.items() >= EXPECTED.items()
+
+    def flatten(settings: dict[str, Any]) -> dict[str, Any]:
+        return {key: reduce(getitem, key.split("."), settings) for key in shown}
+
+    without_application = {"relay.batch": 2, "relay.retry.max_attempts": 11, "retention.keep": 90 * 86_400}
+    assert {name: flatten(settings) for name, settings in result["relays"].items()} == {
+        **dict.fromkeys(["pillarbox --app", "Pillarbox", "relay_for", "manage.py", "RUN_RELAY"], shown),
+        "options": shown | {"relay.batch": 4},
+        "pillarbox": shown | without_application,
+    }
+    assert result["consumers"] == {
+        **dict.fromkeys(["pillarbox --app", "Pillarbox", "Consumer", "Django"], REGISTRY),
+        "--config": OTHER_REGISTRY,
+    }
