@@ -1,12 +1,15 @@
 """The exception classes follow the conventions that the error reference relies on."""
 
 import inspect
+import re
 
 import pytest
 
 from pillarbox import errors
+from pillarbox.db.outages import is_transient
 from pillarbox.errors import PillarboxError
 from pillarbox_lab import errors as lab_errors
+from tests.paths import ROOT
 
 BASES = (
     errors.SetupError,
@@ -38,12 +41,24 @@ def test_every_error_name_ends_in_error_and_has_one_base(error: type[PillarboxEr
     assert len(bases) == (2 if error is errors.AccessDeniedError else 1)
 
 
-def test_every_error_is_exported() -> None:
+def test_every_error_is_public_unless_only_commands_report_it() -> None:
     defined = {name for name, cls in vars(errors).items() if inspect.isclass(cls) and issubclass(cls, Exception)}
-    assert set(errors.__all__) == defined
+    command_only = {name for name in defined if issubclass(vars(errors)[name], errors.OperationError)}
+    assert set(errors.__all__) == defined - command_only
 
 
-def test_relays_and_consumers_retry_exactly_these_errors() -> None:
-    retried = (errors.DatabaseUnavailableError, errors.BrokerUnavailableError)
-    codes = sorted(error.code.removeprefix("PB-") for error in CLASSES if issubclass(error, retried))
-    assert codes == ["004", "005", "006", "007", "008", "031", "042", "101", "102", "103", "156", "157", "170"]
+def test_only_errors_that_end_without_an_operator_count_as_unavailable() -> None:
+    temporary = (errors.DatabaseUnavailableError, errors.BrokerUnavailableError)
+    codes = sorted(error.code.removeprefix("PB-") for error in CLASSES if issubclass(error, temporary))
+    assert codes == ["004", "005", "009", "031"]
+
+
+def test_relays_and_consumers_wait_after_exactly_these_errors() -> None:
+    codes = sorted(error.code.removeprefix("PB-") for error in CLASSES if is_transient(error.__new__(error)))
+    assert codes == ["004", "005", "006", "007", "008", "009", "031", "042", "101", "102", "103", "156", "157", "170"]
+
+
+def test_no_handler_in_the_package_catches_only_temporary_errors() -> None:
+    """Catch `DatabaseError` or `BrokerError` instead. Otherwise a missing table or topic would stop the process."""
+    handler = re.compile(r"\b(except |suppress\().*\b(Database|Broker)UnavailableError")
+    assert [path for path in (ROOT / "src").rglob("*.py") if handler.search(path.read_text(encoding="utf-8"))] == []

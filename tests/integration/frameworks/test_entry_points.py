@@ -45,7 +45,7 @@ EXPECTED = {
 def test_all_entry_points_apply_the_same_settings_in_the_same_order(tmp_path: Path) -> None:
     (tmp_path / "pillarbox.toml").write_text(FILE)
     (tmp_path / "other.toml").write_text(f'schema_registry = "{OTHER_REGISTRY}"')
-    command = [sys.executable, "-m", "tests.integration.frameworks.entry_points"]
+    command = [sys.executable, "-P", str(Path(__file__).with_name("entry_points.py"))]
     result = json.loads(subprocess.check_output(command, cwd=tmp_path, env=os.environ | ENVIRONMENT, timeout=100))
 
     shown = {setting["key"]: setting["value"] for setting in result["shown"] if setting["key"] != "database"}

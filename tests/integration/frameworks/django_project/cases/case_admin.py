@@ -14,6 +14,7 @@ from django.test import Client, TransactionTestCase, override_settings
 from django.urls import path
 
 from pillarbox import Event, relay_for
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected, Withheld
 from pillarbox.config import Config
 from pillarbox.django import clear_tables, conf, engines, outbox, register_admin
