@@ -15,6 +15,7 @@ from pillarbox.cdc.sources import LogFacts
 from pillarbox.db.backlog import DestinationBacklog, MinuteStats
 from pillarbox.db.incidents import SCHEDULED_RUN, Incident
 from pillarbox.db.orphans import Orphans
+from pillarbox.errors import PillarboxError
 from pillarbox.ops.consumer_health import ConsumerFacts, ParkedFacts, is_overdue
 
 LATE_SECONDS: Final = 5.0
@@ -61,6 +62,7 @@ class RelayFacts(NamedTuple):
         reason: The error that explains `state`. Empty if there is none.
         last_active_at: When the relay last recorded a batch's outcome or renewed a lease. None if it does not own a
             partition.
+        cause: The kind of that error, such as "access-denied", if it is known.
     """
 
     relay_id: str
@@ -73,6 +75,7 @@ class RelayFacts(NamedTuple):
     reason: str
     partitions: Sequence[int]
     last_active_at: datetime | None
+    cause: str | None = None
 
 
 class PartitionFacts(NamedTuple):
@@ -103,7 +106,7 @@ class HoldFacts(NamedTuple):
 
     `mode` is "backoff" (the event will be retried), "dead" (it is a dead letter), "outage" (the destination is
     unavailable) or "drain" (the hold was released). `keys` is the number of holds. `reason` and `key` are each taken
-    from one hold in the group.
+    from one hold in the group. `cause` is the kind of outage, if there is one.
     """
 
     mode: str
@@ -112,6 +115,7 @@ class HoldFacts(NamedTuple):
     since: datetime
     reason: str
     key: str | None
+    cause: str | None = None
 
 
 class FailureGroup(NamedTuple):
@@ -120,6 +124,7 @@ class FailureGroup(NamedTuple):
     Attributes:
         state: DEAD, RETRY, or OUTAGE if they are waiting for their destination to recover.
         event_id: An example from the group. None if the events were deleted.
+        cause: The kind of failure, as stored in `outbox_parked`.
     """
 
     state: str
@@ -130,6 +135,7 @@ class FailureGroup(NamedTuple):
     keys: int
     since: datetime
     event_id: str | None
+    cause: str | None = None
 
 
 class BlockingSession(NamedTuple):
@@ -259,7 +265,7 @@ class Facts:
     missed: Mapping[tuple[str, str], Sequence[MissedEvents]] = field(default_factory=dict)
     database: str = ""
     read_only: Sequence[str] = ()
-    read_errors: Mapping[str, str] = field(default_factory=dict)
+    read_errors: Mapping[str, PillarboxError] = field(default_factory=dict)
 
     def age(self, timestamp: datetime | None) -> float:
         """Return the seconds since `timestamp`, or 0 for None."""
