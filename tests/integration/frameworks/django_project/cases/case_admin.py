@@ -21,7 +21,6 @@ from pillarbox.django import clear_tables, conf, engines, outbox, register_admin
 from pillarbox.django.admin import get_site
 from pillarbox.django.models import DeadLetter, OutboxEvent
 from pillarbox.inbox import parking
-from pillarbox.testing import MemoryPublisher
 from pillarbox.wiring.databases import open_tables
 
 from .case_adding import column
