@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from pydantic import Field
+from pydantic import Field, ValidationInfo, field_validator
 
 from pillarbox.config.section import Section
 
@@ -37,14 +37,17 @@ class RetryPolicy(Section):
     """
 
     base: _Delay = 1.0
-    cap: _Delay = 60.0
+    cap: _Delay = Field(default=60.0, validate_default=True)
     max_attempts: _Attempts = 10
     jitter: bool = True
     max_unknown: _Attempts | None = None
 
-    def model_post_init(self, context: object, /) -> None:
-        if self.base > self.cap:
-            raise ValueError(f"base ({self.base:g}) must not be greater than cap ({self.cap:g})")
+    @field_validator("cap")
+    @classmethod
+    def _check_cap(cls, cap: float, info: ValidationInfo) -> float:
+        if (base := info.data.get("base", 0)) > cap:  # An invalid base is missing here.
+            raise ValueError(f"base ({base:g}) must not be greater than cap ({cap:g})")
+        return cap
 
     def delay(self, attempts: int, random_fraction: float) -> float:
         """Calculate the backoff before the next attempt.
