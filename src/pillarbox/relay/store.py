@@ -1,15 +1,6 @@
 """The `Store` protocol, through which a relay leases partitions, reads deliveries and records their outcomes.
 
 ``polling/`` implements it by querying the outbox tables, and ``pillarbox.cdc`` by reading the transaction log.
-
-A delivery is one event for one destination. It is in one of three states:
-
-* ready to publish, in ``outbox_ready``,
-* parked, in ``outbox_parked``, because it is scheduled for later, has failed, or waits for a failed event, or
-* sent, which a receipt (a row of ``outbox_receipt``) records.
-
-To settle a delivery means to record the outcome of publishing it. A hold is a record that blocks the events that come
-after a failed event, to keep them in order. A partition's low watermark is the row ID after which its reads start.
 """
 
 from __future__ import annotations
@@ -36,14 +27,14 @@ count, provided that the count has reached this value.
 OutageCause = Literal[Cause, "destination-rejects"]
 """Why a delivery waits for its destination to recover. "destination-rejects" means that the publisher gave no cause."""
 
-FailureCause = Literal[OutageCause, "rejected", "unconfirmed", "crash-loop", "event-missing", "orphan", "lost"]
+FailureCause = Literal[OutageCause, "rejected", "unconfirmed", "crash-loop", "event-missing", "delivery", "lost"]
 """The values of ``outbox_parked.cause``. Apart from the outages, they mean:
 
 * ``rejected``: the broker has not stored the message.
 * ``unconfirmed``: the broker did not answer.
 * ``crash-loop``: relays crashed while publishing only this event.
 * ``event-missing``: the event's row was deleted.
-* ``orphan``: the event was neither queued nor published.
+* ``delivery``: the event was neither queued nor published.
 * ``lost``: the broker confirmed the message, and an operator has requeued it.
 """
 
@@ -62,7 +53,7 @@ class DeliveryKey(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """One event for one destination, as read for publishing."""
+    """A delivery, as read for publishing."""
 
     key: DeliveryKey
     key_hash: int
@@ -75,7 +66,7 @@ class Delivery(NamedTuple):
         return OrderingKey(self.key.partition_no, self.key_hash, _hash_destination(self.message.destination))
 
 
-class OrphanDelivery(NamedTuple):
+class DanglingDelivery(NamedTuple):
     """A delivery whose event row is missing. It becomes a dead letter, so that operators notice the loss."""
 
     key: DeliveryKey
@@ -125,7 +116,7 @@ class ReadResult(NamedTuple):
     """The rows of one read, sorted by ``DeliveryKey``. ``more`` is False if no rows follow the last one."""
 
     deliveries: Sequence[Delivery]
-    orphans: Sequence[OrphanDelivery]
+    dangling: Sequence[DanglingDelivery]
     more: bool
 
 
