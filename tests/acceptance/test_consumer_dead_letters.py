@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, install, relay_for
+from pillarbox.config import Config
 from pillarbox.db.engines import relay_engine
 from pillarbox.ops import dead_letters
 from pillarbox.ops.sql.dead_letters import DeadLetterFilter
-from pillarbox.wiring.databases import config_for, open_tables
+from pillarbox.wiring.databases import open_tables
 from tests.acceptance.incidents import until
 from tests.acceptance.processes import Finished, Inline
 from tests.acceptance.shop import Shop, parked_event
@@ -112,12 +113,12 @@ def test_replay_and_discard_change_only_the_selected_dead_letters_of_one_consume
     assert states(shop, "billing") == {"A-1": "DEAD", "b-1": "DEAD", "b-2": "HELD"}
     assert shop.rows("SELECT consumer FROM inbox_hold WHERE due_at IS NOT NULL") == [("stock",)] * 2
     assert shop.rows("SELECT consumer, event_id FROM inbox_event") == [("stock", "b-1")]
-    audit = shop.rows("SELECT event_id, action, acted_by, reason, error FROM inbox_replay ORDER BY seq")
+    audit = shop.rows("SELECT event_id, action, acted_by, reason, error FROM inbox_repair ORDER BY seq")
     assert audit == [
         ("A-1", "replay", "ann", "fixed", "KeyError: 1"),
         ("b-1", "discard", "bo", "spam", "ValueError: 2"),
     ]
-    assert [row["replayed_by"] for row in run("dead-letters", "show", "A-1", "--json").json["replays"]] == ["ann"]
+    assert [row["acted_by"] for row in run("dead-letters", "show", "A-1", "--json").json["repairs"]] == ["ann"]
 
 
 @on_servers
@@ -137,13 +138,13 @@ def test_holds_are_retried_released_and_skipped(shop: Shop, run: Run) -> None:
     assert listed(run, "--key", "a") == ["a-1"]
     assert run("dead-letters", "replay", "a-1").code == 0
     assert holds(run, "--key", "a-1") == {"a-1": ("backoff", "a-1", 0)}
-    actions = shop.rows("SELECT action FROM inbox_replay ORDER BY seq")
+    actions = shop.rows("SELECT action FROM inbox_repair ORDER BY seq")
     assert actions == [("retry",), ("release",), ("discard",), ("replay",)]
 
 
 def test_an_action_leaves_out_a_dead_letter_that_failed_after_the_confirmation(shop: Shop) -> None:
     shop.park(parked_event("a-1", "a", "KeyError: 1"), parked_event("b-1", "b", "KeyError: 1"))
-    with open_tables(config_for(shop.database), "inbox") as transactions:
+    with open_tables(Config(database=shop.database), "inbox") as transactions:
         letters = transactions.read(partial(dead_letters.take_snapshot, selection=DeadLetterFilter(), consumer="stock"))
         shop.execute("UPDATE inbox_parked SET failed_at = '2999-01-01 00:00:00.000' WHERE event_id = 'a-1'")
         assert dead_letters.discard(transactions, letters, by="ann", reason="spam") == 1
@@ -176,7 +177,7 @@ def test_a_running_consumer_processes_replayed_events_in_order_after_a_canary(sh
         until(lambda: states(shop) == dict.fromkeys(first, "DEAD") | dict.fromkeys(second, "HELD"), "two dead letters")
         assert ", in reserve" in run("dead-letters", "show", first[0]).out
         assert "failed again (last error: KeyError" in replay().out
-        assert shop.rows("SELECT COUNT(*) FROM inbox_replay") == [(1,)]
+        assert shop.rows("SELECT COUNT(*) FROM inbox_repair") == [(1,)]
         is_fixed = True
         assert "2 of 2 dead letters" in replay().out
         until(lambda: not states(shop), "the replay")

@@ -21,7 +21,7 @@ FAST_SETTINGS: dict[str, Any] = {
     "poll_max": 0.05,
     "due_interval": 0.05,
     "probe_interval": 0.05,
-    "retry": RetryPolicy(0.01, 0.05),
+    "retry": RetryPolicy(base=0.01, cap=0.05),
 }
 
 
@@ -86,7 +86,7 @@ class CdcHarness:
 
     @property
     def slot(self) -> str:
-        return str(self.sql(f"SELECT slot FROM {self.prefix}outbox_log")[0][0])
+        return str(self.sql(f"SELECT slot FROM {self.prefix}outbox_cdc")[0][0])
 
 
 @contextmanager
