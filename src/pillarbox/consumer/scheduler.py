@@ -132,10 +132,6 @@ class Job(msgspec.Struct, eq=False):
         incoming = self.incoming
         return read_event_id(incoming.headers) or derive_id_from_content(incoming.headers, incoming.body)
 
-    def set_claim(self, claim: Claim) -> None:
-        self.claim, self.needs_ack = claim, False
-        self.step = Step.APPLY_CLAIMED if self.atomic else Step.RUN_CLAIMED
-
 
 class Scheduler:
     """A buffer of messages that is limited by count and by total size.
@@ -157,7 +153,7 @@ class Scheduler:
         self._delayed: list[tuple[float, int, KeyQueue]] = []  # a heap of (due time, first job's sequence, queue)
         self._next_sequence = 0
         self._jobs: dict[Job, None] = {}  # an ordered set
-        self._retry_count = 0
+        self._claimed: set[Job] = set()
         self._bytes = 0
 
     def __len__(self) -> int:
@@ -169,8 +165,8 @@ class Scheduler:
 
     @property
     def free_slots(self) -> int:
-        """The number of messages that may still be added."""
-        free = self._max_messages - len(self._jobs) + self._retry_count
+        """The number of messages that may still be added. Claimed events do not count, as they have their own limit."""
+        free = self._max_messages - len(self._jobs) + len(self._claimed)
         return 0 if self._bytes >= self._max_bytes else max(0, free)
 
     def add(self, incoming: IncomingMessage, mode: Mode = Mode(), *, claim_first: bool = False) -> Job:
@@ -188,9 +184,14 @@ class Scheduler:
         for parked, incoming, mode in events:
             isolated = parked.attempts > 0 or claim.crashes > 0 or not mode.shares_batch
             job = Job(incoming, self._next_sequence, queue, 0, atomic=mode.atomic, parked=parked, isolated=isolated)
-            job.set_claim(claim)
-            self._retry_count += 1
+            self.set_claim(job, claim)
             self._append(job)
+
+    def set_claim(self, job: Job, claim: Claim) -> None:
+        """Record that a job is parked and claimed. The job must not be waiting in a queue."""
+        job.claim, job.needs_ack = claim, False
+        job.step = Step.APPLY_CLAIMED if job.atomic else Step.RUN_CLAIMED
+        self._claimed.add(job)
 
     def is_ready(self, now: float, step: Step) -> bool:
         """Return whether ``take`` would return a job for this step."""
@@ -322,7 +323,7 @@ class Scheduler:
         job.queue.jobs.remove(job)
         del self._jobs[job]
         self._bytes -= job.size
-        self._retry_count -= job.parked is not None
+        self._claimed.discard(job)
 
 
 def _batchable_jobs(queue: KeyQueue, limit: int) -> list[Job]:

@@ -35,7 +35,7 @@ class ConsumerSettings:
             a process share two limits: 100 async handlers without a transaction, and 5 other handlers. Each consumer
             can always run one handler. On SQLite, the second limit is 1, and transactions never run concurrently.
         batch: The maximum number of events in one transaction, or in one call of a batch handler. Defaults to 1.
-        prefetch: The maximum number of messages that are fetched but not yet finished. Defaults to 100.
+        prefetch: The maximum number of messages that are fetched but neither finished nor parked. Defaults to 100.
             A value below ``2 * workers * batch`` is increased to that number. RabbitMQ and NATS deliver this many
             unacknowledged messages, or ``4 * workers * batch`` if that is more.
         prefetch_bytes: Stop fetching when the unfinished messages take this many bytes. Defaults to 64 MiB,

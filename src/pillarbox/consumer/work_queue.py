@@ -53,6 +53,13 @@ POLL_SECONDS: Final = 1.0
 STALL_SECONDS: Final = 1.0
 """Workers count as stalled if all of them are busy and none has finished for this long."""
 
+QUICK_HANDLER_SECONDS: Final = 0.1
+MAX_CLAIMS_AHEAD: Final = 200
+"""While handlers without a transaction are quick, a process claims events before a worker is free, up to this number.
+
+Otherwise the workers would wait for a commit between any two events.
+"""
+
 MAX_FRACTION_FOR_SLOW_HANDLERS: Final = 0.25
 """Events that wait behind a slow handler are parked only while parked events use less than this part of the limits."""
 
@@ -137,6 +144,7 @@ class WorkQueue:
         self._writes: list[Write] = []
         self._claims: dict[int, Claim] = {}
         self._releasing = 0  # the number of claims that only wait for their release
+        self._quick_runs = 0  # the number of quick handlers without a transaction whose results are not written yet
         self._claim_at = self._last_claim_at = self._stall_checked_at = 0.0
         self._is_parking = self._parking_worker_sleeps = False
         self._parking_worker_wakes_at = 0.0
@@ -213,6 +221,7 @@ class WorkQueue:
                 is_held = isinstance(step, Park) and step.failure is None
                 self._writes.append(Write([job], step, job.claim, due=now + HELD_WRITE_DELAY_SECONDS * is_held))
                 self._releasing += job.claim is not None
+                self._quick_runs += isinstance(step, Succeeded) and now - job.started_at < QUICK_HANDLER_SECONDS
             case WaitForDatabase(seconds):
                 self._stats.database_unavailable += 1
                 self._database_retry_at = now + seconds
@@ -267,7 +276,8 @@ class WorkQueue:
                 holds_key = isinstance(step, Park) and (step.failure is None or step.failure.holds_key)
                 if holds_key and not (queue.jobs[0].claim or write.wants_claim or write.errors):
                     write.jobs += self._scheduler.take_waiting(queue, STATEMENT_BYTES)
-            for _ in range(self._free_claims(now) - sum(write.wants_claim for write in due)):
+            ahead, self._quick_runs = min(2 * self._quick_runs, MAX_CLAIMS_AHEAD), 0
+            for _ in range(self._free_claims(now, ahead) - sum(write.wants_claim for write in due)):
                 if not (jobs := self._scheduler.take(now, 1, Step.CLAIM)):
                     break
                 due.append(Write(jobs, Park(), wants_claim=True))
@@ -283,7 +293,7 @@ class WorkQueue:
                 if write.running and write.running.claim:
                     self._acknowledge(write.running)
                     write.running.claim.is_lost = write not in claims
-                    write.running.set_claim(write.running.claim)
+                    self._scheduler.set_claim(write.running, write.running.claim)
                     write.running.claim.is_pending = False
                 if write.claim is not None:
                     del self._claims[write.claim.key_hash]
@@ -292,7 +302,7 @@ class WorkQueue:
                         write.jobs += self._scheduler.take_waiting(first.queue, max_size=0)
                 if claim := claims.get(write) if write.wants_claim else None:
                     self._acknowledge(first)
-                    first.set_claim(claim)
+                    self._scheduler.set_claim(first, claim)
                     self._claims[claim.key_hash] = claim
                     self._scheduler.requeue(first)
                 for job in write.jobs[1:] if claim else write.jobs:
@@ -490,6 +500,9 @@ class WorkQueue:
                 if not self._slots.is_free(atomic=atomic):
                     unordered = self._scheduler.take_unordered(step, STATEMENT_BYTES)
                     self._writes += (Write([job], Park()) for job in unordered)
+        if self._is_stalled(now):
+            while jobs := self._scheduler.take(now, 1, Step.RUN_CLAIMED):
+                self._settle(jobs[0], Park(), now)  # Release a claim that was taken before a worker was free.
         is_full = self._scheduler.free_slots <= self._min_slots_to_refill
         if not is_full or len(self._slots) >= self._limits.workers or self._new_events_wait(now):
             return
@@ -505,6 +518,9 @@ class WorkQueue:
                     self._writes.append(Write(jobs, Park(), running=None if job.claim else job))
                     job.claim = job.claim or Claim(key_hash, now, is_pending=True)
                     self._claims[key_hash] = job.claim
+
+    def _is_stalled(self, now: float) -> bool:
+        return len(self._slots) >= self._limits.workers and now - self._progress_at > STALL_SECONDS
 
     def _is_writer_busy(self) -> bool:
         return self._limits.single_writer and self._slots.transactions > 0
@@ -531,12 +547,11 @@ class WorkQueue:
             return Step.APPLY_CLAIMED
         return Step.APPLY_NEW if has_new else None
 
-    def _free_claims(self, now: float) -> int:
+    def _free_claims(self, now: float, ahead: int = 0) -> int:
         """Return how many more claims this process can start soon. Other processes can take the remaining holds."""
-        is_stalled = len(self._slots) >= self._limits.workers and now - self._progress_at > STALL_SECONDS
-        if is_stalled or not self._may_start(now):
+        if self._is_stalled(now) or not self._may_start(now):
             return 0
-        return max(0, self._limits.workers * self._batch - len(self._claims) + self._releasing)
+        return max(0, self._limits.workers * self._batch + ahead - len(self._claims) + self._releasing)
 
     def _free_retries(self, now: float) -> int:
         free = self._free_claims(now)

@@ -7,12 +7,20 @@ from sqlalchemy import create_engine
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.clock import FakeClock
-from pillarbox.consumer.failure_handling import Finished, NextStep, NotAttempted, Park, Postpone, WaitForDatabase
+from pillarbox.consumer.failure_handling import (
+    Finished,
+    NextStep,
+    NotAttempted,
+    Park,
+    Postpone,
+    Succeeded,
+    WaitForDatabase,
+)
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.limits import Limits, choose_limits
 from pillarbox.consumer.monitoring import ConsumerStats
-from pillarbox.consumer.scheduler import Job, Scheduler
-from pillarbox.consumer.work_queue import WorkQueue
+from pillarbox.consumer.scheduler import Claim, Job, Mode, Scheduler
+from pillarbox.consumer.work_queue import MAX_CLAIMS_AHEAD, STALL_SECONDS, WorkQueue
 from pillarbox.inbox.claims import ClaimedHold, ParkedEvent
 from pillarbox.inbox.parking import Failure
 
@@ -22,11 +30,19 @@ DEAD_LETTER = Park(Failure("bad", 3, None))
 class QueueHarness:
     """A work queue together with its stats, its clock, and its stop and pause flags."""
 
-    def __init__(self, *, capacity: int = 8, batch: int = 1, limits: Limits | None = None) -> None:
+    def __init__(self, *, capacity: int = 8, batch: int = 1, limits: Limits | None = None, atomic: bool = True) -> None:
         self.stats, self.clock, self.stop, self.pause = ConsumerStats(), FakeClock(), Flag(), Flag()
         scheduler, limits = Scheduler(capacity, 1 << 20), limits or Limits(8, 8)
         self.queue = WorkQueue(
-            scheduler, limits, self.stats, self.clock, self.stop, self.pause, batch=batch, ack_batch=capacity
+            scheduler,
+            limits,
+            self.stats,
+            self.clock,
+            self.stop,
+            self.pause,
+            batch=batch,
+            ack_batch=capacity,
+            mode_of=lambda _: Mode(atomic),
         )
         self._hashes = itertools.count()
 
@@ -46,6 +62,12 @@ class QueueHarness:
     def settle(self, step: NextStep) -> None:
         (job,) = self.take()
         self.queue.settle([(job, step)])
+
+    def store_writes(self) -> None:
+        """Do the work of the parking worker. Every wanted claim is granted."""
+        writes = self.queue.take_writes()
+        claims = {write: Claim(next(self._hashes), 0.0) for write in writes if write.wants_claim}
+        self.queue.complete_writes(writes, claims)
 
     def finished(self) -> list[object]:
         return [incoming.position for incoming in self.queue.take_finished()]
@@ -153,6 +175,38 @@ def test_retries_get_more_than_half_of_the_workers_only_if_no_new_event_waits(ne
     harness.put(*[None] * new_events)
     jobs = harness.take_all()
     assert (len(jobs), sum(job.parked is not None for job in jobs)) == (8, retries)
+
+
+# Claims for handlers without a transaction
+
+
+def run_without_transaction(seconds: float, rounds: int) -> QueueHarness:
+    """Return a queue with two workers and a backlog, after some rounds in which each handler took ``seconds``."""
+    harness = QueueHarness(capacity=2_000, limits=Limits(2, 2), atomic=False)
+    harness.put(*[None] * 2_000)
+    harness.store_writes()
+    for _ in range(rounds):
+        while jobs := harness.take_all():
+            harness.clock.advance(seconds)
+            for job in jobs:
+                harness.queue.settle([(job, Succeeded())])
+        harness.store_writes()
+    return harness
+
+
+@pytest.mark.parametrize(("seconds", "claims"), [(0.001, 2 + MAX_CLAIMS_AHEAD), (0.5, 2)])
+def test_events_are_claimed_before_a_worker_is_free_only_while_handlers_are_quick(seconds: float, claims: int) -> None:
+    harness = run_without_transaction(seconds, rounds=8)
+    assert (len(harness.queue.claims()), len(harness.take_all())) == (claims, 2)
+
+
+def test_claims_that_wait_behind_slow_handlers_are_released_for_other_processes() -> None:
+    harness = run_without_transaction(0.001, rounds=8)
+    running = harness.take_all()
+    harness.clock.advance(2 * STALL_SECONDS)
+    harness.put()
+    harness.store_writes()
+    assert [*harness.queue.claims().values()] == [job.claim for job in running]
 
 
 # Default limits
