@@ -20,7 +20,7 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 from pillarbox import Event, Outbox
 from pillarbox.db.engines import relay_engine
-from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.proxy import FaultProxy
 from services.layout import Layout
 from services.postgres import BINARIES
 from tests.acceptance.processes import Cli, Started
@@ -37,7 +37,7 @@ from pillarbox.brokers.registry import make_publisher
 
 consumer = Consumer(
     "stock", database={database!r}, broker={broker!r}, sources=[{to!r}],
-    failures=FailurePolicy(retry=RetryPolicy(0.1, 0.1, 2)),
+    failures=FailurePolicy(retry=RetryPolicy(base=0.1, cap=0.1, max_attempts=2)),
 )
 
 @consumer.on("order.created")

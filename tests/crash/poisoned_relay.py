@@ -14,12 +14,12 @@ from collections.abc import Collection, Sequence
 
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.publishing import Outcome, Rejected, Withheld
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay, RelaySettings, crash_recovery
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox.retry import RetryPolicy
 
 
 class CrashingPublisher(DatabasePublisher):
@@ -49,7 +49,11 @@ def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool
     crashing_publisher = CrashingPublisher(broker, timeout=lease / 3)
     crashing_publisher.harmless = harmless
     settings = RelaySettings(
-        lease=lease, broker_timeout=lease / 3, retry=RetryPolicy(0.05, 0.1, 1_000), poll_max=0.1, due_interval=0.05
+        lease=lease,
+        broker_timeout=lease / 3,
+        retry=RetryPolicy(base=0.05, cap=0.1, max_attempts=1_000),
+        poll_max=0.1,
+        due_interval=0.05,
     )
     return RelayLoop(PollingStore(relay_engine(database), relay_id=name, lease=lease), crashing_publisher, settings)
 

@@ -12,13 +12,12 @@ from random import Random
 from pillarbox import faultpoints
 from pillarbox.cdc import reader
 from pillarbox.cdc.store import ModeSwitchingStore
+from pillarbox.config.relay import RelaySettings
 from pillarbox.db.engines import relay_engine
 from pillarbox.relay import housekeeping, leases, watermark
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling import crash_detector
 from pillarbox.relay.polling.watcher import CommitWatcher
-from pillarbox.relay_settings import RelaySettings
-from pillarbox.retry import RetryPolicy
 from pillarbox_lab.processes.child import LabConnection, Task
 from tests.property.broker import FaultyPublisher, random_fault_rates
 from tests.property.faults import FaultInjector
@@ -70,7 +69,7 @@ def relay(task: Task, lab: LabConnection) -> None:
     for name, module in TIMING_CONSTANTS.items():
         setattr(module, name, task["timing"][name])
     random, broker = Random(task["seed"]), FileBroker(Path(task["path"]))
-    settings = RelaySettings(**{**task["settings"], "retry": RetryPolicy(**task["settings"]["retry"])})
+    settings = RelaySettings(**task["settings"])
     engine = relay_engine(task["url"])
     store = ModeSwitchingStore(engine, relay_id=task["relay"], lease=settings.lease)
     injector = SelfKillingInjector(task["relay"], broker, random)

@@ -4,13 +4,12 @@ import signal
 import threading
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import asdict
 from random import Random
 from typing import cast
 
 from pillarbox.cdc.sources import get_log_source
-from pillarbox.errors import LabError
-from pillarbox.relay_settings import RelaySettings
+from pillarbox.config.relay import RelaySettings
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.processes.launcher import Launcher, modules_to_preload
 from tests.property import child
 from tests.property.broker import Broker
@@ -41,7 +40,7 @@ class ProcessRelay:
             "url": cast("SqlHarness", harness).url,
             "path": str(cast("FileBroker", broker).path),
             "seed": random.random(),
-            "settings": asdict(settings),
+            "settings": settings.model_dump(),
             "timing": {name: getattr(module, name) for name, module in child.TIMING_CONSTANTS.items()},
         }
         self._log = launcher.log_path_for(name)

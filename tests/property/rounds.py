@@ -10,8 +10,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Literal, NamedTuple, Protocol, cast
 
-from pillarbox.relay_settings import RelaySettings
-from pillarbox.retry import RetryPolicy
+from pillarbox.config.relay import RelaySettings
+from pillarbox.config.retry import RetryPolicy
 from tests.property.broker import Broker
 from tests.property.cdc_harness import CdcRoundHarness
 from tests.property.checks import check_inbox_effects, find_unfinished, find_violations
@@ -103,9 +103,9 @@ class Round:
             lease=harness.lease,
             broker_timeout=harness.lease / 2.5,
             batch=self._random.choice((1, 3, 10, 50)),
-            retry=RetryPolicy(0.5, 0.5, 6, False)
+            retry=RetryPolicy(base=0.5, cap=0.5, max_attempts=6, jitter=False)
             if slow_retries
-            else RetryPolicy(0.01, 0.05, self._random.choice((2, 6))),
+            else RetryPolicy(base=0.01, cap=0.05, max_attempts=self._random.choice((2, 6))),
             poll_max=0.05 * harness.interval_factor,
             due_interval=0.02 * harness.interval_factor,
             probe_interval=0.05,

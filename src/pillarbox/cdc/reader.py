@@ -1,9 +1,9 @@
 """Read events from the transaction log into the buffer, and write checkpoints.
 
-A *checkpoint* saves the log position, and records the published events as *ranges* of consecutive row IDs. Most events
+A checkpoint saves the log position, and records the published events as ranges of consecutive row IDs. Most events
 therefore need no database write of their own. Some events need more state: those that failed, wait behind a failed
-event, may have crashed the relay, or have several destinations. The reader *enqueues* them: it inserts *ready rows* in
-``outbox_ready``, the table that relays poll. From then on they are handled exactly as in polling mode.
+event, may have crashed the relay, or have several destinations. The reader *enqueues* them: it inserts ready rows for
+them. From then on they are handled exactly as in polling mode.
 
 A *chunk* is the result of one read of the log. An *audit* checks that the table's unpublished events appear in the log.
 """
@@ -51,7 +51,7 @@ class LogReader:
     """Reads the transaction log while one relay holds the leases on all partitions.
 
     Create a new reader when the relay acquires new leases, and use it only from the relay's main thread. Any method may
-    raise DatabaseUnavailableError or StepDownError (a lease or the log position is lost), and can be called again.
+    raise a DatabaseError or StepDownError (a lease or the log position is lost), and can be called again.
 
     Args:
         engine: The relay's engine.
@@ -299,10 +299,10 @@ class LogReader:
             self._running_audit, self._passed_audit = None, audit
             self.seen_id = max(self.seen_id, audit.highest_id)
             return
-        count, ids = str(len(missed)), (missed[0], missed[-1])
+        count, ids = len(missed), (missed[0], missed[-1])
 
         def write_incident(connection: Connection) -> None:
-            incidents.write(connection, incidents.LOG_INCOMPLETE, by=self.fence.owner, subject=count, ids=ids)
+            incidents.write(connection, incidents.LOG_INCOMPLETE, by=self.fence.owner, events=count, ids=ids)
 
         self._write_checkpoint((), write_incident)
         # An audit covers only some row IDs, so older events may be missing too. This error starts a recovery, which

@@ -1,7 +1,6 @@
 """A snapshot of an outbox's state (`Facts`), and the problems derived from it (`Finding`).
 
-All timestamps are in UTC and come from the database's clock. A delivery is one event for one destination. An incident
-is a row of `outbox_incident`, in which a relay reports a problem or an operator responds to one.
+All timestamps are in UTC and come from the database's clock.
 """
 
 from __future__ import annotations
@@ -12,9 +11,12 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from pillarbox.cdc.sources import LogFacts
+from pillarbox.db.audit_log import Response
 from pillarbox.db.backlog import DestinationBacklog, MinuteStats
-from pillarbox.db.incidents import SCHEDULED_RUN, Incident
+from pillarbox.db.incidents import Incident
 from pillarbox.db.orphans import Orphans
+from pillarbox.db.outbox_state import ScheduledRun
+from pillarbox.errors import PillarboxError
 from pillarbox.ops.consumer_health import ConsumerFacts, ParkedFacts, is_overdue
 
 LATE_SECONDS: Final = 5.0
@@ -50,7 +52,7 @@ class Finding:
     events: int | None = None
     keys: int | None = None
     subject: str = ""
-    ack: Incident | None = None
+    ack: Response | None = None
 
 
 class RelayFacts(NamedTuple):
@@ -61,6 +63,7 @@ class RelayFacts(NamedTuple):
         reason: The error that explains `state`. Empty if there is none.
         last_active_at: When the relay last recorded a batch's outcome or renewed a lease. None if it does not own a
             partition.
+        cause: The kind of that error, such as "access-denied", if it is known.
     """
 
     relay_id: str
@@ -73,6 +76,7 @@ class RelayFacts(NamedTuple):
     reason: str
     partitions: Sequence[int]
     last_active_at: datetime | None
+    cause: str | None = None
 
 
 class PartitionFacts(NamedTuple):
@@ -99,11 +103,11 @@ class PartitionFacts(NamedTuple):
 
 
 class HoldFacts(NamedTuple):
-    """A group of holds with the same mode and destination. A hold blocks the events that come after a failed event.
+    """A group of holds with the same mode and destination.
 
     `mode` is "backoff" (the event will be retried), "dead" (it is a dead letter), "outage" (the destination is
     unavailable) or "drain" (the hold was released). `keys` is the number of holds. `reason` and `key` are each taken
-    from one hold in the group.
+    from one hold in the group. `cause` is the kind of outage, if there is one.
     """
 
     mode: str
@@ -112,6 +116,7 @@ class HoldFacts(NamedTuple):
     since: datetime
     reason: str
     key: str | None
+    cause: str | None = None
 
 
 class FailureGroup(NamedTuple):
@@ -120,6 +125,7 @@ class FailureGroup(NamedTuple):
     Attributes:
         state: DEAD, RETRY, or OUTAGE if they are waiting for their destination to recover.
         event_id: An example from the group. None if the events were deleted.
+        cause: The kind of failure, as stored in `outbox_parked`.
     """
 
     state: str
@@ -130,6 +136,7 @@ class FailureGroup(NamedTuple):
     keys: int
     since: datetime
     event_id: str | None
+    cause: str | None = None
 
 
 class BlockingSession(NamedTuple):
@@ -208,12 +215,13 @@ class Facts:
 
     Attributes:
         mode: How the outbox is published: by relays that poll or read the transaction log, or by Debezium.
-        orphans: The events that are neither queued nor published, if any are known.
+        orphans: The known orphans, if there are any.
         schemas_without_relay: Other PostgreSQL schemas whose outbox has events, but was never read by a relay.
         stats: The per-minute statistics of the last hour.
         write_rate: The number of events added per second in the last few seconds.
         log: The status of the transaction log, if the outbox is published from it.
-        incidents: The problems that relays have recorded, and the operators' responses to them.
+        incidents: The problems that relays have recorded, newest first.
+        responses: The operators' responses to findings, newest first.
         destinations: The destinations of recent events, each with a time at which it was already in use.
         consumers: Each consumer on each of its topics or queues, except the retired ones.
         parked: The parked events of each consumer that has any.
@@ -241,6 +249,8 @@ class Facts:
     locks: Sequence[BlockingSession] = ()
     handler_blockers: Mapping[str, Sequence[BlockingSession]] = field(default_factory=dict)  # by inbox database
     incidents: Sequence[Incident] = ()
+    responses: Sequence[Response] = ()
+    scheduled_run: ScheduledRun | None = None
     stats: Sequence[MinuteStats] = ()
     write_rate: float = 0.0
     parked: Sequence[ParkedFacts] = ()
@@ -259,7 +269,7 @@ class Facts:
     missed: Mapping[tuple[str, str], Sequence[MissedEvents]] = field(default_factory=dict)
     database: str = ""
     read_only: Sequence[str] = ()
-    read_errors: Mapping[str, str] = field(default_factory=dict)
+    read_errors: Mapping[str, PillarboxError] = field(default_factory=dict)
 
     def age(self, timestamp: datetime | None) -> float:
         """Return the seconds since `timestamp`, or 0 for None."""
@@ -276,20 +286,16 @@ class Facts:
         """Return the relays whose registration has not expired."""
         return [relay for relay in self.relays if relay.alive_until > self.now]
 
-    def last_scheduled_run(self) -> Incident | None:
-        return next((incident for incident in self.incidents if incident.kind == SCHEDULED_RUN), None)
-
     def is_between_runs(self) -> bool:
         """Return True if a scheduler starts the relay, and its next run is not overdue."""
-        run = self.last_scheduled_run()
-        return run is not None and not is_overdue(self.age(run.reported_at), float(run.subject))
+        run = self.scheduled_run
+        return run is not None and not is_overdue(self.age(run.ended_at), run.interval)
 
     def closed_at(self, cause: str) -> datetime | None:
-        """Return when an operator last closed the finding with this cause. A "settled" incident records that."""
-        resolutions = (
-            incident for incident in self.incidents if (incident.kind, incident.subject) == ("settled", cause)
+        """Return when an operator last closed the finding with this cause."""
+        return max(
+            (row.acted_at for row in self.responses if (row.action, row.cause) == ("close", cause)), default=None
         )
-        return max((resolution.reported_at for resolution in resolutions), default=None)
 
     def open_incidents(self, kind: str) -> list[Incident]:
         """Return the incidents of this kind that were reported after an operator last closed their finding."""

@@ -12,7 +12,7 @@ from sqlalchemy import Connection
 
 from pillarbox.db import clock
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, DatabaseUnavailableError, InvalidEventIdError
+from pillarbox.errors import ConfigError, DatabaseError, InvalidEventIdError
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.ops.sql.events import EventFilter
@@ -23,7 +23,7 @@ TimeOrAge = datetime | timedelta
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
-    """The deliveries of the matching events. An event has one delivery for each of its destinations.
+    """The deliveries of the matching events.
 
     Attributes:
         searched_back_to: How far back the search got: the time when the oldest examined event was added.
@@ -92,7 +92,7 @@ def find(
             result, remaining = extended_result, remaining - count
             if not remaining or time.monotonic() > deadline:
                 break
-    except DatabaseUnavailableError as error:
+    except DatabaseError as error:
         if result.next is None:  # No window has been read, so there is no partial result to return.
             raise
         return replace(result, error=error.message)

@@ -1,8 +1,7 @@
 """Change the destination of unsent events, for example because its name is misspelled.
 
-A delivery is one event for one destination. A hold blocks the later events of a key or a destination. The redirected
-deliveries stay in `outbox_parked`, behind a released hold on the new destination. The relay therefore treats them like
-events after an outage: it publishes them in order, and before the newer events of that destination.
+The redirected deliveries stay in `outbox_parked`, behind a released hold on the new destination. The relay therefore
+treats them like events after an outage: it publishes them in order, and before the newer events of that destination.
 """
 
 from __future__ import annotations
@@ -13,9 +12,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Connection, bindparam, literal, or_, select, text, update
+from sqlalchemy import Connection, bindparam, literal, null, or_, select, text, update
 
-from pillarbox.db import clock, incidents, modes
+from pillarbox.db import clock, modes
+from pillarbox.db.audit_log import Action
 from pillarbox.db.dialects import dialect_of, with_index
 from pillarbox.db.event_rows import WAITING_STATES, destination_of, read_highest_id, read_partition_count
 from pillarbox.db.schema import outbox_event, outbox_hold, outbox_parked, outbox_ready
@@ -24,7 +24,7 @@ from pillarbox.errors import ConfigError, UnsupportedWithDebeziumError
 from pillarbox.events.destination import Topic
 from pillarbox.events.partitions import hash_of
 from pillarbox.ops.sql.facts import read_mode
-from pillarbox.ops.sql.repair import REDIRECTED_PREFIX, check_operator_name, write_audit_records
+from pillarbox.ops.sql.repair import check_operator_name, write_audit_records
 from pillarbox.ops.sql.unsent import revoke_leases, update_parked
 from pillarbox.relay.store import EVERY_KEY
 
@@ -68,7 +68,7 @@ class Redirect:
             UnsupportedWithDebeziumError: Debezium publishes the outbox (PB-114).
         """
         partition_nos, highest_id = transactions.read(_read_scope)
-        action = incidents.Action("redirect", f"{self.old} → {self.new}", self.by, self.reason)
+        action = Action("redirect", f"{self.old} → {self.new}", self.by, self.reason)
         total = 0
         for partition_no in partition_nos:
             read_batch = partial(self._read_batch, partition_no=partition_no, highest_id=highest_id)
@@ -86,10 +86,10 @@ class Redirect:
     ) -> Iterator[Any]:
         """Yield a partition's unsent deliveries, the oldest of each key first. Stop some time after `enough` rows."""
         in_json = _event.more_destinations.contains(json.dumps(self.old, ensure_ascii=False), autoescape=True)
-        parked_columns = select(*outbox_parked.c["state", "error"])
+        parked_columns = select(*outbox_parked.c["state", "cause", "error"])
         queries = {
             outbox_parked: parked_columns.where(outbox_parked.c.state.in_((*WAITING_STATES, "DEAD"))),
-            outbox_ready: select(literal("PENDING").label("state"), literal("").label("error")),
+            outbox_ready: select(literal("PENDING").label("state"), null().label("cause"), literal("").label("error")),
         }
         matches = 0
         for table, columns in queries.items():
@@ -118,7 +118,7 @@ class Redirect:
         connection: Connection,
         partition_no: int,
         read: Callable[[Connection], list[Any]],
-        action: incidents.Action,
+        action: Action,
     ) -> int:
         revoke_leases(connection, [partition_no])
         remaining = read(connection)
@@ -132,22 +132,22 @@ class Redirect:
         # A row that an operator has discarded in the meantime must stay discarded.
         is_unsent, new_hash = outbox_parked.c.state != "DISCARDED", hash_of(self.new)
         update_parked(connection, [row for row in rows if row.state == "SCHEDULED"], destination_hash=new_hash)
-        held = {"state": "HELD", "due_at": None, "attempts": 0, "error": f"redirected from {self.old}"}
+        held = {"state": "HELD", "due_at": None, "attempts": 0, "cause": None, "error": f"redirected from {self.old}"}
         update_parked(connection, failed, where=is_unsent, destination_hash=new_hash, **held)
         _rename_destination(connection, rows, self.new)
         history = [
             {"id": row.id, "destination_no": row.destination_no, "attempts": row.attempts}
-            | {"error": row.error or f"waiting for {self.old}"}
+            | {"cause": row.cause, "error": row.error or f"waiting for {self.old}"}
             for row in rows
         ]
-        write_audit_records(connection, history, self.by, REDIRECTED_PREFIX + self.reason)
+        write_audit_records(connection, history, "redirect", self.by, self.reason)
         action.record(connection, len(rows))
         return len(rows)
 
 
 def _read_scope(connection: Connection) -> tuple[range, int]:
     """Return the partition numbers and the highest row ID."""
-    if read_mode(connection) == modes.CDC:
+    if read_mode(connection) == modes.DEBEZIUM:
         raise UnsupportedWithDebeziumError(
             "Debezium reads each event's destination from the transaction log, so events cannot be redirected.",
             fix="Create the topic, and add it to the sources of your consumers.",

@@ -1,7 +1,4 @@
-"""Queue events again: orphans (neither queued nor published), and events that the broker lost after confirming them.
-
-The functions work on deliveries. A delivery is one event for one destination.
-"""
+"""Queue events again: orphans, and events that the broker lost after confirming them."""
 
 from __future__ import annotations
 
@@ -72,7 +69,7 @@ def find_orphans_by_id(transactions: Transactions, event_ids: Iterable[str]) -> 
 def requeue(
     transactions: Transactions, batches: Batches, *, by: str, reason: str, dry_run: bool = False
 ) -> RequeueResult:
-    """Requeue the deliveries from `find_orphans` or `find_listed`. Record each in the audit table `outbox_replay`.
+    """Requeue the deliveries from `find_orphans` or `find_listed`. Record each in the audit table `outbox_repair`.
 
     It is safe to interrupt this, to repeat it, and to run it concurrently. A dry run needs only read privileges.
 

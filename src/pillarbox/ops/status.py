@@ -17,16 +17,17 @@ from typing import Final, NamedTuple, TypeVar
 from sqlalchemy import Connection, Engine
 
 from pillarbox.cdc.sources import add_server_facts, read_log_facts
-from pillarbox.db import clock, incidents
+from pillarbox.db import audit_log, clock, incidents
 from pillarbox.db.backlog import read_known_destinations, read_stats
 from pillarbox.db.engines import Timeouts
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.incidents import Incident
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.orphans import find_known_orphans
+from pillarbox.db.outbox_state import read_scheduled_run
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
+from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseError, PillarboxError
 from pillarbox.inbox import heartbeats, parking
 from pillarbox.ops.consumer_health import is_running
 from pillarbox.ops.diagnose import CAUSES, MANUALLY_CLOSED_CAUSES, diagnose
@@ -71,11 +72,7 @@ _REPORTED_INCIDENTS: Final = (
     incidents.LOG_INCOMPLETE,
     incidents.LOG_RECOVERED,
     incidents.BROKER_CHANGED,
-    incidents.CDC_SKIPPED,
-    incidents.SETTLED,  # An operator closed a finding.
-    incidents.ACK,  # An operator is working on a finding.
-    incidents.RETIRED,
-    incidents.SCHEDULED_RUN,
+    incidents.DEBEZIUM_SKIPPED,
 )
 
 
@@ -116,7 +113,7 @@ class Monitor:
     The inboxes are in the outbox's own database and in the databases listed in `inboxes`. `resolve_broker` returns the
     URL of the broker, which is asked about the consumers.
 
-    The monitor's methods raise DatabaseUnavailableError (PB-004) or a subclass if the outbox cannot be read at all. If
+    The monitor's methods raise a DatabaseError if the outbox cannot be read at all. If
     only some queries fail, the result is partial and includes a finding that says so.
     """
 
@@ -141,7 +138,7 @@ class Monitor:
     def backlog(self) -> Backlog:
         """Return the findings and numbers for the metrics. `states` is empty if nothing could be counted."""
         facts = self._read_facts(_PartialReader(self._engine))
-        holds: Counter[str] = Counter()  # A hold blocks the events that come after a failed event.
+        holds: Counter[str] = Counter()
         for group in facts.holds:
             holds[group.mode] += group.keys
         backlog = facts.backlog or Backlog(states={}, holds={}, oldest_age=None, relays=0, unowned=0)
@@ -157,6 +154,8 @@ class Monitor:
             mode=reader.read("mode", queries.read_mode, "polling"),
             relays=reader.read("relays", queries.read_relays, []),
             incidents=reader.read("incidents", _read_incidents, []),
+            responses=reader.read("acknowledgments", partial(audit_log.read_responses, limit=200), []),
+            scheduled_run=reader.read("scheduled runs", read_scheduled_run, None),
             stats=reader.read("history", partial(read_stats, since=now - timedelta(hours=1)), []),
             partitions=reader.read("partitions", partial(queries.read_partitions, now=now), []),
             backlog=reader.read("backlog", queries.read_backlog, None),
@@ -230,19 +229,19 @@ class Monitor:
 class _PartialReader:
     """Runs each query once in its own transaction, and records a failure in `errors` instead of raising it."""
 
-    def __init__(self, engine: Engine, errors: dict[str, str] | None = None) -> None:
+    def __init__(self, engine: Engine, errors: dict[str, PillarboxError] | None = None) -> None:
         self.errors = {} if errors is None else errors
         self.database = mask_database_url(engine.url)
         self._transactions = Transactions(engine, tries=1)
         self._failed_seconds = 0.0
-        self._last_error = ""
+        self._last_error: PillarboxError  # It is set before a query can be skipped.
 
     def read(
         self,
         name: str,
         query: Callable[[Connection], T],
         default: T,
-        tolerate: type[DatabaseUnavailableError] = DatabaseUnavailableError,
+        tolerate: type[DatabaseError] = DatabaseError,
     ) -> T:
         """Return the query's result, or `default` if the query raises an error of the class `tolerate`.
 
@@ -254,7 +253,7 @@ class _PartialReader:
                 return self._transactions.read(query)
             except tolerate as error:
                 self._failed_seconds += time.monotonic() - started
-                self._last_error = f"[{error.code}] {error.message}"
+                self._last_error = error
         self.errors[name] = self._last_error
         return default
 
@@ -272,12 +271,7 @@ def acknowledge(connection: Connection, cause: str, *, by: str, reason: str, res
             f"The finding {cause} cannot be closed manually. It disappears when the problem is fixed.",
             fix=f"See `pillarbox runbook {cause}`.",
         )
-    incidents.write(connection, incidents.SETTLED if resolved else incidents.ACK, by=by, subject=cause, body=reason)
-
-
-def retire(connection: Connection, name: str, *, by: str, reason: str) -> None:
-    """Record that the consumer, queue or destination `name` is no longer expected to be read."""
-    incidents.write(connection, incidents.RETIRED, by=by, subject=name, body=reason)
+    audit_log.record_response(connection, "close" if resolved else "ack", cause, by, reason)
 
 
 def discard_parked(inbox: Transactions, consumer: str, sources: Collection[str], by: parking.Operator) -> None:

@@ -1,7 +1,4 @@
-"""A batch: the deliveries that are read, published and recorded together. A delivery is one event for one destination.
-
-A ready row (in `outbox_ready`) can be published now. A parked row (in `outbox_parked`) has failed or has to wait. A
-hold blocks the events that come after a failed event, to keep them in order.
+"""A batch: the deliveries that are read, published and recorded together.
 
 ``Columns`` and ``AllSent`` are an optimization for events from the transaction log. They avoid creating objects for
 each event when the broker confirms the whole batch. Creating those objects takes about a fifth of the relay's CPU time.
@@ -20,7 +17,7 @@ from pillarbox.brokers.publishing import Outcome
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import is_ordered
 from pillarbox.relay.partitions import OwnedPartition
-from pillarbox.relay.store import EVERY_KEY, Delivery, DeliveryKey, Hold, OrderingKey, Parked, Sent
+from pillarbox.relay.store import EVERY_KEY, Delivery, DeliveryKey, FailureCause, Hold, OrderingKey, Parked, Sent
 
 T = TypeVar("T")
 
@@ -73,10 +70,10 @@ class Batch:
         for partition in self.partitions.values():
             partition.busy = busy
 
-    def dead_letter(self, delivery: Delivery, reason: str, *, hold: bool) -> None:
+    def dead_letter(self, delivery: Delivery, reason: str, cause: FailureCause, *, hold: bool) -> None:
         """Make a delivery a dead letter without publishing it. If ``hold`` is True, later events of its key wait."""
         self.deliveries = [other for other in self.deliveries if other.key != delivery.key]
-        self.parked.append(Parked(delivery.key, delivery.ordering_key, "DEAD", None, delivery.attempts, reason))
+        self.parked.append(Parked(delivery.key, delivery.ordering_key, "DEAD", None, delivery.attempts, reason, cause))
         if hold and is_ordered(delivery.message.key, delivery.key_hash):
             destination = delivery.message.destination
             self.holds.append(Hold(delivery.ordering_key, "dead", delivery.key.id, None, destination, reason))

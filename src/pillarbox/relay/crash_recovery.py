@@ -15,9 +15,6 @@ turning an ordinary event into a dead letter:
 * A relay must first run without crashing for a while (the warm-up period) before it publishes a suspect.
 * A crash counts against a suspect only if it happens shortly after the suspect was published (the blame window).
 * If a relay crashes with nothing in flight, no event is the cause, so a high crash count is reset.
-
-This module uses two more terms. To settle events means to record their outcomes in the database. A hold blocks the
-events that come after a failed event.
 """
 
 from __future__ import annotations
@@ -26,11 +23,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.config.relay import RelaySettings
+from pillarbox.errors import DatabaseError
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.partitions import OwnedPartition, OwnedPartitions
 from pillarbox.relay.store import ISOLATION_THRESHOLD, Lease, Progress, Settlement, Store
-from pillarbox.relay_settings import RelaySettings
 
 GROUP_SIZES: Final = (256, 64, 16, 4, 1)
 """The number of events that are published together after one crash, two crashes, and so on."""
@@ -86,7 +83,7 @@ class CrashRecovery:
             if progress:
                 progress = sorted(progress + self._raise_other_bounds(batch))
             lost_leases = self.store.settle(Settlement(progress)).lost if progress else ()
-        except DatabaseUnavailableError:
+        except DatabaseError:
             for number, bound in previous_bounds.items():
                 owned[number].in_flight_max_id = bound
             raise
@@ -138,7 +135,7 @@ class CrashRecovery:
             if is_poison(isolated_attempts, partition.crashes):
                 reason = f"crash-loop: {MAX_ISOLATED_CRASHES} relays crashed while publishing only this event"
                 hold = self.settings.on_failure == "hold"
-                batch.dead_letter(delivery, reason, hold=hold)
+                batch.dead_letter(delivery, reason, "crash-loop", hold=hold)
 
     def clear_suspects(self, now: float) -> None:
         """Store "nothing is in flight" when a blame window ends, so that a later crash is not blamed on the suspect."""

@@ -2,9 +2,9 @@
 
 These tasks:
 
-* move retries and scheduled events that are due to ``outbox_ready``, the table of rows that can be published now,
-* load the holds that operators have released (a hold blocks a key's later events; a released one has mode "drain"),
-* advance each partition's low watermark, the row ID above which reads start, and
+* move retries and scheduled events that are due to ``outbox_ready``,
+* load the holds that operators have released,
+* advance each partition's low watermark, and
 * sweep for stragglers: rows of ``outbox_ready`` below a watermark, which a normal read would never find.
 """
 
@@ -13,13 +13,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.config.relay import RelaySettings
+from pillarbox.errors import DatabaseError
 from pillarbox.logs import get_logger
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.partitions import OwnedPartitions
 from pillarbox.relay.store import Lease, PendingWork, Span, Store, TransactionLog
 from pillarbox.relay.watermark import WatermarkTracker
-from pillarbox.relay_settings import RelaySettings
 
 log = get_logger("pillarbox.relay")
 
@@ -33,7 +33,7 @@ SWEEP_INTERVAL: Final = 60.0
 class Housekeeping:
     """Runs each periodic task when it is due. Times are passed in, as monotonic seconds.
 
-    Methods may raise DatabaseUnavailableError. The interrupted task then runs again at its next interval.
+    Methods may raise a DatabaseError. The interrupted task then runs again at its next interval.
     """
 
     store: Store
@@ -120,7 +120,7 @@ class Housekeeping:
         leases = [partition.lease for partition in available]
         try:
             lowest_ids = self.store.move_due(leases, self.settings.batch_size("polling"))
-        except DatabaseUnavailableError:
+        except DatabaseError:
             for partition in available:  # The move may have committed, which would put ready rows below the watermarks.
                 partition.low_watermark = 0
             raise

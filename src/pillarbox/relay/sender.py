@@ -1,7 +1,4 @@
-"""The thread that publishes batches, so that the main thread can read the next one and record earlier results.
-
-A batch consists of deliveries. A delivery is one event for one destination.
-"""
+"""The thread that publishes batches, so that the main thread can read the next one and record earlier results."""
 
 from __future__ import annotations
 
@@ -20,9 +17,9 @@ from pillarbox.brokers.publishing import (
     Outcome,
     PipelinedPublisher,
     Publisher,
-    Unavailable,
+    to_unavailable,
 )
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.events.webhooks import is_webhook
@@ -62,7 +59,7 @@ class Sender:
 
     Args:
         publisher: The broker's publisher.
-        before_publish: Called before each batch. If it raises BrokerUnavailableError, the batch is not published.
+        before_publish: Called before each batch. If it raises a BrokerError, the batch is not published.
         schema_registry: Provides the schema IDs for Avro and Protobuf events.
 
     Attributes:
@@ -180,8 +177,8 @@ class Sender:
     def _start_batch(self, batch: Batch) -> tuple[InFlightBatch, bool]:
         try:
             self._before_publish()
-        except BrokerUnavailableError as error:
-            outcomes: list[Outcome] = [Unavailable(error.message)] * len(batch.deliveries)
+        except BrokerError as error:
+            outcomes: list[Outcome] = [to_unavailable(error)] * len(batch.deliveries)
             return (lambda timeout: outcomes), False
         messages = get_messages(batch.deliveries)
         # UNORDERED is the highest bit of a key hash. It is set for events that were added with `ordered=False`.
@@ -203,8 +200,8 @@ class Sender:
         may_start_another = len(self._started) < self._max_started and not self._stopping
         try:
             outcomes = wait_for_outcomes(_QUEUE_CHECK_INTERVAL if may_start_another else _CONFIRMATION_WAIT_SECONDS)
-        except BrokerUnavailableError as error:
-            outcomes = [Unavailable(error.message)] * len(batch.deliveries)
+        except BrokerError as error:
+            outcomes = [to_unavailable(error)] * len(batch.deliveries)
         if outcomes is not None:  # None means that the wait timed out.
             self._started.popleft()
             self._update_broker_speed(len(outcomes), (time.time_ns() - started_ns) / 1e9)

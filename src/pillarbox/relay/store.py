@@ -1,15 +1,6 @@
 """The `Store` protocol, through which a relay leases partitions, reads deliveries and records their outcomes.
 
 ``polling/`` implements it by querying the outbox tables, and ``pillarbox.cdc`` by reading the transaction log.
-
-A delivery is one event for one destination. It is in one of three states:
-
-* ready to publish, in ``outbox_ready``,
-* parked, in ``outbox_parked``, because it is scheduled for later, has failed, or waits for a failed event, or
-* sent, which a receipt (a row of ``outbox_receipt``) records.
-
-To settle a delivery means to record the outcome of publishing it. A hold is a record that blocks the events that come
-after a failed event, to keep them in order. A partition's low watermark is the row ID after which its reads start.
 """
 
 from __future__ import annotations
@@ -19,6 +10,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, Literal, NamedTuple, Protocol
 
+from pillarbox.brokers.publishing import Cause
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of
 
@@ -32,9 +24,19 @@ No event can have caused a crash if the relay had nothing in flight. Such a cras
 count, provided that the count has reached this value.
 """
 
-DESTINATION_UNAVAILABLE: Final = "destination-outage"
-DESTINATION_REJECTS: Final = "the destination rejects every event"
-"""Prefixes of the error text of a row that waits for its destination to recover. `pillarbox status` looks for them."""
+OutageCause = Literal[Cause, "destination-rejects"]
+"""Why a delivery waits for its destination to recover. "destination-rejects" means that the publisher gave no cause."""
+
+FailureCause = Literal[OutageCause, "rejected", "unconfirmed", "crash-loop", "event-missing", "delivery", "lost"]
+"""The values of ``outbox_parked.cause``. Apart from the outages, they mean:
+
+* ``rejected``: the broker has not stored the message.
+* ``unconfirmed``: the broker did not answer.
+* ``crash-loop``: relays crashed while publishing only this event.
+* ``event-missing``: the event's row was deleted.
+* ``delivery``: the event was neither queued nor published.
+* ``lost``: the broker confirmed the message, and an operator has requeued it.
+"""
 
 _hash_destination: Final = lru_cache(maxsize=10_000)(hash_of)
 
@@ -51,7 +53,7 @@ class DeliveryKey(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """One event for one destination, as read for publishing."""
+    """A delivery, as read for publishing."""
 
     key: DeliveryKey
     key_hash: int
@@ -64,7 +66,7 @@ class Delivery(NamedTuple):
         return OrderingKey(self.key.partition_no, self.key_hash, _hash_destination(self.message.destination))
 
 
-class OrphanDelivery(NamedTuple):
+class DanglingDelivery(NamedTuple):
     """A delivery whose event row is missing. It becomes a dead letter, so that operators notice the loss."""
 
     key: DeliveryKey
@@ -99,6 +101,7 @@ class Hold(NamedTuple):
     due_in: float | None
     destination: str
     reason: str
+    cause: OutageCause | None = None
 
 
 class Span(NamedTuple):
@@ -113,7 +116,7 @@ class ReadResult(NamedTuple):
     """The rows of one read, sorted by ``DeliveryKey``. ``more`` is False if no rows follow the last one."""
 
     deliveries: Sequence[Delivery]
-    orphans: Sequence[OrphanDelivery]
+    dangling: Sequence[DanglingDelivery]
     more: bool
 
 
@@ -202,6 +205,7 @@ class Parked(NamedTuple):
     due_in: float | None
     attempts: int
     error: str
+    cause: FailureCause | None = None
 
 
 class Attempt(NamedTuple):
@@ -257,7 +261,7 @@ class SettleResult(NamedTuple):
 class Store(Protocol):
     """The outbox as one relay sees it.
 
-    Only `renew` may be called from a second thread. Every method may raise DatabaseUnavailableError (PB-004), and
+    Only `renew` may be called from a second thread. Every method may raise a DatabaseError, and
     can then be called again with the same arguments.
 
     `read` and `read_parked` check ownership in the same snapshot as the rows, and leave out partitions that another

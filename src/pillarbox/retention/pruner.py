@@ -1,8 +1,5 @@
 """Delete expired events in small batches.
 
-A *receipt* records that an event was published to one destination. An event has expired when all its receipts are older
-than the retention period. Here, *orphans* are row IDs that still have receipts or dead letters, but no event.
-
 A run consists of *phases*, such as deleting published events and deleting dead letters. Each phase goes through the row
 IDs once, in ascending order. A run does not have to store its progress: the oldest events have the lowest IDs and are
 deleted first, so a new run automatically starts at the remaining events.
@@ -24,10 +21,12 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
-from pillarbox.db import incidents
+from pillarbox.db.audit_log import Action
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.event_rows import EventRow, count_within_bytes, delete_events, delete_receipts
+from pillarbox.db.outbox_state import write_state
 from pillarbox.db.ranges import expand_ranges
+from pillarbox.db.schema import sanitize_text
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailedError, DatabaseBusyError
 from pillarbox.logs import get_logger
@@ -133,7 +132,7 @@ class Pruner:
     """
 
     def __init__(
-        self, engine: Engine, settings: PruneSettings, *, exclusive: bool = True, action: incidents.Action | None = None
+        self, engine: Engine, settings: PruneSettings, *, exclusive: bool = True, action: Action | None = None
     ) -> None:
         self._action = action
         self.removed = 0
@@ -201,7 +200,7 @@ class Pruner:
             self._lock.release()
 
     def _expand_ranges(self, scope: PruneScope, after: int) -> _BatchResult:
-        """Replace the expired rows of ``outbox_range`` with one receipt per event.
+        """Replace the expired rows of ``outbox_receipt_range`` with one receipt per event.
 
         CDC records published events as ranges of row IDs, but the next phase finds expired events by their receipts.
         """
@@ -218,7 +217,7 @@ class Pruner:
             ids, next_after = _limit_bytes(prunable.events, next_after)
             self._call_archive(self._settings.archive, ids)
             # Delete only the archived events. Other candidates may have become prunable since the check.
-            allowed = {*ids, *prunable.orphans}
+            allowed = {*ids, *prunable.dangling}
             candidates = [candidate for candidate in candidates if candidate.id in allowed]
         return self._database.write(
             partial(self._delete_sent, candidates=candidates, scope=scope, next_after=next_after)
@@ -248,7 +247,7 @@ class Pruner:
         ids, next_after = _limit_bytes(prunable.events, next_after)
         receipts = {event.id: event.destinations for event in prunable.events[: len(ids)]}
         receipts |= {
-            row_id: count for row_id, count in prunable.orphans.items() if next_after is None or row_id <= next_after
+            row_id: count for row_id, count in prunable.dangling.items() if next_after is None or row_id <= next_after
         }
         if self._settings.archive == ARCHIVE_TO_TABLE:
             copy_to_archive(connection, ids)
@@ -270,7 +269,7 @@ class Pruner:
             prunable = self._database.read(partial(find_prunable_dead, ids=ids, scope=scope, lock=False))
             ids, next_after = _limit_bytes(prunable.events, next_after)
             self._call_archive(self._settings.archive, ids)
-            ids = sorted([*ids, *prunable.orphans])
+            ids = sorted([*ids, *prunable.dangling])
         return self._database.write(partial(self._delete_dead, ids=ids, scope=scope, next_after=next_after))
 
     def _delete_dead(
@@ -281,7 +280,7 @@ class Pruner:
         ids, next_after = _limit_bytes(prunable.events, next_after)
         if self._settings.archive == ARCHIVE_TO_TABLE:
             copy_to_archive(connection, ids)
-        to_delete = {*ids, *prunable.orphans}
+        to_delete = {*ids, *prunable.dangling}
         receipts = {row_id: count for row_id, count in prunable.receipts.items() if row_id in to_delete}
         with self._minimal_row_image(connection):
             delete_parked(connection, [key for key in prunable.parked if key.id in to_delete])
@@ -333,10 +332,9 @@ def prune_messages(
     return removed, True
 
 
-def record_retention(connection: Connection, keep: float, by: str, error: str = "") -> None:
+def record_retention(connection: Connection, keep: float, error: str = "") -> None:
     """Store a pruner's retention period and error. `pillarbox status` cannot see the pruner's settings."""
-    kind = incidents.RETENTION
-    incidents.write(connection, kind, by=by, subject=f"{keep:f}", body=error, incident_id=kind)
+    write_state(connection, retention_seconds=keep, pruning_error=sanitize_text(error))
 
 
 def _limit_bytes(events: Sequence[EventRow], next_after: int | None) -> tuple[list[int], int | None]:

@@ -11,17 +11,17 @@ from sqlalchemy import Connection, create_engine
 from pillarbox import Event, Outbox, RelaySettings, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.cdc.switching import use_log
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.ops.status import Monitor
 from pillarbox.relay import Relay
-from pillarbox.retry import RetryPolicy
 
 FAST_SETTINGS: dict[str, Any] = {
     "poll_max": 0.05,
     "due_interval": 0.05,
     "probe_interval": 0.05,
-    "retry": RetryPolicy(0.01, 0.05),
+    "retry": RetryPolicy(base=0.01, cap=0.05),
 }
 
 
@@ -86,7 +86,7 @@ class CdcHarness:
 
     @property
     def slot(self) -> str:
-        return str(self.sql(f"SELECT slot FROM {self.prefix}outbox_log")[0][0])
+        return str(self.sql(f"SELECT slot FROM {self.prefix}outbox_cdc")[0][0])
 
 
 @contextmanager

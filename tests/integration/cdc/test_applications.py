@@ -91,7 +91,7 @@ def test_partitions_are_dropped_once_published_and_the_reader_continues(database
             wait_until(lambda: harness.states() == {"SENT": 16})
             assert not findings(harness)
         assert harness.arrived == [*range(1, 36)]
-        assert harness.sql("SELECT 1 FROM outbox_range WHERE last_id < 20") == []
+        assert harness.sql("SELECT 1 FROM outbox_receipt_range WHERE last_id < 20") == []
 
 
 @pytest.mark.parametrize("dashboard", ["postgres", "mysql"], indirect=True)
@@ -115,5 +115,5 @@ def test_dashboard_does_not_report_an_unchecked_connector_as_healthy(dashboard: 
     (added,) = dashboard.add("a")
 
     assert {dashboard.open(screen).status for screen in SCREENS} == {200}
-    assert "No problems found" not in dashboard.open("now").assert_text("pillarbox cdc check").text
+    assert "No problems found" not in dashboard.open("now").assert_text("pillarbox debezium check").text
     dashboard.open(f"event?id={added}").assert_text("Debezium may have published it")

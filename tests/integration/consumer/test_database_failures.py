@@ -23,8 +23,8 @@ from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, InvalidConsumerError, TablesMissingError
 from pillarbox.inbox.deduplication_sql import insert_record, insert_records_nowait
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, crash_at, write_effect
+from pillarbox_lab.proxy import FaultProxy
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER
@@ -86,7 +86,7 @@ def end_connection(direct: Engine, session: Session) -> None:
 
 @pytest.fixture(autouse=True)
 def _short_outage_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.retry.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
+    monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1))
 
 
 def test_outage_between_events_does_not_count_as_an_attempt(proxied: ProxiedDatabase) -> None:

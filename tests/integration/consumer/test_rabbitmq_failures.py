@@ -15,8 +15,8 @@ from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
+from pillarbox_lab.proxy import FaultProxy
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 
 
@@ -53,8 +53,8 @@ def proxied(rabbitmq_url: str, engine: Engine) -> Iterator[ProxiedBroker]:
 
 @pytest.fixture(autouse=True)
 def _short_outage_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    quick = RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31)
-    monkeypatch.setattr("pillarbox.retry.OUTAGE_RETRY", quick)
+    quick = RetryPolicy(base=0.01, cap=0.1)
+    monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", quick)
 
 
 def test_consumer_reconnects_and_never_acknowledges_deliveries_of_the_old_connection(proxied: ProxiedBroker) -> None:

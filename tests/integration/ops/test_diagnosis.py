@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, exc
 
 from pillarbox.brokers.publishing import Rejected
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.db import backlog, incidents, orphans
 from pillarbox.db.backlog import OTHER_DESTINATIONS
 from pillarbox.db.engines import relay_engine
@@ -23,7 +24,6 @@ from pillarbox.relay.journal import RelayState
 from pillarbox.relay.polling import journal
 from pillarbox.relay.retries import FailureRules, decide
 from pillarbox.relay.store import Attempt, DeliveryKey
-from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.store_harness import event, park
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until
@@ -57,7 +57,7 @@ def test_broker_outage_finding_has_the_relays_reason_and_start_time(outbox: SqlO
     relay_journal.record_state(RelayState("broker-outage", "100% \0 down: 拒绝"))
     Transactions(outbox.engine).write(lambda c: acknowledge(c, "broker-unavailable", by="ada", reason="restarting it"))
     second = findings_by_cause(monitor)["broker-unavailable"]
-    assert (second.since, second.evidence[0][-2:], second.ack.reported_by) == (first.since, "拒绝", "ada")
+    assert (second.since, second.evidence[0][-2:], second.ack.acted_by) == (first.since, "拒绝", "ada")
     relay_journal.record_state(WORKING)
     assert "broker-unavailable" not in findings_by_cause(monitor)
     with pytest.raises(ConfigError, match="cannot be closed manually"):

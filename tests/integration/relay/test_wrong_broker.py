@@ -21,7 +21,7 @@ from pillarbox.errors import BrokerMismatchError
 from pillarbox.ops import audit
 from pillarbox.ops.status import Monitor, acknowledge
 from pillarbox.relay import Relay
-from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.proxy import FaultProxy
 from tests.integration.cdc.harness import FAST_SETTINGS, CdcHarness, findings, open_cdc_harness
 from tests.nats_server import Streams, own_nats
 from tests.servers import bootstrap_of
@@ -162,7 +162,7 @@ def test_rabbitmq_is_recognized_behind_a_proxy_but_not_with_another_virtual_host
         drain(harness, proxy.through(rabbitmq_url))
     with pytest.raises(BrokerMismatchError, match=r"virtual host /[,)]"):
         drain(harness, f"{rabbitmq_url.rpartition('/')[0]}/%2F")
-    stored = str(harness.sql("SELECT * FROM outbox_incident"))
+    stored = str(harness.sql("SELECT * FROM outbox_state"))
     assert "guest" not in stored
     assert "heartbeat" not in stored
 
@@ -206,7 +206,7 @@ def test_celery_is_identified_by_its_broker_url(harness: CdcHarness, rabbitmq_ur
     for other in (publisher(rabbitmq4_url), publisher(rabbitmq_url, events="database+sqlite:///elsewhere.db")):
         with pytest.raises(BrokerMismatchError):
             drain(harness, other)
-    assert "guest" not in str(harness.sql("SELECT * FROM outbox_incident"))
+    assert "guest" not in str(harness.sql("SELECT * FROM outbox_state"))
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)

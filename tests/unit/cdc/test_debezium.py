@@ -13,7 +13,9 @@ from pillarbox.errors import DeserializationError, InvalidUrlError
 from pillarbox.events.message import ID, PACKED, from_wire, to_headers
 from pillarbox_lab.conformance.consumer_harness import make_message
 
-HEALTHY = ConnectorStatus("shop", "cdc", ConnectorState("RUNNING", "RUNNING"), None, ConnectorLog(), 0, {}, False, "")
+HEALTHY = ConnectorStatus(
+    "shop", "debezium", ConnectorState("RUNNING", "RUNNING"), None, ConnectorLog(), 0, {}, False, ""
+)
 MESSAGE = make_message("orders")
 
 
@@ -46,7 +48,10 @@ def test_offset_does_not_cover_an_unfinished_snapshot_or_transaction() -> None:
         ({}, []),
         ({"state": ConnectorState("RUNNING")}, [("not-running", True)]),
         ({"log": ConnectorLog("invalidated")}, [("position-lost", True)]),
-        ({"log": ConnectorLog(behind=2**31, is_slot_active=False)}, [("far-behind", False), ("not-reading", False)]),
+        (
+            {"log": ConnectorLog(unread_bytes=2**31, is_slot_active=False)},
+            [("far-behind", False), ("not-reading", False)],
+        ),
         ({"mode": "polling", "needs_relay": True}, [("two-publishers", True), ("needs-relay", False)]),
         ({"misconfiguration": "binlog_format is MIXED"}, [("server-misconfigured", True)]),
     ],

@@ -25,9 +25,9 @@ from pillarbox.cdc.debezium.settings import NO_LOCK, NO_LOSS, ConnectorOptions, 
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.event_rows import read_highest_id
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import LabError
 from pillarbox.i18n import gettext
 from pillarbox_lab.connect_worker import LocalWorker
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.links import Link
 from pillarbox_lab.matrix.application_faults import inject_application_faults, send_alarms
 from pillarbox_lab.matrix.running_cell import RunningCell
@@ -120,7 +120,7 @@ class _Workers:
         self.deliver([after_restart])
 
     def record_receipts(self, engine: Engine) -> None:
-        """Record the events that are in Kafka as sent in the outbox, as `pillarbox cdc settle` does."""
+        """Record the events that are in Kafka as sent in the outbox, as `pillarbox debezium confirm` does."""
         url, transactions = self._cell.broker.url, Transactions(engine)
         reader_factory = load_topic_reader_factory(url)
         assert reader_factory is not None

@@ -23,10 +23,12 @@ from pillarbox.brokers.publishing import (
     Rejected,
     Unavailable,
     Unknown,
+    cause_of,
+    to_unavailable,
 )
 from pillarbox.db.dialects import MYSQL, POSTGRES
 from pillarbox.db.naming import naming_of
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerError
 from pillarbox.events.message import Message, to_headers
 
 _MAX_TOPIC_LENGTH: Final = 255
@@ -69,7 +71,7 @@ class DatabasePublisher:
         self._database.read(self._check_server)
         if self._restores:
             self._restores.broker_name = str(self._identity)  # It now includes the schema.
-            with suppress(BrokerUnavailableError):  # The outbox may be unavailable. Each batch repeats the check.
+            with suppress(BrokerError):  # The outbox may be unavailable. Each batch repeats the check.
                 self._restores.check()
         self._is_checked = True
 
@@ -98,8 +100,8 @@ class DatabasePublisher:
         try:
             if not self._is_checked:
                 self.open()
-        except BrokerUnavailableError as error:
-            return [Unavailable(error.message)] * len(messages)
+        except BrokerError as error:
+            return [to_unavailable(error)] * len(messages)
         batch, blocked_keys, records = MessageBatch(messages, unordered), BlockedKeys(), list[NewRecord]()
         for index, message in enumerate(messages):
             record = self._find_rejection(message) or _to_record(message)
@@ -134,8 +136,8 @@ class DatabasePublisher:
             published_before = self._restores.check() if self._restores else 0
             positions = self._database.read(append_at_once) if is_small and self._database.dialect is POSTGRES else []
             positions = positions or self._database.write(append_in_transaction)
-        except BrokerUnavailableError as error:
-            outcomes: Sequence[Outcome] = [Unavailable(error.message)] * len(records)
+        except BrokerError as error:
+            outcomes: Sequence[Outcome] = [to_unavailable(error)] * len(records)
             if may_repeat and time.monotonic() - started_at < self._timeout / 20:
                 # A deadlock or a stale connection is not an outage. If only the response was lost, this adds
                 # duplicates, as the relay's own retry would.
@@ -143,7 +145,7 @@ class DatabasePublisher:
             if isinstance(outcomes[0], Unavailable):
                 self._is_checked = False  # The server may restart with other settings.
                 if may_have_committed and not is_lock_conflict(error):
-                    return [Unknown(error.message, destination_healthy=False)] * len(records)
+                    return [Unknown(error.message, destination_healthy=False, cause=cause_of(error))] * len(records)
             return outcomes
         if self._restores:
             self._restores.record_published(published_before + len(records))

@@ -26,6 +26,7 @@ from pillarbox.brokers.publishing import (
     Rejected,
     Unavailable,
     Unknown,
+    cause_of,
     check_not_forked,
 )
 from pillarbox.brokers.redis import durability
@@ -33,7 +34,7 @@ from pillarbox.brokers.redis.client import Command, RedisClient, find_error, is_
 from pillarbox.brokers.redis.durability import ServerSettings
 from pillarbox.brokers.redis.entries import Fields, encode_message
 from pillarbox.brokers.url import format_addresses
-from pillarbox.errors import BrokerMisconfiguredError, BrokerUnavailableError
+from pillarbox.errors import BrokerError, BrokerMisconfiguredError
 from pillarbox.events.message import Message
 
 
@@ -68,8 +69,8 @@ class RedisPublisher:
             return [Unavailable(f"{self._client.name} has not replied to another thread's batch.")] * len(messages)
         try:
             return self._publish(MessageBatch(messages, unordered), self._prepare(deadline), deadline)
-        except BrokerUnavailableError as error:  # Nothing was written.
-            return [Unavailable(str(error))] * len(messages)
+        except BrokerError as error:  # Nothing was written.
+            return [Unavailable(str(error), cause=cause_of(error))] * len(messages)
         finally:
             self._lock.release()
             if self._closing:
@@ -87,7 +88,7 @@ class RedisPublisher:
         client, settings = self._client, None
         if client.connected:
             # The server or a firewall may have closed an idle connection. If so, the next call opens a new one.
-            with suppress(BrokerUnavailableError):
+            with suppress(BrokerError):
                 settings = durability.read_settings(client, (time.monotonic() + deadline) / 2)
         settings = settings or durability.read_settings(client, deadline)
         if problems := list(durability.find_problems(settings, client.url)):
@@ -131,8 +132,8 @@ class RedisPublisher:
         try:
             replies = client.send([*commands, *durability.wait_commands(client.url, settings, deadline)], deadline)
             durability.require_durable(client, replies[len(commands) :])
-        except BrokerUnavailableError as error:
-            stored = Unknown(str(error), destination_healthy=False)
+        except BrokerError as error:
+            stored = Unknown(str(error), destination_healthy=False, cause=cause_of(error))
         return {stream: self._find_failure(stream, replies[span]) or stored for stream, span in spans.items()}
 
     def _find_failure(self, stream: str, replies: Sequence[Any]) -> Rejected | Unavailable | None:
@@ -140,11 +141,12 @@ class RedisPublisher:
         error = replies and (find_error(replies) or find_error(replies[-1]))
         if not isinstance(error, redis.RedisError):
             return None
-        reason = str(self._client.translate_error(error))
+        translated = self._client.translate_error(error)
         # Errors that the reply to EXEC lists for single commands concern the key, for example its type.
         if is_access_denied(error) or find_error(replies) is None:
-            return Rejected(f"Cannot write to the stream {stream!r}: {reason}", permanent=False, destination_wide=True)
-        return Unavailable(reason)
+            reason = f"Cannot write to the stream {stream!r}: {translated}"
+            return Rejected(reason, permanent=False, destination_wide=True, cause=cause_of(translated))
+        return Unavailable(str(translated))
 
 
 def _encode(message: Message, max_bytes: int) -> list[bytes] | Rejected:

@@ -1,8 +1,8 @@
 """`pillarbox dead-letters`: list, show, replay and discard dead letters.
 
 There are two kinds of dead letters. Events that a relay could not publish stay in the outbox's tables. Messages that a
-consumer could not process are in the tables of its inbox. `--consumer` selects the second kind.
-An orphan is an event that is neither queued nor published. `replay` and `discard` also accept the IDs of orphans.
+consumer could not process are in the tables of its inbox. `--consumer` selects the second kind. `replay` and `discard`
+also accept the IDs of orphans.
 """
 
 from __future__ import annotations
@@ -171,7 +171,7 @@ def _show(config: Config, event_id: str, consumer: str | None, full: bool) -> Re
     data = {
         "message": message,
         "dead_letters": [letter._asdict() for letter in event.letters],
-        "replays": [replay._asdict() for replay in event.replays],
+        "repairs": [repair._asdict() for repair in event.repairs],
         "traceback": event.traceback,
     }
     return Result(data, lambda: _render_details(event, text, truncated))
@@ -204,7 +204,7 @@ def replay_dead_letters(
 ) -> Result:
     """Retry dead letters, keeping their event IDs.
 
-    Each replay is recorded with your name and reason. With --consumer, only that consumer receives the messages again.
+    Each replay is recorded with your name and reason. With --consumer, only that consumer handles the events again.
     """
     has_filter = (event_type, destination, error, key) != (None, None, None, None)
     if bool(event_ids) + has_filter + select_all + (file is not None) != 1:
@@ -499,13 +499,13 @@ def _render_details(event: DeadLetterDetails, payload: str | None, truncated: bo
     if event.traceback:
         # The prefix prevents an exception's message from imitating other output.
         parts += ["", *(f"| {line}" for line in event.traceback.splitlines())]
-    if event.replays:
-        columns = ("at", "by", "reason", "destination", "attempts", "error")
+    if event.repairs:
+        columns = ("at", "action", "by", "reason", "destination", "attempts", "error")
         rows = [
-            (row.replayed_at, row.replayed_by, row.reason, row.destination_no, row.attempts, row.error)
-            for row in event.replays
+            (row.acted_at, row.action, row.acted_by, row.reason, row.destination_no, row.attempts, row.error)
+            for row in event.repairs
         ]
-        parts += ["", table(columns, rows, title="replays and discards")]
+        parts += ["", table(columns, rows, title="actions by operators")]
     size = len(event.message.payload)
     parts += ["", f"<{size} bytes, not text>" if payload is None else payload]
     if payload is not None and truncated:

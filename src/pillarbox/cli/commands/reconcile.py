@@ -1,7 +1,7 @@
 """`pillarbox reconcile` and `pillarbox requeue`: find lost or duplicated events, and publish lost events again.
 
-A receipt is the outbox's record that the broker confirmed an event. A business row is a row in the application's own
-tables. A report is "balanced" if nothing is wrong, and its "gaps" are the systems that could not be checked.
+A business row is a row in the application's own tables. A report is "balanced" if nothing is wrong, and its "gaps" are
+the systems that could not be checked.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ def reconcile(
         raise typer.BadParameter("requires the --out file of the interrupted run", param_hint="--resume")
     from pillarbox.config.models import config_by_outbox
     from pillarbox.ops import reconcile as ops
-    from pillarbox.ops_factory import open_systems
+    from pillarbox.wiring.systems import open_systems
 
     scope = ops.Scope(parse_time(since, "--since"), business, queries, tuple(topic or ()), grace)
     selected = context.settings_by_outbox()
@@ -128,7 +128,8 @@ def reconcile(
     # Outboxes on one broker may share topics and consumers. They are checked together, so that each is read only once.
     groups: dict[object, list[str]] = {}
     for name, config in selected.items():
-        groups.setdefault((name,) if config.broker == "database" else config.broker, []).append(name)
+        broker = config.broker if isinstance(config.broker, str) else id(config.broker)  # It may not be hashable.
+        groups.setdefault((name,) if broker == "database" else broker, []).append(name)
 
     def reconcile_group(names: list[str]) -> Result:
         file = Path(f"{out}.{names[0]}") if out and len(groups) > 1 else out
@@ -207,7 +208,7 @@ def requeue(
     from pillarbox.ops import requeue as ops
     from pillarbox.ops.find import parse_event_id, resolve_time
     from pillarbox.ops.reconcile.discrepancies import DiscrepancyKind, read_validated_file
-    from pillarbox.relay_factory import open_tables
+    from pillarbox.wiring.databases import open_tables
 
     kinds = {
         DiscrepancyKind.ORPHAN,

@@ -1,7 +1,4 @@
-"""`pillarbox status`, `runbook` and `ack`: show an outbox's findings, explain them and acknowledge them.
-
-A finding is a problem that Pillarbox has detected, together with its evidence and advice.
-"""
+"""`pillarbox status`, `runbook` and `ack`: show an outbox's findings, explain them and acknowledge them."""
 
 from __future__ import annotations
 
@@ -18,10 +15,10 @@ import typer
 from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, confirm
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, Inboxes, Reason, Yes, option
-from pillarbox.cli.outboxes import combine, without_errors
+from pillarbox.cli.outboxes import combine
 from pillarbox.cli.output import Styled, print_json, print_lines
 from pillarbox.concurrency import map_concurrently
-from pillarbox.errors import ConfigError, DatabaseUnavailableError, PillarboxError
+from pillarbox.errors import ConfigError, DatabaseError, PillarboxError
 from pillarbox.masking import printable
 from pillarbox.wording import PROGRAM, adapt_commands, age, counted
 
@@ -49,7 +46,7 @@ def status(
     Each problem is shown with its start time, its cause and the suggested fix. The output also lists what could not
     be checked. The exit code is 1 if a problem is critical. Several outboxes are listed in a table, worst first.
     """
-    from pillarbox.relay_factory import open_monitor
+    from pillarbox.wiring.monitoring import open_monitor
 
     outboxes = context.settings_by_outbox()
     if len(outboxes) > 1:
@@ -69,16 +66,15 @@ def _to_result(outbox_status: Status) -> Result:
 
 def _read_outboxes(outboxes: Mapping[str, Config], inboxes: Sequence[str]) -> Result:
     from pillarbox.ops.outboxes import OutboxHealth, sort_worst_first
-    from pillarbox.relay_factory import open_monitor
+    from pillarbox.wiring.monitoring import open_monitor
 
     def read(config: Config) -> Status:
         with open_monitor(config, inboxes) as monitor:
             return monitor.status()
 
     outcomes = map_concurrently(read, outboxes)  # A monitor has short timeouts, so `map_outboxes` is not needed.
-    statuses = without_errors(outcomes)
     rows = sort_worst_first(
-        OutboxHealth(name, statuses.get(name), "" if name in statuses else str(outcome))
+        OutboxHealth(name, None, outcome) if isinstance(outcome, PillarboxError) else OutboxHealth(name, outcome)
         for name, outcome in outcomes.items()
     )
     results = {row.name: outcomes[row.name] for row in rows}
@@ -151,13 +147,13 @@ def retire(
     """
     from pillarbox.brokers.database import maintenance
     from pillarbox.brokers.database.connection import location_key
-    from pillarbox.db.incidents import Action
+    from pillarbox.db.audit_log import Action, record_retirement
     from pillarbox.inbox import heartbeats
     from pillarbox.inbox.parking import Operator
     from pillarbox.ops.status import discard_parked
-    from pillarbox.ops.status import retire as record_retirement
-    from pillarbox.ops_factory import open_systems
-    from pillarbox.relay_factory import list_database_brokers, open_monitor
+    from pillarbox.wiring.brokers import list_database_brokers
+    from pillarbox.wiring.monitoring import open_monitor
+    from pillarbox.wiring.systems import open_systems
 
     outboxes, names, running = context.settings_by_outbox(), set[str](), set[str]()
     parked: dict[str, Sequence[ParkedGroup]] = {}  # By database, because outboxes can share an inbox.
@@ -211,7 +207,7 @@ def _watch(read: Callable[[], Result], interval: float, *, as_json: bool) -> NoR
     while True:
         try:
             result = read()
-        except DatabaseUnavailableError as error:
+        except DatabaseError as error:
             result = Result({"error": str(error)}, partial(str, error))
         if as_json:
             print_json(result.data)
@@ -321,7 +317,7 @@ def _render_outboxes(outboxes: Sequence[OutboxHealth]) -> Iterator[str]:
             sections.setdefault((finding.cause, finding.subject, finding.title), []).append(outbox.name)
     for outbox in outboxes:
         if outbox.status is None:
-            yield from ("", f"== {outbox.name} ==", _colorize(outbox.error, "red"))
+            yield from ("", f"== {outbox.name} ==", _colorize(str(outbox.error), "red"))
             continue
         for finding in outbox.findings:
             if names := sections.pop((finding.cause, finding.subject, finding.title), None):
@@ -342,7 +338,7 @@ def _render_finding(finding: Finding, facts: Facts) -> Iterator[str]:
         yield f"  affects {counted(finding.events, 'event')}{keys}"
     yield from (f"  why     {line}" for line in finding.evidence)
     if finding.ack:
-        yield f"  acked   by {finding.ack.reported_by} at {finding.ack.reported_at:%T} UTC: {finding.ack.body}"
+        yield f"  acked   by {finding.ack.acted_by} at {finding.ack.acted_at:%T} UTC: {finding.ack.reason}"
     yield f"  fix     {adapt_commands(finding.advice)}"
     yield from (f"            {adapt_commands(line)}" for line in finding.commands)
     yield f"  more    {PROGRAM.get()} runbook {finding.cause}"

@@ -13,7 +13,7 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import ErrorText, EventType, Inboxes, Key, Limit, Since, option, parse_time, positive_seconds
 from pillarbox.cli.outboxes import map_outboxes
 from pillarbox.cli.output import table
-from pillarbox.errors import DatabaseUnavailableError, PillarboxError
+from pillarbox.errors import DatabaseError, PillarboxError
 from pillarbox.wording import adapt_commands
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def find(
     """
     from pillarbox.ops import find as ops
     from pillarbox.ops.sql.events import EventFilter
-    from pillarbox.relay_factory import open_tables
+    from pillarbox.wiring.databases import open_tables
 
     times = [
         None if text is None else parse_time(text, name) for text, name in ((since, "--since"), (until, "--until"))
@@ -74,7 +74,7 @@ def find(
 
     searches = {}
     for name, outcome in map_outboxes(outboxes, search).items():
-        if isinstance(outcome, PillarboxError) and not isinstance(outcome, DatabaseUnavailableError):
+        if isinstance(outcome, PillarboxError) and not isinstance(outcome, DatabaseError):
             raise outcome
         searches[name] = ops.SearchResult(error=outcome.message) if isinstance(outcome, PillarboxError) else outcome
     return _to_command_result(searches)
@@ -129,7 +129,7 @@ def trace(
     was applied or is scheduled, 7 if it was published but no consumer is known to have applied it, and otherwise 1.
     """
     from pillarbox.ops.trace import trace as trace_event
-    from pillarbox.ops_factory import open_systems
+    from pillarbox.wiring.systems import open_systems
 
     with open_systems(context.settings_by_outbox(), inbox or (), parse_consumers(consumer), timeout=timeout) as systems:
         result = trace_event(systems, event_id)
@@ -168,7 +168,7 @@ def _render_trace(result: Trace) -> list[Table | str]:
 
 
 def delivery_to_json(delivery: DeliveryState) -> dict[str, object]:
-    """Merge the fields of a delivery (one event for one destination) and of its event into one JSON object."""
+    """Merge the fields of a delivery and of its event into one JSON object."""
     name, routing_key = delivery.destination
     fields = delivery.event._asdict() | delivery._asdict() | {"destination": name, "routing_key": routing_key}
     return {field: value for field, value in fields.items() if field not in ("event", "destinations")}

@@ -10,8 +10,6 @@ from itertools import groupby
 from typing import Final
 
 from pillarbox.i18n import gettext
-from pillarbox.ops.diagnose.cdc import CDC_ERROR
-from pillarbox.ops.diagnose.database import ACCESS_DENIED
 from pillarbox.ops.facts import LATE_SECONDS, Facts, Finding, RelayFacts
 from pillarbox.wording import age, counted
 
@@ -55,11 +53,11 @@ def check_reported_errors(facts: Facts) -> Iterator[Finding]:
     relays_by_cause: dict[str, list[RelayFacts]] = defaultdict(list)
     # `facts.relays[0]` is the most recently active relay. The state "refused" means that the database denied access.
     for relay in facts.active_relays() or [relay for relay in facts.relays[:1] if relay.state == "refused"]:
-        if CDC_ERROR.search(relay.reason):  # The checks in `cdc.py` report these errors.
+        if relay.cause in ("log-unreadable", "log-lost"):  # The checks in `cdc.py` report these errors.
             continue
         if relay.state == "wrong-broker":
             relays_by_cause["wrong-broker"].append(relay)
-        elif ACCESS_DENIED.search(relay.reason):
+        elif relay.cause == "access-denied":
             relays_by_cause["access-denied"].append(relay)
         elif relay.state == "broker-outage":
             relays_by_cause["broker-unavailable"].append(relay)
@@ -89,7 +87,7 @@ def check_broker_changed(facts: Facts) -> Iterator[Finding]:
                 " Check for them, then close this finding."
             ),
             commands=["pillarbox reconcile --since 1h", "pillarbox ack broker-changed --resolved --reason TEXT"],
-            evidence=[f"relay {change.reported_by} {change.body}" for change in changes[:3]],
+            evidence=[f"relay {change.reported_by} {change.detail}" for change in changes[:3]],
             since=min(change.reported_at for change in changes),
         )
 
@@ -101,10 +99,10 @@ def _last_lease_expiry(relay: RelayFacts, facts: Facts) -> datetime:
 
 def check_missing_relays(facts: Facts) -> Iterator[Finding]:
     """Report that no relay is registered, that relays are unresponsive, or that partitions have no owner."""
-    # Database locks are reported as a separate finding. In "cdc" mode, Debezium publishes and no relay is expected.
-    if facts.read_errors.keys() & {"relays", "partitions"} or facts.locks or facts.mode == "cdc":
+    # Database locks are reported as a separate finding. If Debezium publishes, no relay is expected.
+    if facts.read_errors.keys() & {"relays", "partitions"} or facts.locks or facts.mode == "debezium":
         return
-    active, last_run = facts.active_relays(), facts.last_scheduled_run()
+    active, last_run = facts.active_relays(), facts.scheduled_run
     if not active and facts.is_between_runs():
         return
     unresponsive = [relay for relay in active if is_unresponsive(relay, facts)]
@@ -124,7 +122,7 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
             for relay in facts.relays[:1]
         ]
         if last_run and not active:
-            seconds, interval = facts.age(last_run.reported_at), float(last_run.subject)
+            seconds, interval = facts.age(last_run.ended_at), last_run.interval
             evidence.append(f"a run is scheduled every {age(interval)}, but the last one ended {age(seconds)} ago")
         finding = Finding(
             "no-relay",

@@ -3,8 +3,7 @@
 The systems are queried in the order in which the event passes through them. So if one system reports that it has passed
 the event on, the next system already has the event when it is queried.
 
-A delivery is one event for one destination. An effect is a consumer's recorded call to an external service. A `Gap`
-names a system that could not be checked, and the reason.
+A `Gap` names a system that could not be checked, and the reason.
 """
 
 from __future__ import annotations
@@ -63,7 +62,7 @@ class OutboxRecord:
     content: events.EventContent | None
     deliveries: tuple[DeliveryState, ...]
     attempts: tuple[events.FailedAttempt, ...]
-    replays: tuple[events.ReplayRecord, ...]
+    repairs: tuple[events.RepairRecord, ...]
     neighbors: tuple[DeliveryState, ...]
     by_debezium: bool = False
 
@@ -138,9 +137,9 @@ def _read_outbox(connection: Connection, name: str, event_id: str) -> TraceFacts
         content=events.read_content(connection, event.id),
         deliveries=tuple(deliveries),
         attempts=tuple(events.read_attempts(connection, event.id)),
-        replays=tuple(events.read_replays(connection, event.id)),
+        repairs=tuple(events.read_repairs(connection, event.id)),
         neighbors=() if event.key is None else tuple(read_deliveries(connection, _with_neighbors(connection, event))),
-        by_debezium=read_mode(connection) == modes.CDC,
+        by_debezium=read_mode(connection) == modes.DEBEZIUM,
     )
     return TraceFacts(event_id, record)
 

@@ -1,7 +1,7 @@
 """Insert events in the way that the outbox's mode requires, even while an operator is changing the mode.
 
-In polling mode, each event gets *ready rows* in ``outbox_ready``, the table that relays poll. In a *log-only* mode,
-events are read from the database's transaction log instead, and get no ready rows.
+In polling mode, each event gets ready rows. In a *log-only* mode, events are read from the database's transaction log
+instead, and get no ready rows.
 
 An event with ready rows is published in every mode, but a log-only event is published only while the log is being read.
 A writer therefore caches a log-only mode for only ``modes.CACHE_SECONDS``, and checks it again *after* the insert. The
@@ -177,7 +177,7 @@ class Writer:
     def _reject_if_debezium(self, executor: Executor) -> None:
         # Refresh the cache, then read it directly, because `_get_mode` may return POLLING in place of the real mode.
         self._get_mode(executor)
-        if self._cache[0] == modes.CDC:
+        if self._cache[0] == modes.DEBEZIUM:
             raise UnsupportedWithDebeziumError(
                 "Debezium publishes this outbox, and it supports neither available_at nor several destinations. "
                 "It also cannot send webhooks, or add the schema ID that a codec with registry=True needs."

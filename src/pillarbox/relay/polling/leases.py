@@ -71,7 +71,7 @@ class Registration:
             f" VALUES (:relay, {dialect.now_plus(f'{seconds:f}')}, {seconds * 1000:.0f}, TRUE, :version, :host,"
             f" {dialect.now})"
         )
-        connection.execute(text(sql), {"relay": self.relay_id, "version": self.version[:32], "host": self.host[:255]})
+        connection.execute(text(sql), {"relay": self.relay_id, "version": self.version[:64], "host": self.host[:255]})
 
     def renew_existing(self, connection: Connection, seconds: float) -> bool:
         """Extend the registration with one statement, which needs no transaction. Return False if it is missing."""
@@ -183,7 +183,6 @@ def acquire(
     else:
         results = _acquire_with_lock_timeout(connection, statements, claim, rows, max_event_id, timed_out)
     acquired = [partition for partition in results if partition is not None]
-    # A hold blocks the later events of a key or destination after one event has failed.
     holds = load_holds(connection, [partition.lease.partition_no for partition in acquired])
     return [
         partition._replace(
