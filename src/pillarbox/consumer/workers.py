@@ -195,6 +195,7 @@ class AsyncWorkers(Workers):
 
     def start(self, queue: WorkQueue, run_jobs: RunJobs, parking: Parking, watchdog: HandlerWatchdog) -> None:
         super().start(queue, run_jobs, parking, watchdog)
+        self._no_connection = AsyncInboxConnection(self._engine, watchdog)  # Without a transaction, it never connects.
         queue.start_worker = lambda: self._loop.call_soon(self._start_task)
         queue.wake_parking_worker = partial(self._set_event, self._parking_has_work)
         self._parking_task = self._loop.start(self._report_errors(self._park()))
@@ -253,7 +254,7 @@ class AsyncWorkers(Workers):
                 return
 
     def _run_with_spare_connection(self, jobs: Sequence[Job]) -> None:
-        spare = self._spare_connections if jobs[0].atomic else []  # Without a transaction, it never connects.
+        spare = self._spare_connections if jobs[0].atomic else [self._no_connection]
         connection = spare.pop() if spare else AsyncInboxConnection(self._engine, self._watchdog)
         try:
             self._run_jobs(jobs, connection)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from functools import lru_cache
 from typing import Any, TypeVar
 
+import msgspec
 from sqlalchemy import Connection
 
 T = TypeVar("T")
@@ -56,6 +58,26 @@ def chunked_by_weight(items: Sequence[T], size: int, weight: Callable[[T], int],
 def array_literal(values: Iterable[int | None]) -> str:
     """Format integers as a PostgreSQL array. This is much faster than letting the driver adapt each item of a list."""
     return "{" + str([*values])[1:-1].replace("None", "NULL") + "}"
+
+
+def encode_json(value: object) -> str:
+    """Return compact JSON in ASCII, which a text column accepts whatever the database's encoding is."""
+    try:  # msgspec is much faster than json, but does not escape other characters.
+        return msgspec.json.encode(value).decode("ascii")
+    except UnicodeError:
+        return json.dumps(value, separators=(",", ":"))
+
+
+def decode_json(text: str) -> Any:
+    r"""Decode the result of `encode_json`. A header from a broker may contain a lone surrogate, which msgspec rejects.
+
+    >>> decode_json(encode_json(["\udc80"]))
+    ['\udc80']
+    """
+    try:
+        return msgspec.json.decode(text)
+    except msgspec.DecodeError:
+        return json.loads(text)
 
 
 def with_paramstyle(sql: str, paramstyle: str) -> str:

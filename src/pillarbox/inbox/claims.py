@@ -7,7 +7,6 @@ inbox record still ensures that a handler's writes are committed once.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -16,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.raw_sql import execute, placeholders
+from pillarbox.db.raw_sql import decode_json, execute, placeholders
 from pillarbox.db.schema import MAX_ATTEMPTS
 from pillarbox.inbox import parking
 from pillarbox.inbox.deduplication_sql import find_records, insert_records
@@ -249,14 +248,13 @@ class Claimant:
                 finished.append(event_id)
             elif parking.record_failure(connection, self.consumer, key_hash, event_id, failure, ascii_only=ascii_only):
                 failures[event_id] = failure
-        parking.delete_events(connection, self.consumer, finished)
-        # A claim whose event has not run keeps its count of crashes.
         used = {release.key_hash for release in own if release.finished or release.failed}
+        remaining = parking.finish_events(connection, self.consumer, finished, used)
         for release in own:
-            if release.key_hash not in used:
+            if release.key_hash not in used:  # A claim whose event has not run keeps its count of crashes.
                 schedule = Schedule(release.delay)
                 parking.schedule_holds(connection, self.consumer, [release.key_hash], schedule, crashes="crashes")
-        return set(failures), parking.advance_holds(connection, self.consumer, used, failures)
+        return set(failures), parking.advance_holds(connection, self.consumer, remaining, failures)
 
 
 def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, Sequence[str]]]) -> list[bool]:
@@ -272,5 +270,5 @@ def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, 
 
 def _to_event(row: Sequence[Any]) -> ParkedEvent:
     event_id, source, origin, key, headers, body, state, attempts, age, is_recorded = row
-    message = (json.loads(key), json.loads(headers), bytes(body))
+    message = (decode_json(key), decode_json(headers), bytes(body))
     return ParkedEvent(event_id, source, origin, *message, state, attempts, float(age), bool(is_recorded))

@@ -16,7 +16,6 @@ see the changes of the transaction that had the lock before. Handlers never lock
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from hashlib import sha256
 from math import inf
@@ -26,7 +25,7 @@ import msgspec
 from sqlalchemy import Connection
 
 from pillarbox.db.dialects import POSTGRES, dialect_of
-from pillarbox.db.raw_sql import chunked, chunked_by_weight, execute, placeholders
+from pillarbox.db.raw_sql import chunked, chunked_by_weight, encode_json, execute, placeholders
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_text
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, TYPE
@@ -262,27 +261,28 @@ def _insert_unknown_events(
 
 def _to_row(consumer: str, event: NewEvent, ascii_only: bool, *, as_hex: bool) -> dict[str, Any]:
     """Return the values of an event's row, in the order of `_EVENT_TYPES`."""
-    plain_headers, headers, failure = (
-        to_plain(event.headers),
-        json.dumps(event.headers, separators=(",", ":")),
-        event.failure,
-    )
+    plain_headers, headers, failure = to_plain(event.headers), encode_json(event.headers), event.failure
     names = (event.origin, *map(plain_headers.get, (TYPE, AGGREGATE_TYPE, AGGREGATE_ID)))
     values = (
         *(event.key_hash, len(event.body) + len(headers), min(failure.attempts, MAX_ATTEMPTS) if failure else 0),
         *(failure.state if failure else "HELD", consumer, event.event_id, event.source),
-        *(name and _escape(sanitize_text(name), ascii_only)[:_MAX_NAME_LENGTH] for name in names),
+        *(name and _format_name(name, ascii_only) for name in names),
         *(_format_errors(failure, ascii_only) if failure else (None, "", "")),
-        *(json.dumps(event.key), headers, event.body.hex() if as_hex else event.body),
+        *(encode_json(event.key), headers, event.body.hex() if as_hex else event.body),
     )
     return dict(zip(_EVENT_TYPES, values, strict=True))
+
+
+def _format_name(name: str, ascii_only: bool) -> str:
+    is_plain = name.isascii() and name.isprintable()
+    return (name if is_plain else _escape(sanitize_text(name), ascii_only))[:_MAX_NAME_LENGTH]
 
 
 def _size_of(row: Mapping[str, Any]) -> int:
     return int(row["size"]) + len(row["error"]) + len(row["traceback"])
 
 
-def _to_json(records: Sequence[Mapping[str, Any]]) -> str:
+def _to_json(records: Sequence[object]) -> str:
     return msgspec.json.encode(records).decode()
 
 
@@ -428,6 +428,23 @@ def delete_events(connection: Connection, consumer: str, event_ids: Sequence[str
     for ids in chunked(event_ids, ROWS_PER_STATEMENT):
         condition = f"event_id IN ({placeholders(ids)}) AND consumer = ?"
         _delete(connection, "inbox_parked", "inbox_parked_event", condition, *ids, consumer)
+
+
+def finish_events(connection: Connection, consumer: str, event_ids: Sequence[str], hashes: set[int]) -> set[int]:
+    """Delete events of locked holds, and return those of the ``hashes`` that the caller must still advance.
+
+    On PostgreSQL, the same statement deletes the holds that become empty, which saves two round trips.
+    """
+    if dialect_of(connection) is not POSTGRES or not event_ids:
+        delete_events(connection, consumer, event_ids)
+        return hashes
+    sql = (
+        "WITH deleted AS (DELETE FROM inbox_parked WHERE event_id = ANY(CAST(? AS varchar[])) AND consumer = ?"
+        f" RETURNING event_id) DELETE FROM inbox_hold h WHERE {match_holds(connection, hashes)} AND"
+        " (SELECT 1 FROM inbox_parked p WHERE p.key_hash = h.key_hash AND p.consumer = h.consumer"
+        " AND p.event_id NOT IN (SELECT event_id FROM deleted) LIMIT 1) IS NULL RETURNING key_hash"
+    )
+    return hashes.difference(execute(connection, sql, [*event_ids], consumer, consumer).scalars())
 
 
 def _delete(connection: Connection, table: str, index: str, condition: str, *parameters: object) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections import deque
 from collections.abc import Collection, Iterator, Sequence
@@ -15,6 +14,7 @@ from pillarbox.brokers.database.group import Assignment, GroupMember
 from pillarbox.brokers.database.waking import GroupMonitor, monitor_member
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.outages import OutageTracker
+from pillarbox.db.raw_sql import decode_json
 from pillarbox.db.sharing import POOL_TIMEOUT
 from pillarbox.errors import BrokerError, BrokerUnavailableError, InvalidConsumerError, TablesMissingError
 from pillarbox.logs import get_logger
@@ -233,9 +233,9 @@ def _to_incoming(position: Position, key: str, headers: str, body: bytes) -> Inc
     assignment = position.assignment
     return IncomingMessage(
         assignment.topic,
-        json.loads(headers),
+        decode_json(headers),
         bytes(body),
-        json.loads(key),
+        decode_json(key),
         position,
         redelivered=False,
         resumed=assignment.resumed,

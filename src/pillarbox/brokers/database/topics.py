@@ -26,7 +26,7 @@ from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, Subscr
 from pillarbox.db import clock
 from pillarbox.db.dialects import POSTGRES, Dialect, dialect_of
 from pillarbox.db.notify import IS_ENABLED_SQL
-from pillarbox.db.raw_sql import array_literal, chunked_by_weight, fetch
+from pillarbox.db.raw_sql import array_literal, chunked_by_weight, encode_json, fetch
 from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import ID
@@ -103,11 +103,11 @@ def lock_partitions(connection: Connection, topic: str, numbers: Collection[int]
 
 
 def encode_each(values: Sequence[object]) -> list[str]:
-    """Encode each value as compact JSON in ASCII, which a text column accepts whatever the database's encoding is."""
-    try:  # msgspec is much faster than json, but does not escape other characters.
+    """Apply `encode_json` to each value. One call of msgspec for all values is faster."""
+    try:
         return _encode_lines(values).decode("ascii").split("\n")[:-1]
     except UnicodeError:
-        return [json.dumps(value, separators=(",", ":")) for value in values]
+        return [*map(encode_json, values)]
 
 
 def case_sql(column: str, values: Mapping[int, int]) -> str:
