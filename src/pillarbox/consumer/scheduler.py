@@ -163,10 +163,9 @@ class Scheduler:
         """Iterate over all unfinished jobs, in order of arrival."""
         return iter(self._jobs)
 
-    @property
-    def free_slots(self) -> int:
-        """The number of messages that may still be added. Claimed events do not count, as they have their own limit."""
-        free = self._max_messages - len(self._jobs) + len(self._claimed)
+    def count_free_slots(self, extra: int = 0) -> int:
+        """Return how many messages may be added if the limit is raised by ``extra``. Claimed events do not count."""
+        free = self._max_messages + extra - len(self._jobs) + len(self._claimed)
         return 0 if self._bytes >= self._max_bytes else max(0, free)
 
     def add(self, incoming: IncomingMessage, mode: Mode = Mode(), *, claim_first: bool = False) -> Job:

@@ -11,6 +11,7 @@ The queue's lock is never held while a handler runs or during network I/O.
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import Final, assert_never
@@ -55,9 +56,10 @@ STALL_SECONDS: Final = 1.0
 
 QUICK_HANDLER_SECONDS: Final = 0.1
 MAX_CLAIMS_AHEAD: Final = 200
-"""While handlers without a transaction are quick, a process claims events before a worker is free, up to this number.
+"""Without a transaction, a worker would have to wait for a claim's commit between any two events.
 
-Otherwise the workers would wait for a commit between any two events.
+For each such handler that has succeeded within the last ``QUICK_HANDLER_SECONDS``, and took less than that, a process
+claims one more event, and buffers one more message, up to this number.
 """
 
 MAX_FRACTION_FOR_SLOW_HANDLERS: Final = 0.25
@@ -134,7 +136,7 @@ class WorkQueue:
         self._batch = batch
         self._ack_batch = ack_batch
         self._mode_of = mode_of
-        self._min_slots_to_refill = scheduler.free_slots * REFILL_FRACTION
+        self._min_slots_to_refill = scheduler.count_free_slots() * REFILL_FRACTION
         self._lock = threading.Lock()
         self._wake_polling_thread = threading.Condition(self._lock)
         self._idle_workers: list[Wake] = []  # a stack, so that a light load keeps only one worker and its connection
@@ -144,7 +146,7 @@ class WorkQueue:
         self._writes: list[Write] = []
         self._claims: dict[int, Claim] = {}
         self._releasing = 0  # the number of claims that only wait for their release
-        self._quick_runs = 0  # the number of quick handlers without a transaction whose results are not written yet
+        self._quick_runs = deque[float](maxlen=MAX_CLAIMS_AHEAD)  # the times at which they ended
         self._claim_at = self._last_claim_at = self._stall_checked_at = 0.0
         self._is_parking = self._parking_worker_sleeps = False
         self._parking_worker_wakes_at = 0.0
@@ -221,7 +223,8 @@ class WorkQueue:
                 is_held = isinstance(step, Park) and step.failure is None
                 self._writes.append(Write([job], step, job.claim, due=now + HELD_WRITE_DELAY_SECONDS * is_held))
                 self._releasing += job.claim is not None
-                self._quick_runs += isinstance(step, Succeeded) and now - job.started_at < QUICK_HANDLER_SECONDS
+                if isinstance(step, Succeeded) and now - job.started_at < QUICK_HANDLER_SECONDS:
+                    self._quick_runs.append(now)
             case WaitForDatabase(seconds):
                 self._stats.database_unavailable += 1
                 self._database_retry_at = now + seconds
@@ -276,8 +279,7 @@ class WorkQueue:
                 holds_key = isinstance(step, Park) and (step.failure is None or step.failure.holds_key)
                 if holds_key and not (queue.jobs[0].claim or write.wants_claim or write.errors):
                     write.jobs += self._scheduler.take_waiting(queue, STATEMENT_BYTES)
-            ahead, self._quick_runs = min(2 * self._quick_runs, MAX_CLAIMS_AHEAD), 0
-            for _ in range(self._free_claims(now, ahead) - sum(write.wants_claim for write in due)):
+            for _ in range(self._free_claims(now) - sum(write.wants_claim for write in due)):
                 if not (jobs := self._scheduler.take(now, 1, Step.CLAIM)):
                     break
                 due.append(Write(jobs, Park(), wants_claim=True))
@@ -503,7 +505,7 @@ class WorkQueue:
         if self._is_stalled(now):
             while jobs := self._scheduler.take(now, 1, Step.RUN_CLAIMED):
                 self._settle(jobs[0], Park(), now)  # Release a claim that was taken before a worker was free.
-        is_full = self._scheduler.free_slots <= self._min_slots_to_refill
+        is_full = self._scheduler.count_free_slots() <= self._min_slots_to_refill
         if not is_full or len(self._slots) >= self._limits.workers or self._new_events_wait(now):
             return
         for job in self._running:
@@ -547,11 +549,17 @@ class WorkQueue:
             return Step.APPLY_CLAIMED
         return Step.APPLY_NEW if has_new else None
 
-    def _free_claims(self, now: float, ahead: int = 0) -> int:
+    def _free_claims(self, now: float) -> int:
         """Return how many more claims this process can start soon. Other processes can take the remaining holds."""
         if self._is_stalled(now) or not self._may_start(now):
             return 0
-        return max(0, self._limits.workers * self._batch + ahead - len(self._claims) + self._releasing)
+        limit = self._limits.workers * self._batch + self._count_ahead(now)
+        return max(0, limit - len(self._claims) + self._releasing)
+
+    def _count_ahead(self, now: float) -> int:
+        while self._quick_runs and now - self._quick_runs[0] > QUICK_HANDLER_SECONDS:
+            self._quick_runs.popleft()
+        return len(self._quick_runs)
 
     def _free_retries(self, now: float) -> int:
         free = self._free_claims(now)
@@ -596,7 +604,9 @@ class WorkQueue:
             self._wake_polling_thread.notify()
 
     def _free_slots(self, now: float) -> int:
-        free = 0 if self._pause.is_set() or self.parked_fraction >= 1 else self._scheduler.free_slots
+        if self._pause.is_set() or self.parked_fraction >= 1:
+            return 0
+        free = self._scheduler.count_free_slots(extra=self._count_ahead(now))
         return 0 if free < self._min_slots_to_refill and self._new_events_wait(now) else free
 
 

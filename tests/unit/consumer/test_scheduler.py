@@ -65,16 +65,16 @@ def test_unordered_events_never_wait_although_they_have_a_key(headers: dict[str,
 def test_capacity_is_limited_by_count_and_by_size_and_is_freed_on_finish() -> None:
     scheduler = Scheduler(2, MAX_BYTES)
     jobs = [scheduler.add(message(None)) for _ in range(2)]
-    assert (scheduler.free_slots, len(scheduler)) == (0, 2)
+    assert (scheduler.count_free_slots(), len(scheduler)) == (0, 2)
     scheduler.take(0, 1)
     scheduler.finish(jobs[0])
-    assert scheduler.free_slots == 1
+    assert scheduler.count_free_slots() == 1
     size_limited = Scheduler(10, 1_000)
     (job,) = [size_limited.add(message(None, body=bytes(1_000 - OVERHEAD_BYTES)))]
-    assert size_limited.free_slots == 0
+    assert size_limited.count_free_slots() == 0
     size_limited.take(0, 1)
     size_limited.finish(job)
-    assert size_limited.free_slots == 10
+    assert size_limited.count_free_slots() == 10
 
 
 # Batches
@@ -148,7 +148,7 @@ class SchedulerStateMachine(RuleBasedStateMachine):
         self.in_progress: list[list[Job]] = []
         self.due: dict[int, float] = {}
 
-    @precondition(lambda self: self.scheduler.free_slots > 0)
+    @precondition(lambda self: self.scheduler.count_free_slots() > 0)
     @rule(key=st.sampled_from(["a", "b", "c", None]))
     def arrive(self, key: str | None) -> None:
         number = next(self.numbers)
@@ -252,4 +252,4 @@ def test_every_event_is_taken_once_and_in_key_order(keys: list[str], limit: int)
     for key in set(keys):
         sequences = [job.sequence for job in seen if job.incoming.key == key]
         assert sequences == sorted(sequences)
-    assert (len(scheduler), scheduler.free_slots) == (0, MAX_MESSAGES)
+    assert (len(scheduler), scheduler.count_free_slots()) == (0, MAX_MESSAGES)
