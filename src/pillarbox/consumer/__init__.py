@@ -1,4 +1,4 @@
-"""Read events from a broker and apply each one exactly once. ``loop.py`` shows the steps for each message."""
+"""Read events from a broker and call their handlers. ``loop.py`` shows the steps for each message."""
 
 from pillarbox.brokers.registry import Broker
 from pillarbox.consumer.consumer import Consumer

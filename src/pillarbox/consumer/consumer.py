@@ -54,7 +54,7 @@ class HandlerDecorator(Protocol[Decoded, Raw]):
 
 
 class Consumer:
-    """Read events from a broker and apply each one to a database exactly once.
+    """Read events from a broker, call their handlers, and skip duplicates.
 
     A handler that takes a session or a connection runs in the transaction that also records the event in the inbox
     table. If the broker delivers the event again, the inbox record identifies it as a duplicate. A handler that takes
