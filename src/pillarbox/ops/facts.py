@@ -1,7 +1,6 @@
 """A snapshot of an outbox's state (`Facts`), and the problems derived from it (`Finding`).
 
-All timestamps are in UTC and come from the database's clock. A delivery is one event for one destination. An incident
-is a row of `outbox_incident`, in which a relay reports a problem or an operator responds to one.
+All timestamps are in UTC and come from the database's clock.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from pillarbox.cdc.sources import LogFacts
 from pillarbox.db.backlog import DestinationBacklog, MinuteStats
 from pillarbox.db.incidents import SCHEDULED_RUN, Incident
 from pillarbox.db.orphans import Orphans
+from pillarbox.errors import PillarboxError
 from pillarbox.ops.consumer_health import ConsumerFacts, ParkedFacts, is_overdue
 
 LATE_SECONDS: Final = 5.0
@@ -61,6 +61,7 @@ class RelayFacts(NamedTuple):
         reason: The error that explains `state`. Empty if there is none.
         last_active_at: When the relay last recorded a batch's outcome or renewed a lease. None if it does not own a
             partition.
+        cause: The kind of that error, such as "access-denied", if it is known.
     """
 
     relay_id: str
@@ -73,6 +74,7 @@ class RelayFacts(NamedTuple):
     reason: str
     partitions: Sequence[int]
     last_active_at: datetime | None
+    cause: str | None = None
 
 
 class PartitionFacts(NamedTuple):
@@ -99,11 +101,11 @@ class PartitionFacts(NamedTuple):
 
 
 class HoldFacts(NamedTuple):
-    """A group of holds with the same mode and destination. A hold blocks the events that come after a failed event.
+    """A group of holds with the same mode and destination.
 
     `mode` is "backoff" (the event will be retried), "dead" (it is a dead letter), "outage" (the destination is
     unavailable) or "drain" (the hold was released). `keys` is the number of holds. `reason` and `key` are each taken
-    from one hold in the group.
+    from one hold in the group. `cause` is the kind of outage, if there is one.
     """
 
     mode: str
@@ -112,6 +114,7 @@ class HoldFacts(NamedTuple):
     since: datetime
     reason: str
     key: str | None
+    cause: str | None = None
 
 
 class FailureGroup(NamedTuple):
@@ -120,6 +123,7 @@ class FailureGroup(NamedTuple):
     Attributes:
         state: DEAD, RETRY, or OUTAGE if they are waiting for their destination to recover.
         event_id: An example from the group. None if the events were deleted.
+        cause: The kind of failure, as stored in `outbox_parked`.
     """
 
     state: str
@@ -130,6 +134,7 @@ class FailureGroup(NamedTuple):
     keys: int
     since: datetime
     event_id: str | None
+    cause: str | None = None
 
 
 class BlockingSession(NamedTuple):
@@ -208,7 +213,7 @@ class Facts:
 
     Attributes:
         mode: How the outbox is published: by relays that poll or read the transaction log, or by Debezium.
-        orphans: The events that are neither queued nor published, if any are known.
+        orphans: The known orphans, if there are any.
         schemas_without_relay: Other PostgreSQL schemas whose outbox has events, but was never read by a relay.
         stats: The per-minute statistics of the last hour.
         write_rate: The number of events added per second in the last few seconds.
@@ -259,7 +264,7 @@ class Facts:
     missed: Mapping[tuple[str, str], Sequence[MissedEvents]] = field(default_factory=dict)
     database: str = ""
     read_only: Sequence[str] = ()
-    read_errors: Mapping[str, str] = field(default_factory=dict)
+    read_errors: Mapping[str, PillarboxError] = field(default_factory=dict)
 
     def age(self, timestamp: datetime | None) -> float:
         """Return the seconds since `timestamp`, or 0 for None."""

@@ -16,13 +16,13 @@ from typing import Literal, TypeVar
 
 from pillarbox.relay.store import (
     ISOLATION_THRESHOLD,
+    DanglingDelivery,
     Delivery,
     DeliveryKey,
     Hold,
     Lease,
     Members,
     OrderingKey,
-    OrphanDelivery,
     Partition,
     PartitionState,
     PendingWork,
@@ -289,7 +289,7 @@ class MemoryStore:
 
     def _read_result(self, rows: list[_Row], limit: int, max_bytes: int, held: frozenset[int]) -> ReadResult:
         deliveries: list[Delivery] = []
-        orphans: list[OrphanDelivery] = []  # deliveries whose event row is missing
+        dangling: list[DanglingDelivery] = []  # deliveries whose event row is missing
         rows_read = total_bytes = 0
         for key, key_hash, attempts, isolated_attempts in rows[:limit]:
             message = self._tables.message(key)
@@ -300,17 +300,17 @@ class MemoryStore:
                 break
             rows_read += 1
             if message is None:
-                orphans.append(OrphanDelivery(key, key_hash, attempts, isolated_attempts))
+                dangling.append(DanglingDelivery(key, key_hash, attempts, isolated_attempts))
             else:
                 deliveries.append(Delivery(key, key_hash, attempts, isolated_attempts, message))
-        return ReadResult(deliveries, orphans, rows_read < len(rows))
+        return ReadResult(deliveries, dangling, rows_read < len(rows))
 
     def _holds(self, partition_nos: Collection[int]) -> Iterable[Hold]:
         now = self.outbox.clock.now()
         for ordering_key, row in sorted(self._tables.holds.items(), key=lambda item: item[0]):
             if ordering_key.partition_no in partition_nos:
                 due_in = None if row.due_at is None else max(0.0, (row.due_at - now).total_seconds())
-                yield Hold(ordering_key, row.mode, row.head_id, due_in, row.destination, row.reason)
+                yield Hold(ordering_key, row.mode, row.head_id, due_in, row.destination, row.reason, row.cause)
 
     def _move_due(self, leases: Sequence[Lease], limit: int) -> dict[int, int]:
         lowest_ids: dict[int, int] = {}

@@ -1,10 +1,9 @@
-"""Stores a relay's journal: the state, failed attempts and statistics that the relay records for operators.
+"""Stores a relay's journal.
 
 The tables are `outbox_relay`, `outbox_attempt` and `outbox_stats`. Each write is tried only once, because it runs on
 the heartbeat thread, which also has to renew the leases. The `record_` methods return False if the write failed.
 
-This module also reports two problems: orphans (events that are neither queued nor published), and rewinds (commits
-that the database lost in a restore or failover).
+This module also reports orphans and rewinds.
 """
 
 from __future__ import annotations
@@ -77,10 +76,11 @@ class DatabaseJournal:
         sql = (
             "UPDATE outbox_relay"
             f" SET state_since = CASE WHEN state = :state THEN state_since ELSE {clock.now(connection)} END,"
-            " state = :state, reason = :reason WHERE relay_id = :relay"
+            " state = :state, reason = :reason, cause = :cause WHERE relay_id = :relay"
         )
         reason = sanitize_error(state.reason)[:_MAX_ERROR_LENGTH]
-        if connection.execute(text(sql), {"state": state.name, "reason": reason, "relay": self.relay_id}).rowcount:
+        values = {"state": state.name, "reason": reason, "cause": state.cause, "relay": self.relay_id}
+        if connection.execute(text(sql), values).rowcount:
             self._stored_state = state
 
     def invalidate_state(self) -> None:

@@ -1,9 +1,5 @@
 """The base class for the database-specific SQL of a relay that polls the outbox tables.
 
-A delivery is one event for one destination. It is "ready" (in ``outbox_ready``), "parked" (in ``outbox_parked``:
-scheduled, failed or blocked), or published (it has a receipt in ``outbox_receipt``). After a failure, a hold blocks the
-later events of a key or a destination. To settle a batch means to record the results of publishing it.
-
 The statements on the hot path are written separately for each database, because their query plans must not depend on
 table statistics. Callers pass keys in sorted order, so that all transactions lock rows in the same order.
 """
@@ -43,11 +39,11 @@ INSERT_RECEIPTS: Final = (
 )
 INSERT_PARKED: Final = (
     "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, due_at, attempts, isolated_attempts,"
-    " destination_hash, error, error_at)"
+    " destination_hash, error, cause, error_at)"
 )
 INSERT_HOLDS: Final = (
     "INSERT INTO outbox_hold"
-    " (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason)"
+    " (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason, cause)"
 )
 
 new_tuple: Any = tuple.__new__  # Faster than the constructor of a named tuple.
@@ -125,10 +121,10 @@ class Statements(ABC):
         )
         self.overwrite_parked = on_conflict(
             ", ".join(PARKED.columns),
-            ("state", "due_at", "attempts", "isolated_attempts", "destination_hash", "error", "error_at"),
+            ("state", "due_at", "attempts", "isolated_attempts", "destination_hash", "error", "cause", "error_at"),
         )
         self.overwrite_holds = on_conflict(
-            ", ".join(HOLDS.columns), ("mode", "head_id", "due_at", "destination", "reason")
+            ", ".join(HOLDS.columns), ("mode", "head_id", "due_at", "destination", "reason", "cause")
         )
 
     # Reading
