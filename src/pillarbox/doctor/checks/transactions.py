@@ -70,6 +70,7 @@ def inbox_transaction(context: CheckContext) -> Iterator[Evidence]:
     """Check that the transactions of recent inbox records also wrote other rows.
 
     On PostgreSQL, one such transaction per consumer is enough to pass, so the check can miss a faulty handler.
+    It also warns about handlers that run without a transaction on purpose.
     """
     outbox, inbox = context.outbox, context.inbox
     fix = "def handler(event: Received, session: Session): ...  # write only through this session"
