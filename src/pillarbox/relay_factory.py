@@ -222,8 +222,8 @@ def relay_for(
         webhooks: The HTTP endpoints by name, each with a ``url`` and a ``secret``, and optionally
             ``authorization``, ``timeout`` and ``concurrency``. Events for the destination ``webhook:NAME`` are posted
             there. Defaults to none.
-        retention: Delete each event this many seconds after it was published. With 0, an event is deleted as soon as
-            it is published. With None, this relay deletes nothing. Defaults to 7 days.
+        retention: Delete each event this many seconds after it was published. With None, this relay deletes
+            nothing. Defaults to 7 days.
         table_prefix: The same prefix as that of the ``Outbox``. Defaults to no prefix.
         schema_registry: The URL of the schema registry, for codecs with ``registry=True``. Defaults to none.
 
@@ -325,9 +325,6 @@ def _create_relay(
         lease=settings.lease,
         host=socket.gethostname(),
         version=__version__,
-        # With a retention period of 0, the relay deletes events right after sending them. If they must be archived, it
-        # leaves them to the pruner (the periodic cleanup), because only the pruner can archive.
-        keep_sent=pruning is None or pruning.keep.sent > 0 or pruning.archive is not None,
     )
     prefix, prune_broker = naming_of(engine).prefix, None
     event_publisher = getattr(publisher, "event_publisher", publisher)  # A Celery publisher can have a second broker.

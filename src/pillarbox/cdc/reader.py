@@ -59,7 +59,6 @@ class LogReader:
         fence: The relay's leases. Each write first checks that the relay still holds them.
         wake: Called from another thread when events arrive.
         on_checkpoint: Called in the transaction of each checkpoint.
-        enqueue_all: Insert ready rows for every event instead of buffering it.
 
     Attributes:
         buffer: The events that wait in memory.
@@ -80,7 +79,6 @@ class LogReader:
         *,
         wake: Callable[[], None],
         on_checkpoint: Callable[[Connection], None],
-        enqueue_all: bool,
     ) -> None:
         log_state = database.read(state.read_log_state)
         database.read(fence.check)
@@ -90,7 +88,6 @@ class LogReader:
         self._database = database
         self._wake = wake
         self._on_checkpoint = on_checkpoint
-        self._enqueue_all = enqueue_all
         self._source = get_log_source(engine)
         self._slot = log_state.slot
         self._partitions = len(fence.leases)
@@ -270,7 +267,7 @@ class LogReader:
 
         An event with several destinations needs ready rows, because a range cannot record each destination separately.
         """
-        key_hashes = {event.key_hash for event in events if event.more_destinations is not None or self._enqueue_all}
+        key_hashes = {event.key_hash for event in events if event.more_destinations is not None}
         if not key_hashes:
             return events
         self.enqueue([event for event in events if event.key_hash in key_hashes])

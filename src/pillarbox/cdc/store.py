@@ -102,7 +102,6 @@ class ModeSwitchingStore(_SharedOperations):
         engine: The relay's engine.
         source: ``"auto"`` (the default) follows the mode. With ``"polling"`` or ``"log"``, the store raises
             SourceMismatchError (PB-103) while the outbox is in the other mode.
-        keep_sent: Keep events after they are published. Defaults to True.
         **options: The other arguments of `pillarbox.relay.polling.store.PollingStore`.
 
     Example:
@@ -110,13 +109,13 @@ class ModeSwitchingStore(_SharedOperations):
         >>> store = ModeSwitchingStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0)
     """
 
-    def __init__(self, engine: Engine, *, source: str = "auto", keep_sent: bool = True, **options: Any) -> None:
-        super().__init__(PollingStore(engine, keep_sent=keep_sent, **options))
+    def __init__(self, engine: Engine, *, source: str = "auto", **options: Any) -> None:
+        super().__init__(PollingStore(engine, **options))
         self.journal = self._polling_store.journal
         self.broker_registry = self._polling_store.broker_registry
         self.crash_detector = self._polling_store.crash_detector
         self._source = source
-        self._log_store = LogStore(engine, self._polling_store, keep_sent=keep_sent)
+        self._log_store = LogStore(engine, self._polling_store)
         self._current: Store = self._polling_store
         self._is_standby = False
 
@@ -217,18 +216,16 @@ class LogStore(_SharedOperations):
     Args:
         engine: The relay's engine.
         polling_store: Manages the leases, and the events that have ready or parked rows.
-        keep_sent: Keep events after they are published.
 
     Attributes:
         wake: Called from another thread when events arrive or a recovery ends.
     """
 
-    def __init__(self, engine: Engine, polling_store: PollingStore, *, keep_sent: bool) -> None:
+    def __init__(self, engine: Engine, polling_store: PollingStore) -> None:
         super().__init__(polling_store)
         self.wake: Callable[[], None] = lambda: None
         self._engine = engine
         self._database = polling_store.database
-        self._keep_sent = keep_sent
         self._claimed: dict[int, Partition] = {}
         self._reader: LogReader | None = None
         self._unwritten_progress: dict[int, Progress] = {}  # By partition. The next checkpoint writes it.
@@ -407,14 +404,7 @@ class LogStore(_SharedOperations):
         was_recovering = self._is_recovering
         if self._recover_if_lost(fence):
             return None
-        reader = LogReader(
-            self._engine,
-            self._database,
-            fence,
-            wake=self.wake,
-            on_checkpoint=self._write_progress,
-            enqueue_all=not self._keep_sent,
-        )
+        reader = LogReader(self._engine, self._database, fence, wake=self.wake, on_checkpoint=self._write_progress)
         if was_recovering:
             reader.paused_until = time.monotonic() + _PAUSE_AFTER_RECOVERY
         self._must_catch_up = any(partition.crashes for partition in self._claimed.values())

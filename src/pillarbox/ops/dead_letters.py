@@ -389,7 +389,7 @@ class RelaySnapshot:
         """Return the state of the first dead letter after its replay, or None if it has succeeded."""
         deliveries = read_deliveries(connection, get_by_row_ids(connection, [self.row_ids[0]]))
         first = next((state for state in deliveries if state.destination_no == self.destination_nos[0]), None)
-        if first is None or first.state == "SENT":  # None: with `retention.keep = 0`, publishing deletes the event.
+        if first is None or first.state == "SENT":  # None: the event was published and has already been pruned.
             return None
         return Unfinished(first.event.event_id, first.state, first.error, first.state == "DEAD")
 

@@ -50,11 +50,9 @@ class CdcHarness:
         with self.app.begin() as connection:
             self.outbox.add_all(connection, events, to, **options)
 
-    def relay(self, *, keep_sent: bool = True, **settings: Any) -> Relay:
+    def relay(self, **settings: Any) -> Relay:
         relay_settings = RelaySettings(**FAST_SETTINGS | settings)
-        return relay_for(
-            self.url, self.broker, relay_settings, retention=None if keep_sent else 0, table_prefix=self.prefix
-        )
+        return relay_for(self.url, self.broker, relay_settings, retention=None, table_prefix=self.prefix)
 
     def drain(self, **settings: Any) -> list[int]:
         """Run a relay until the outbox is empty, and return the numbers of all events published so far."""

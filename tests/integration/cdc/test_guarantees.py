@@ -141,7 +141,8 @@ def test_pruning_removes_published_events_and_keeps_those_waiting_in_the_log(har
     run(Pruner(harness.engine, PruneSettings(RetentionPeriods(sent=0), archive="table")), pause=lambda _: None)
 
     assert (harness.states(), harness.count("outbox_archive"), harness.count("outbox_range")) == ({"PENDING": 3}, 3, 0)
-    assert sorted(harness.drain(keep_sent=False)) == [1, 2, 3, 4, 5, 6]
+    assert sorted(harness.drain()) == [1, 2, 3, 4, 5, 6]
+    run(Pruner(harness.engine, PruneSettings(RetentionPeriods(sent=0))), pause=lambda _: None)
     assert harness.count("outbox_event") == 1
 
 

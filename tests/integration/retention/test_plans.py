@@ -8,7 +8,6 @@ import pytest
 from sqlalchemy import Connection, event
 
 from pillarbox.db.event_rows import delete_events, delete_receipts
-from pillarbox.relay.polling.immediate_pruning import delete_sent_events
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.selection import (
     PruneScope,
@@ -93,11 +92,6 @@ def actions(connection: Connection) -> Iterator[tuple[str, Action, int]]:
     assert len(ids) == BATCH
     yield "remove events", lambda c: delete_events(c, ids), 6 * BATCH
     yield "remove receipts", lambda c: delete_receipts(c, dict.fromkeys(ids, 1)), 4 * BATCH
-    yield (
-        "remove at settlement",
-        lambda c: delete_sent_events(c, [(n, 0) for n in ids], 16, scope.lock_clause),
-        8 * BATCH + 2,
-    )
     yield "scan dead letters", lambda c: scan_dead_letters(c, "DEAD", 0, scope, BATCH), BATCH
     dead = [number for number, _ in scan_dead_letters(connection, "DEAD", 0, scope, BATCH)]
     yield "lock dead letters", lambda c: find_prunable_dead(c, dead, scope, lock=True), 12 * BATCH + FIXED_LOOKUPS

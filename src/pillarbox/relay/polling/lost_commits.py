@@ -44,12 +44,11 @@ class RewindDetector:
         lost: The value that ``newest`` had when the latest rewind was detected.
     """
 
-    def __init__(self, owner: str, *, keep_sent: bool = True) -> None:
+    def __init__(self, owner: str) -> None:
         self.newest = SeenEvent()
         self.last_receipt: DeliveryKey | None = None
         self.lost: SeenEvent | None = None
         self._owner = owner
-        self._keep_sent = keep_sent
         # The newest event that may have reached the broker. Unlike ``newest``, it is never one that is only buffered.
         self._newest_maybe_published = SeenEvent()
 
@@ -149,7 +148,7 @@ class RewindDetector:
         is_rewound, stored_event_id = fetch(connection, sql)[0]
         is_missing = stored_event_id is None
         is_certain = bool(is_rewound) or stored_event_id not in (None, self.newest.event_id)
-        if not is_certain and after_error and self._keep_sent:
+        if not is_certain and after_error:
             is_certain = self._receipt_is_lost(connection) or (is_missing and _was_not_pruned(connection, self.newest))
         return is_certain, after_error and is_missing
 

@@ -33,7 +33,6 @@ from pillarbox.db.inspection import is_multi_primary
 from pillarbox.db.persistent_connection import Database
 from pillarbox.db.raw_sql import chunked, chunked_by_weight, fetch
 from pillarbox.events.message import Message
-from pillarbox.relay.polling.immediate_pruning import Receipt
 from pillarbox.relay.polling.statements import (
     ALWAYS,
     DELIVERY_COLUMNS,
@@ -47,6 +46,7 @@ from pillarbox.relay.polling.statements import (
     LeaseTerms,
     PartialDelivery,
     PrimaryKey,
+    Receipt,
     SizedRow,
     Statements,
     TransactionNames,

@@ -20,7 +20,6 @@ from sqlalchemy import Connection, text
 from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.persistent_connection import Database
 from pillarbox.db.raw_sql import array_literal, fetch
-from pillarbox.relay.polling.immediate_pruning import Receipt
 from pillarbox.relay.polling.statements import (
     ALWAYS,
     INSERT_HOLDS,
@@ -30,6 +29,7 @@ from pillarbox.relay.polling.statements import (
     Key,
     LeaseTerms,
     PrimaryKey,
+    Receipt,
     Statements,
     TransactionNames,
     match_leases,

@@ -22,9 +22,8 @@ from sqlalchemy.exc import DataError, IntegrityError
 from pillarbox.db.persistent_connection import Database
 from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_error
-from pillarbox.relay.polling.immediate_pruning import ImmediatePruner, Receipt
 from pillarbox.relay.polling.parked import remove_empty_holds
-from pillarbox.relay.polling.statements import HOLDS, PARKED, READY, Key, LeaseTerms, Statements
+from pillarbox.relay.polling.statements import HOLDS, PARKED, READY, Key, LeaseTerms, Receipt, Statements
 from pillarbox.relay.store import DeliveryKey, OrderingKey, Parked, SentParked, Settlement, SettleResult
 
 T = TypeVar("T")
@@ -37,22 +36,18 @@ class _FastPathError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class SettlementWriter:
-    """Writes the settlements of one relay. With a ``pruner``, sent events are deleted instead of getting receipts."""
+    """Writes the settlements of one relay."""
 
     statements: Statements
     terms: LeaseTerms
-    pruner: ImmediatePruner | None = None
 
     def settle(self, database: Database, settlement: Settlement) -> SettleResult:
         """Write a settlement. See ``Store.settle``."""
         settlement = _normalize(settlement)
         try:
-            if (
-                self.pruner is None
-                and _has_only_sent_rows(settlement)
-                and database.read(  # read() uses autocommit mode, so it can also run a single write.
-                    lambda connection: _run_fast_path(self._write_in_one_statement, connection, settlement)
-                )
+            # read() uses autocommit mode, so it can also run a single write.
+            if _has_only_sent_rows(settlement) and database.read(
+                lambda connection: _run_fast_path(self._write_in_one_statement, connection, settlement)
             ):
                 return SettleResult(len(settlement.sent), 0)
             return database.write(lambda connection: _run_fast_path(self._write_fast_path, connection, settlement))
@@ -76,7 +71,7 @@ class SettlementWriter:
         _require_row_count(statements.delete_rows(connection, PARKED, parked_keys), len(parked_keys))
         parked_rows = [*settlement.parked, *settlement.parked_again]
         statements.write_parked(connection, parked_rows)
-        self._write_receipts(connection, _receipts(settlement), overwrite=False)
+        statements.write_receipts(connection, self.terms.owner, _receipts(settlement), overwrite=False)
         kept = remove_empty_holds(connection, statements, settlement.freed)
         return SettleResult(len(settlement.sent) + len(settlement.sent_parked), len(parked_rows), kept=tuple(kept))
 
@@ -116,7 +111,7 @@ class SettlementWriter:
         parked_rows = [*settlement.parked, *settlement.parked_again]
         statements.write_parked(connection, [row for row in parked_rows if row.key not in missing_parked_keys])
         receipts = [receipt for receipt in _receipts(settlement) if receipt[:2] not in already_settled]
-        self._write_receipts(connection, receipts, overwrite=True)
+        statements.write_receipts(connection, self.terms.owner, receipts, overwrite=True)
         kept = remove_empty_holds(connection, statements, settlement.freed)
 
         # A row has vanished if it is missing although no earlier run of this transaction has settled it.
@@ -129,11 +124,6 @@ class SettlementWriter:
             vanished=tuple(sorted([*vanished_sent, *vanished_parked])),
             kept=tuple(kept),
         )
-
-    def _write_receipts(self, connection: Connection, receipts: list[Receipt], *, overwrite: bool) -> None:
-        if self.pruner is not None:
-            receipts = self.pruner.remove(connection, receipts)
-        self.statements.write_receipts(connection, self.terms.owner, receipts, overwrite=overwrite)
 
     def _lock_holds(self, connection: Connection, ordering_keys: Sequence[OrderingKey]) -> None:
         """Lock holds before their parked rows, as the operators' commands do, to avoid deadlocks."""

@@ -16,7 +16,6 @@ from sqlalchemy import Connection
 
 from pillarbox.db.dialects import SQLITE
 from pillarbox.db.persistent_connection import Database
-from pillarbox.relay.polling.immediate_pruning import Receipt
 from pillarbox.relay.polling.statements import (
     ALWAYS,
     INSERT_HOLDS,
@@ -26,6 +25,7 @@ from pillarbox.relay.polling.statements import (
     Key,
     LeaseTerms,
     PrimaryKey,
+    Receipt,
     Statements,
 )
 from pillarbox.relay.store import Hold, Parked, Progress, Span

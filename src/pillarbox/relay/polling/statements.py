@@ -26,8 +26,10 @@ from pillarbox.db.event_rows import ERASED_CONTENT_TYPE
 from pillarbox.db.persistent_connection import Database
 from pillarbox.db.raw_sql import fetch
 from pillarbox.events.message import Message
-from pillarbox.relay.polling.immediate_pruning import Receipt
 from pillarbox.relay.store import Delivery, DeliveryKey, Hold, Lease, Parked, Progress, Sent, Span
+
+Receipt = tuple[int, int, int, int | None, int | None]
+"""The row ID, destination number, fencing token, broker partition and broker offset of a published delivery."""
 
 MAX_INLINE_PAYLOAD: Final = 16_384
 """Payloads up to this many bytes are read together with their row. Larger ones are fetched one at a time."""

@@ -27,7 +27,6 @@ from pillarbox.relay.polling import parked as parked_sql
 from pillarbox.relay.polling import reading
 from pillarbox.relay.polling.broker_registry import DatabaseBrokerRegistry
 from pillarbox.relay.polling.crash_detector import SessionLockDetector
-from pillarbox.relay.polling.immediate_pruning import ImmediatePruner
 from pillarbox.relay.polling.journal import DatabaseJournal
 from pillarbox.relay.polling.lost_commits import RewindDetector
 from pillarbox.relay.polling.mysql import MysqlStatements
@@ -81,7 +80,6 @@ class PollingStore:
         lease: The duration of a lease in seconds, measured by the database's clock. Settling a batch renews the lease.
         host: The host name to show to operators.
         version: The Pillarbox version to show to operators.
-        keep_sent: If False, delete each event in the transaction that settles its last delivery.
         pause: Sleeps between the retries of a failed transaction.
 
     Attributes:
@@ -100,7 +98,6 @@ class PollingStore:
         lease: float,
         host: str = "",
         version: str = "",
-        keep_sent: bool = True,
         pause: Callable[[float], None] = time.sleep,
     ) -> None:
         if not (relay_id.isascii() and relay_id.isprintable() and 0 < len(relay_id) <= MAX_RELAY_ID_LENGTH):
@@ -114,7 +111,7 @@ class PollingStore:
         self._terms = LeaseTerms(relay_id, lease)
         self._statements = statements_for(engine)
         self._registration = lease_sql.Registration(relay_id, version, host)
-        self.rewind_detector = RewindDetector(relay_id, keep_sent=keep_sent)
+        self.rewind_detector = RewindDetector(relay_id)
 
         transactions = Transactions(engine, sleep=pause)
         self.database: Database = transactions
@@ -131,7 +128,7 @@ class PollingStore:
         self.crash_detector = SessionLockDetector(engine, relay_id)
 
         self._reader = reading.DeliveryReader(self._statements, relay_id)
-        self._writer = SettlementWriter(self._statements, self._terms, None if keep_sent else ImmediatePruner())
+        self._writer = SettlementWriter(self._statements, self._terms)
         self._lost_hold_scanner = parked_sql.LostHoldScanner()
         self._is_registered = False
         self._is_idle = False  # The latest poll found no ready rows, and no read has found any since.
