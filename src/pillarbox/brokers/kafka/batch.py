@@ -2,6 +2,7 @@
 
 Normally the producer reports every message, with its partition and offset. If the caller does not need these positions,
 the producer reports only errors, which takes less CPU time. `_UnreportedMessages` then finds the confirmed messages.
+That mode is limited to the versions of confluent-kafka in `client.ERRORS_ONLY_VERSIONS`.
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
+import confluent_kafka
 from confluent_kafka import KafkaError, KafkaException, ThrottleEvent
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import Consumer, Producer  # instrumentation libraries replace the top-level classes
@@ -34,6 +35,12 @@ from pillarbox.errors import (
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.kafka")
+
+ERRORS_ONLY_VERSIONS: Final = ("2.5.0", "2.16.2")
+"""The versions of confluent-kafka whose producer may report only errors. They are the versions in the lock files.
+
+In that mode, a message counts as confirmed when the client releases its callback, which confluent-kafka does not
+document. An untested version could release it earlier, and unsent events would then be recorded as sent."""
 
 PRIMED_SECONDS: Final = 300.0
 """How long `PrimedPartitions` remembers a confirmed message. This must be less than ``producer.id.expiration.ms`` (one
@@ -145,6 +152,14 @@ class KafkaClients:
 
     def report_only_errors(self, enabled: bool) -> None:
         """Choose whether the gapless producer omits the reports of successes. Call only with nothing in flight."""
+        if enabled and confluent_kafka.__version__ not in ERRORS_ONLY_VERSIONS:
+            _log.info(
+                "using ordinary delivery reports, because the faster errors-only mode is tested with confluent-kafka"
+                " %s, but not with %s",
+                " and ".join(ERRORS_ONLY_VERSIONS),
+                confluent_kafka.__version__,
+            )
+            return
         # Without reports, only the key shows which partition a message has primed. That needs a known partitioner.
         if enabled != self._reports_only_errors and self.primed.uses_murmur2:
             self._reports_only_errors = enabled
