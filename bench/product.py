@@ -12,14 +12,12 @@ from bench.job import Job, Stopwatch
 from pillarbox.brokers.publishing import (
     Confirmed,
     InFlightBatch,
-    OptionalPositionsPublisher,
     Outcome,
-    PipelinedPublisher,
     Publisher,
     PublisherCapabilities,
 )
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.brokers.webhooks.routing import WebhookRouter, make_webhook_publisher
+from pillarbox.brokers.webhooks.routing import route_webhooks
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.models import WebhookConfig
 from pillarbox.db.engines import relay_engine
@@ -70,23 +68,17 @@ def open_publisher(url: str, timeout: float) -> Publisher:
     """Return the publisher for the URL, or a `NullPublisher` for ``null:``. An HTTP URL is a webhook."""
     if url.startswith("http:"):
         endpoint = WebhookConfig(url=url, secret=base64.b64encode(bytes(32)).decode())
-        return WebhookRouter(NullPublisher(), make_webhook_publisher({"bench": endpoint}, timeout))
+        return route_webhooks(NullPublisher(), {"bench": endpoint}, timeout)
     return NullPublisher() if url.startswith("null:") else make_publisher(url, timeout=timeout)
 
 
-class NullPublisher:
+class NullPublisher(Publisher):
     """Confirms every message immediately, so that only the relay's database work is measured."""
 
     capabilities = PublisherCapabilities("null", positions=True, headers=True)
 
-    def open(self) -> None:
-        """Do nothing: there is no connection."""
-
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         return [Confirmed(0, offset) for offset in range(len(messages))]
-
-    def close(self) -> None:
-        """Do nothing: there is no connection."""
 
 
 class TimedStore:
@@ -116,7 +108,7 @@ OutcomeCallback = Callable[[Sequence[Message], Sequence[Outcome]], None]
 
 
 class WatchedPublisher:
-    """Wraps a publisher, times each call, and passes the outcomes to a callback."""
+    """Wraps a publisher, times the calls that block, and passes the outcomes to a callback."""
 
     def __init__(self, publisher: Any, measure: Measure, on_outcomes: OutcomeCallback) -> None:
         self._publisher = publisher
@@ -126,12 +118,10 @@ class WatchedPublisher:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._publisher, name)
 
-    def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        return self._collect_outcomes(messages, partial(self._publisher.publish, messages, unordered))
-
-    def omit_positions(self, omit: bool) -> None:
-        if isinstance(self._publisher, OptionalPositionsPublisher):
-            self._publisher.omit_positions(omit)
+    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
+        with self._measure():
+            wait = self._publisher.begin(messages, unordered)
+        return lambda seconds: self._collect_outcomes(messages, partial(wait, seconds))
 
     def _collect_outcomes(self, messages: Sequence[Message], call: Callable[[], T]) -> T:
         with self._measure():
@@ -141,19 +131,7 @@ class WatchedPublisher:
         return outcomes
 
 
-class WatchedPipeline(WatchedPublisher):
-    """Wraps a pipelined publisher. Only the time during which the calling thread is blocked is measured."""
-
-    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
-        with self._measure():
-            wait = self._publisher.begin(messages, unordered)
-        return lambda seconds: self._collect_outcomes(messages, partial(wait, seconds))
-
-
 def watched(
     publisher: Publisher, *, measure: Measure = nullcontext, on_outcomes: OutcomeCallback = lambda *_: None
 ) -> Any:
-    """Wrap a publisher, preserving its support for pipelining."""
-    return (WatchedPipeline if isinstance(publisher, PipelinedPublisher) else WatchedPublisher)(
-        publisher, measure, on_outcomes
-    )
+    return WatchedPublisher(publisher, measure, on_outcomes)

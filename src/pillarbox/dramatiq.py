@@ -12,7 +12,7 @@ from typing import Any, Final, overload
 from uuid import UUID
 
 from pillarbox.brokers.ordering import publish_one_by_one
-from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected
+from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, Publisher, PublisherCapabilities, Rejected
 from pillarbox.brokers.registry import importing
 from pillarbox.consumer.once import Function, OnceHandler, SessionFactory, check_function
 from pillarbox.db.sessions import AsyncTarget, Target
@@ -209,7 +209,7 @@ def _implements_actor(function: Function, actor_name: str) -> bool:
     return not names or actor_name in names
 
 
-class DramatiqPublisher:
+class DramatiqPublisher(Publisher):
     """Lets a relay publish through a Dramatiq broker object, which is necessary for Redis.
 
     This publisher rejects events that are not Dramatiq messages, and uses the timeouts of the broker's client. Only the
@@ -229,9 +229,6 @@ class DramatiqPublisher:
     def __init__(self, broker: dramatiq.Broker) -> None:
         self._broker = broker
 
-    def open(self) -> None:
-        """Do nothing, because the broker connects on first use."""
-
     def identity(self) -> BrokerIdentity:
         """Identify a Redis broker by its address and database, and any other broker only by its type.
 
@@ -244,9 +241,6 @@ class DramatiqPublisher:
             return BrokerIdentity("dramatiq")
         address = f"{options['host']}:{options.get('port', 6379)}".lower()
         return BrokerIdentity("dramatiq", (address,), f"database {options.get('db', 0)}")
-
-    def close(self) -> None:
-        """Do nothing, because the application owns the broker."""
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Enqueue the messages one at a time, and return an outcome for each.

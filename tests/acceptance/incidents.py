@@ -33,6 +33,7 @@ SHORT_LEASE = {"PILLARBOX_RELAY__LEASE": "4", "PILLARBOX_RELAY__BROKER_TIMEOUT":
 APPLICATION = """
 import os, signal
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
+from pillarbox.brokers import Publisher
 from pillarbox.brokers.registry import make_publisher
 
 consumer = Consumer(
@@ -45,10 +46,11 @@ def reserve(event: Received[dict]):
     if event.payload["text"] == "poison" and not os.path.exists("fixed"):
         raise ValueError("no such article")
 
-class CrashingPublisher:
+class CrashingPublisher(Publisher):
     def __init__(self):
         self.real = make_publisher({broker!r}, timeout=1.5)
-        self.capabilities, self.open, self.close = self.real.capabilities, self.real.open, self.real.close
+        self.capabilities = self.real.capabilities._replace(pipelining=False)
+        self.open, self.close = self.real.open, self.real.close
 
     def publish(self, messages, unordered=()):
         if any(b"poison" in message.payload for message in messages) and not os.path.exists("fixed"):

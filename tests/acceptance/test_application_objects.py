@@ -12,7 +12,7 @@ from pathlib import Path
 from sqlalchemy import create_engine, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.brokers.publishing import PublisherCapabilities
+from pillarbox.brokers.publishing import Publisher, PublisherCapabilities
 
 engine = create_engine({database!r})
 asynchronous = create_async_engine({database!r}.replace("sqlite:", "sqlite+aiosqlite:"))
@@ -23,12 +23,8 @@ number = 7
 def connect():
     return engine
 
-class Webhook:
+class Webhook(Publisher):
     capabilities = PublisherCapabilities("https", False, True)
-
-    def open(self): ...
-
-    def close(self): ...
 
     def publish(self, messages, unordered=()):
         with Path("posted").open("a") as file:

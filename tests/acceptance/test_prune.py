@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox import relay_for
-from pillarbox.brokers.publishing import Outcome, PublisherCapabilities, Rejected
+from pillarbox.brokers.publishing import Outcome, Publisher, PublisherCapabilities, Rejected
 from pillarbox.events.message import Message
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
@@ -85,14 +85,10 @@ def test_dead_letters_are_pruned_only_with_keep_dead(shop: Shop, inline: Inline)
     assert count_events(shop) == 1
 
 
-class RejectingPublisher:
+class RejectingPublisher(Publisher):
     """A publisher that permanently rejects every message."""
 
     capabilities = PublisherCapabilities("database", positions=False, headers=True)  # the type of the shop's broker
-
-    def open(self) -> None: ...
-
-    def close(self) -> None: ...
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         return [Rejected("never", permanent=True) for _ in messages]

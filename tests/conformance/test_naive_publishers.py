@@ -9,7 +9,16 @@ from functools import partial
 
 import pytest
 
-from pillarbox.brokers import Confirmed, Outcome, Rejected, Unavailable, Unknown, publish_one_by_one
+from pillarbox.brokers import (
+    Confirmed,
+    Outcome,
+    Publisher,
+    PublisherCapabilities,
+    Rejected,
+    Unavailable,
+    Unknown,
+    publish_one_by_one,
+)
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
 from pillarbox.testing.proxy import FaultProxy
@@ -42,13 +51,11 @@ class LineHandler(socketserver.StreamRequestHandler):
                 self.wfile.write(b"stored\n")
 
 
-class Correct:
+class Correct(Publisher):
+    capabilities = PublisherCapabilities("socket", positions=False, headers=False)
+
     def __init__(self, port: int, timeout: float) -> None:
         self.port, self.timeout = port, timeout
-
-    def open(self) -> None: ...
-
-    def close(self) -> None: ...
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         return publish_one_by_one(messages, unordered, self.send, self.timeout)

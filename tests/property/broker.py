@@ -13,6 +13,7 @@ from pillarbox.brokers.publishing import (
     Confirmed,
     InFlightBatch,
     Outcome,
+    Publisher,
     PublisherCapabilities,
     Rejected,
     Unavailable,
@@ -89,10 +90,10 @@ class Broker:
             self.faults[fault] += 1
 
 
-class FaultyPublisher:
+class FaultyPublisher(Publisher):
     """One relay's publisher. After a message fails, later messages with its ordering key in that call are withheld."""
 
-    capabilities = PublisherCapabilities(scheme="faulty", positions=True, headers=True)
+    capabilities = PublisherCapabilities(scheme="faulty", positions=True, headers=True, pipelining=True)
 
     def __init__(self, broker: Broker, injector: FaultInjector, rates: FaultRates, random: Random) -> None:
         self._broker = broker
@@ -103,14 +104,8 @@ class FaultyPublisher:
         self.capabilities = self.capabilities._replace(one_in_flight_per_key=random.random() < 0.5)
         self._in_flight: list[set[OrderingKey | None]] = []
 
-    def open(self) -> None:
-        """Do nothing, because there is no connection."""
-
-    def close(self) -> None:
-        """Do nothing, because there is no connection."""
-
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Publish the messages and inject random faults. Implements Publisher."""
+        """Publish the messages and inject random faults."""
         if self._occurs(self._rates.slow):
             self._broker.count("slow response")
             time.sleep(self._random.random() * 0.1)
@@ -133,7 +128,7 @@ class FaultyPublisher:
         return outcomes
 
     def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
-        """Publish a batch immediately, even if an earlier one is still in flight. Implements PipelinedPublisher."""
+        """Publish a batch immediately, even if an earlier one is still in flight."""
         batch = MessageBatch(messages, unordered)
         keys = {batch.ordering_key(index) for index in range(len(messages))} - {None}
         assert all(keys.isdisjoint(others) for others in self._in_flight), "two batches in flight share an ordering key"

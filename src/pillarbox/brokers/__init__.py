@@ -1,9 +1,9 @@
 """Interfaces for publishing to and consuming from message brokers.
 
 Use this module to open a publisher from a broker URL, to inspect a broker, or to add support for another broker. To add
-a broker, implement `Publisher` (to send), `Source` (to receive) or both, describe them in a `BrokerAdapter`, and
-register the adapter in the ``pillarbox.brokers`` entry point group. The built-in brokers are the subpackages of this
-package, and they are registered in the same way.
+a broker, subclass `Publisher` (to send) and implement `Source` (to receive), or only one of them. Describe them in a
+`BrokerAdapter`, and register the adapter in the ``pillarbox.brokers`` entry point group. The built-in brokers are the
+subpackages of this package, and they are registered in the same way.
 """
 
 from __future__ import annotations
@@ -16,9 +16,7 @@ from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
     Confirmed,
-    IdentifiablePublisher,
     Outcome,
-    PipelinedPublisher,
     Publisher,
     PublisherCapabilities,
     Rejected,
@@ -41,11 +39,9 @@ __all__ = [
     "BrokerIdentity",
     "Confirmed",
     "HistorySource",
-    "IdentifiablePublisher",
     "IncomingMessage",
     "Message",
     "Outcome",
-    "PipelinedPublisher",
     "Publisher",
     "PublisherCapabilities",
     "Rejected",

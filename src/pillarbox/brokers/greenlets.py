@@ -8,16 +8,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
-from pillarbox.brokers.publishing import (
-    IdentifiablePublisher,
-    InFlightBatch,
-    OptionalPositionsPublisher,
-    Outcome,
-    PipelinedPublisher,
-    Publisher,
-)
+from pillarbox.brokers.publishing import BrokerIdentity, InFlightBatch, Outcome, Publisher
 from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
 
@@ -48,7 +41,7 @@ def adapt_to_greenlets(publisher: Publisher, driver: str) -> Publisher:
     if library is None:
         return publisher
     blocking = {driver, client} & _BLOCKING_CLIENTS
-    if library == "gevent" and client == "kafka" and isinstance(publisher, PipelinedPublisher):
+    if library == "gevent" and client == "kafka" and publisher.capabilities.pipelining:
         publisher = NativeThreadPublisher(publisher)
         blocking.discard("kafka")
     if blocking:
@@ -61,20 +54,21 @@ def adapt_to_greenlets(publisher: Publisher, driver: str) -> Publisher:
     return publisher
 
 
-class NativeThreadPublisher:
+class NativeThreadPublisher(Publisher):
     """Runs every call to a publisher on one of gevent's native threads, while the calling greenlet waits."""
 
-    def __init__(self, publisher: Any) -> None:
+    def __init__(self, publisher: Publisher) -> None:
         from gevent.threadpool import ThreadPool
 
         self.capabilities = publisher.capabilities
-        if isinstance(publisher, IdentifiablePublisher):
-            self.identity = publisher.identity  # this method does no I/O, so it needs no native thread
         self._publisher = publisher
         self._threads = ThreadPool(_THREADS)
 
     def open(self) -> None:
         self._run_in_thread(self._publisher.open)
+
+    def identity(self) -> BrokerIdentity:
+        return self._publisher.identity()  # this method does no I/O, so it needs no native thread
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         return self._run_in_thread(lambda: self._publisher.publish(messages, unordered))
@@ -84,8 +78,7 @@ class NativeThreadPublisher:
         return lambda seconds: self._run_in_thread(lambda: wait(seconds))
 
     def omit_positions(self, omit: bool) -> None:
-        if isinstance(self._publisher, OptionalPositionsPublisher):
-            self._run_in_thread(lambda: self._publisher.omit_positions(omit))
+        self._run_in_thread(lambda: self._publisher.omit_positions(omit))
 
     def close(self) -> None:
         self._run_in_thread(self._publisher.close)

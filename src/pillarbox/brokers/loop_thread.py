@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.publishing import BrokerIdentity, check_not_forked
+from pillarbox.brokers.publishing import BrokerIdentity, Publisher, check_not_forked
 from pillarbox.config import retry
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import BrokerUnavailableError, PillarboxError
@@ -149,7 +149,7 @@ class ThreadedSession(Protocol):
 S = TypeVar("S", bound=ThreadedSession)
 
 
-class ThreadedPublisher(ABC, Generic[S]):
+class ThreadedPublisher(Publisher, Generic[S]):
     """Base class for a `pillarbox.brokers.Publisher` whose connection runs on its own thread.
 
     It starts a session on first use, and starts another after ``close`` or if the session's thread has failed. It is

@@ -116,7 +116,8 @@ def publish_one_by_one(
         One outcome per message, in the same order.
 
     Example:
-        >>> class LoggingPublisher:
+        >>> from pillarbox.brokers import Publisher
+        >>> class LoggingPublisher(Publisher):
         ...     def publish(self, messages, unordered=()):
         ...         return publish_one_by_one(messages, unordered, self.send, seconds=5)
         ...

@@ -8,8 +8,9 @@ failing while its destination accepts others, the relay therefore counts the fai
 from __future__ import annotations
 
 import os
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import NamedTuple, Protocol
 
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.events.message import Message
@@ -135,6 +136,7 @@ class PublisherCapabilities(NamedTuple):
         headers: Whether the broker delivers message headers to consumers.
         one_in_flight_per_key: Whether the publisher sends a message only after the previous message with the same
             ordering key is confirmed. Defaults to False.
+        pipelining: Whether `Publisher.begin` can start a batch while the previous one is in flight. Defaults to False.
 
     Example:
         >>> capabilities = PublisherCapabilities(scheme="https", positions=False, headers=True)
@@ -144,6 +146,7 @@ class PublisherCapabilities(NamedTuple):
     positions: bool
     headers: bool
     one_in_flight_per_key: bool = False
+    pipelining: bool = False
 
 
 class BrokerIdentity(NamedTuple):
@@ -176,8 +179,11 @@ class BrokerIdentity(NamedTuple):
         return f"{self.type}{location}" + (f" ({', '.join(details)})" if details else "")
 
 
-class Publisher(Protocol):
-    """Publishes messages to one broker. `publish_one_by_one` is the simplest way to implement ``publish``.
+class Publisher(ABC):
+    """The base class of publishers. A publisher sends messages to one broker.
+
+    A subclass sets ``capabilities`` and implements ``publish``, most simply with `publish_one_by_one`. All other
+    methods are optional.
 
     Attributes:
         capabilities: The features of this publisher.
@@ -189,16 +195,16 @@ class Publisher(Protocol):
 
     capabilities: PublisherCapabilities
 
-    def open(self) -> None:
-        """Connect to the broker.
+    def open(self) -> None:  # noqa: B027 - optional
+        """Connect to the broker. By default, this does nothing.
 
         Raises:
             MissingDependencyError: The client library is not installed (PB-003).
             BrokerUnavailableError: The broker cannot be reached (PB-005).
             AccessDeniedError: The broker rejected the credentials (PB-008).
         """
-        ...
 
+    @abstractmethod
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Send the messages and wait for each one's acknowledgement, at most for the publisher's timeout.
 
@@ -217,28 +223,27 @@ class Publisher(Protocol):
         Returns:
             One outcome per message, in the same order.
         """
-        ...
 
-    def close(self) -> None:
+    def close(self) -> None:  # noqa: B027 - optional
         """Close the connection. Must return within a few seconds, even if the broker does not respond."""
-        ...
 
+    def identity(self) -> BrokerIdentity:
+        """Identify the broker, so that a relay can detect that it is using the wrong one.
 
-@runtime_checkable
-class PipelinedPublisher(Protocol):
-    """A `Publisher` that can start sending a batch while the previous batch is still in flight.
+        This method is called often, from any thread, and must not do any I/O.
 
-    Example:
-        wait_for_first = publisher.begin(first_batch)
-        wait_for_second = publisher.begin(second_batch)
-        first_outcomes = wait_for_first(20.0)
-    """
+        Returns:
+            The broker's identity. It must include the cluster ID once ``open`` has succeeded. The ID may be missing
+            until then, because the relay retries a failed ``open``. By default, it has only ``capabilities.scheme``.
+        """
+        return BrokerIdentity(self.capabilities.scheme)
 
     def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
-        """Start publishing a batch without waiting for its outcomes.
+        """Start publishing a batch without waiting for its outcomes. By default, the wait calls ``publish``.
 
-        Batches finish in the order that they were started. If a message is not confirmed, the later messages with its
-        ordering key are withheld. This includes messages in later batches that have already been started.
+        To have two batches in flight, override this method and set ``capabilities.pipelining``. Batches must then
+        finish in the order that they were started. If a message is not confirmed, the later messages with its ordering
+        key must be withheld. This includes messages in later batches that have already been started.
 
         Args:
             messages: See `Publisher.publish`.
@@ -246,40 +251,34 @@ class PipelinedPublisher(Protocol):
 
         Returns:
             A function that waits for up to the given number of seconds. It returns the outcomes, or None if the batch
-            is still in flight.
+            is still in flight. Without pipelining, it may wait for as long as ``publish`` does.
         """
-        ...
+        return lambda seconds: self.publish(messages, unordered)
 
+    def omit_positions(self, omit: bool) -> None:  # noqa: B027 - optional
+        """Allow or forbid `Confirmed` outcomes without a partition and an offset. By default, this does nothing.
 
-@runtime_checkable
-class IdentifiablePublisher(Protocol):
-    """A `Publisher` that can identify its broker, so that a relay can detect that it is using the wrong one.
+        Override this method if the publisher is faster without them. It may wait for the batches in flight.
 
-    For a publisher without this method, the relay compares only ``capabilities.scheme``.
+        Args:
+            omit: True if the relay does not need the positions of later batches.
+        """
 
-    Example:
-        class WebhookPublisher:
-            def identity(self) -> BrokerIdentity:
-                return BrokerIdentity("webhook", ("hooks.example.com:443",))
-    """
+    def uses_broker(self, messages: Sequence[Message]) -> bool:
+        """Tell the relay whether the outcomes of a batch can show that an outage of the broker has ended.
 
-    def identity(self) -> BrokerIdentity:
-        """Identify the broker without doing any I/O. Called often, from any thread.
+        Args:
+            messages: The batch.
 
         Returns:
-            The broker's identity. It must include the cluster ID once ``open`` has succeeded. The ID may be missing
-            until then, because the relay retries a failed ``open``.
+            False if all messages go somewhere else, as webhooks do. By default, True.
         """
-        ...
+        return True
 
-
-@runtime_checkable
-class OptionalPositionsPublisher(Protocol):
-    """A `Publisher` that is faster if its `Confirmed` outcomes do not need to contain a partition and an offset."""
-
-    def omit_positions(self, omit: bool) -> None:
-        """Allow or forbid omitting the positions in later batches. This may wait for the batches in flight."""
-        ...
+    @property
+    def event_publisher(self) -> Publisher:
+        """The publisher that consumers get their events from. By default, this publisher itself."""
+        return self
 
 
 class BrokerRegistry(Protocol):

@@ -23,7 +23,6 @@ from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
     Confirmed,
-    IdentifiablePublisher,
     Outcome,
     Publisher,
     PublisherCapabilities,
@@ -32,6 +31,7 @@ from pillarbox.brokers.publishing import (
     Unknown,
 )
 from pillarbox.brokers.registry import make_publisher
+from pillarbox.brokers.router import Router
 from pillarbox.errors import BrokerUnavailableError, ConfigError, SerializationError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.event import Event
@@ -146,7 +146,7 @@ class _CapturingProducer:
 # From events to the broker
 
 
-class CeleryPublisher:
+class CeleryPublisher(Publisher):
     """Lets a relay publish tasks to any Celery broker, with the application's own connection settings.
 
     It declares queues as Celery does. Each relay needs its own instance, and only the relay calls its methods.
@@ -170,12 +170,15 @@ class CeleryPublisher:
     capabilities = PublisherCapabilities(scheme="celery", positions=False, headers=True, one_in_flight_per_key=True)
 
     def __init__(self, app: Celery, *, events: str | None = None, timeout: float = 5.0) -> None:
-        self._app = app
-        self._timeout = timeout
-        self._connection: Any = None
         self.events = events
-        self.event_publisher = make_publisher(events, timeout=2 * timeout) if events else None
-        self._event_publisher_is_open = False
+        self._tasks = _TaskPublisher(app, timeout)
+        self._events = _LazyPublisher(make_publisher(events, timeout=2 * timeout)) if events else None
+        self._publisher = Router(self._tasks, self._events, _find_events) if self._events else self._tasks
+
+    @property
+    def event_publisher(self) -> Publisher:
+        """The publisher for ``events``, or this publisher if there is no second broker."""
+        return self._events.publisher if self._events else self
 
     def open(self) -> None:
         """Connect to Celery's broker, or raise BrokerUnavailableError (PB-005).
@@ -183,10 +186,10 @@ class CeleryPublisher:
         If ``events`` names a second broker, this does nothing, and each broker is connected when it is first used.
         The exception is a PostgreSQL database, which must report its schema before the relay can check the broker.
         """
-        if self.event_publisher is None:
-            self._connect()
+        if self._events is None:
+            self._tasks.open()
         elif str(self.events).lower().startswith("database+postgres"):
-            self._open_event_publisher(self.event_publisher)
+            self._events.open()
 
     def identity(self) -> BrokerIdentity:
         """Identify the broker by its address. Celery reports no cluster ID, so a new address counts as a new broker.
@@ -194,28 +197,17 @@ class CeleryPublisher:
         Returns:
             The identity that the relay compares with the one recorded in the outbox.
         """
-        if not isinstance(self.event_publisher, IdentifiablePublisher):
-            return self._celery_identity
-        events = self.event_publisher.identity()
+        tasks = self._tasks.identity()
+        if self._events is None:
+            return tasks
+        events = self._events.publisher.identity()
         # The namespace of `events` comes last, because connecting may extend it.
-        parts = (self._celery_identity.namespace, f"events to {BrokerIdentity(events.type, events.addresses)}")
-        return self._celery_identity._replace(namespace=", ".join(filter(None, (*parts, events.namespace))))
-
-    @cached_property
-    def _celery_identity(self) -> BrokerIdentity:
-        with self._app.connection_for_write() as connection:  # does not connect
-            info = connection.info()
-        # If Celery has several failover URLs, they count as one broker, which the first URL identifies.
-        address = f"{info['hostname']}:{info['port']}".rpartition("@")[2].lower()
-        namespace = f"{info['transport']} virtual host {info['virtual_host']}"
-        return BrokerIdentity("celery", (address,), namespace)
+        parts = (tasks.namespace, f"events to {BrokerIdentity(events.type, events.addresses)}")
+        return tasks._replace(namespace=", ".join(filter(None, (*parts, events.namespace))))
 
     def close(self) -> None:
         """Close the connections without waiting for Celery's broker."""
-        self._disconnect()
-        if self.event_publisher is not None and self._event_publisher_is_open:
-            self._event_publisher_is_open = False
-            self.event_publisher.close()
+        self._publisher.close()
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Publish a batch, one task at a time. A task is confirmed if the transport accepts it without an error.
@@ -227,38 +219,69 @@ class CeleryPublisher:
         Returns:
             One outcome for each message, in the same order.
         """
-        if self.event_publisher is None:
-            return self._publish_tasks(messages, unordered)
-        outcomes: dict[int, Outcome] = {}
-        for is_task, publish in ((True, self._publish_tasks), (False, self._publish_events)):
-            if indexes := [index for index, message in enumerate(messages) if _is_task(message) is is_task]:
-                subset = [messages[index] for index in indexes]
-                unordered_in_subset = [position for position, index in enumerate(indexes) if index in unordered]
-                outcomes.update(zip(indexes, publish(subset, unordered_in_subset), strict=True))
+        outcomes = self._publisher.publish(messages, unordered)
+        if self._events is None:
+            return outcomes
         # The relay sees the two brokers as one. Set `broker_reachable` even if one of them is down, so that the relay
         # pauses only the affected destinations and keeps publishing to the other broker.
         return [
             outcome._replace(broker_reachable=True) if isinstance(outcome, (Unavailable, Unknown)) else outcome
-            for _, outcome in sorted(outcomes.items())
+            for outcome in outcomes
         ]
 
-    def _publish_tasks(self, messages: Sequence[Message], unordered: Collection[int]) -> list[Outcome]:
-        return publish_one_by_one(messages, unordered, self._publish_task, self._timeout)
 
-    def _publish_events(self, messages: Sequence[Message], unordered: Collection[int]) -> list[Outcome]:
-        assert self.event_publisher is not None
+class _LazyPublisher(Publisher):
+    """Opens a publisher when it is first used."""
+
+    def __init__(self, publisher: Publisher) -> None:
+        self.capabilities = publisher.capabilities._replace(pipelining=False)
+        self.publisher = publisher
+        self._is_open = False
+
+    def open(self) -> None:
+        if not self._is_open:
+            self.publisher.open()
+            self._is_open = True
+
+    def close(self) -> None:
+        if self._is_open:
+            self._is_open = False
+            self.publisher.close()
+
+    def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         try:
-            self._open_event_publisher(self.event_publisher)
+            self.open()
         except BrokerUnavailableError as error:
             return [Unavailable(error.message)] * len(messages)
-        return self.event_publisher.publish(messages, unordered)
+        return self.publisher.publish(messages, unordered)
 
-    def _open_event_publisher(self, publisher: Publisher) -> None:
-        if not self._event_publisher_is_open:
-            publisher.open()
-            self._event_publisher_is_open = True
 
-    def _connect(self) -> None:
+class _TaskPublisher(Publisher):
+    """Publishes tasks to Celery's broker, and rejects all other messages."""
+
+    capabilities = CeleryPublisher.capabilities
+
+    def __init__(self, app: Celery, timeout: float) -> None:
+        self._app = app
+        self._timeout = timeout
+        self._connection: Any = None
+
+    def identity(self) -> BrokerIdentity:
+        return self._identity
+
+    @cached_property
+    def _identity(self) -> BrokerIdentity:
+        with self._app.connection_for_write() as connection:  # does not connect
+            info = connection.info()
+        # If Celery has several failover URLs, they count as one broker, which the first URL identifies.
+        address = f"{info['hostname']}:{info['port']}".rpartition("@")[2].lower()
+        namespace = f"{info['transport']} virtual host {info['virtual_host']}"
+        return BrokerIdentity("celery", (address,), namespace)
+
+    def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
+        return publish_one_by_one(messages, unordered, self._publish_task, self._timeout)
+
+    def open(self) -> None:
         if self._connection is not None:
             return
         timeout_options = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")  # Redis, AMQP
@@ -270,7 +293,7 @@ class CeleryPublisher:
             connection.collect()
             raise BrokerUnavailableError(f"Celery cannot connect to {connection.as_uri()}: {error}") from error
 
-    def _disconnect(self) -> None:
+    def close(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.collect()
@@ -285,7 +308,7 @@ class CeleryPublisher:
             declare = [self._app.amqp.queues[headers[QUEUE_HEADER]]] if QUEUE_HEADER in headers else []
         except KeyError as error:
             return Rejected(f"task_queues has no queue {error}", permanent=False, route_wide=True)
-        self._connect()
+        self.open()
         connection_errors = (OSError, *self._connection.connection_errors)
         try:
             self._app.amqp.Producer(self._connection, auto_declare=False).publish(
@@ -303,13 +326,17 @@ class CeleryPublisher:
                 timeout=self._timeout,
             )
         except Exception as error:
-            self._disconnect()
+            self.close()
             if isinstance(error, connection_errors):
                 raise
             # For example, the broker is out of memory or read-only. `route_wide` tells the relay that the error affects
             # every message with this exchange and routing key.
             return Rejected(f"{type(error).__name__}: {error}", permanent=False, route_wide=True)
         return Confirmed()
+
+
+def _find_events(messages: Sequence[Message]) -> list[int]:
+    return [index for index, message in enumerate(messages) if not _is_task(message)]
 
 
 def _is_task(message: Message) -> bool:

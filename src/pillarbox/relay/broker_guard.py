@@ -2,18 +2,11 @@
 
 from __future__ import annotations
 
-from pillarbox.brokers.publishing import BrokerIdentity, BrokerRegistry, IdentifiablePublisher, Publisher
+from pillarbox.brokers.publishing import BrokerIdentity, BrokerRegistry, Publisher
 from pillarbox.errors import BrokerMismatchError, BrokerUnavailableError
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.relay")
-
-
-def identify_broker(publisher: Publisher) -> BrokerIdentity:
-    """Return the identity of the broker. If the publisher cannot report one, the identity is only the URL scheme."""
-    if isinstance(publisher, IdentifiablePublisher):
-        return publisher.identity()
-    return BrokerIdentity(publisher.capabilities.scheme)
 
 
 class BrokerGuard:
@@ -28,8 +21,6 @@ class BrokerGuard:
         self._registry = registry
         self._publisher = publisher
         self._interval = interval
-        # Check the publisher's type only once, because isinstance() with a protocol is too slow for every relay step.
-        self._get_identity = publisher.identity if isinstance(publisher, IdentifiablePublisher) else None
         self._last_check_inputs: tuple[BrokerIdentity, bool, int] | None = None
         self._retry_at = 0.0
         self._may_publish = registry is None
@@ -53,7 +44,7 @@ class BrokerGuard:
         # Another thread may connect at any time. Read `connected` before the identity, so that if it is True, the
         # identity includes what the broker reports on connecting, such as Kafka's cluster ID.
         connected = self.connected
-        broker = self._get_identity() if self._get_identity else BrokerIdentity(self._publisher.capabilities.scheme)
+        broker = self._publisher.identity()
         if (broker, connected, acquired_count) == self._last_check_inputs and (
             self.refusal is None or now < self._retry_at
         ):

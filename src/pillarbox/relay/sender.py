@@ -14,18 +14,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from pillarbox import tracing
-from pillarbox.brokers.publishing import (
-    InFlightBatch,
-    OptionalPositionsPublisher,
-    Outcome,
-    PipelinedPublisher,
-    Publisher,
-    Unavailable,
-)
+from pillarbox.brokers.publishing import InFlightBatch, Outcome, Publisher, Unavailable
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.events.webhooks import is_webhook
 from pillarbox.relay.batch import Batch, get_key_hashes, get_messages
 from pillarbox.relay.schema_ids import begin_with_schema_ids
 from pillarbox.schemas.registry import SchemaRegistry
@@ -83,8 +75,7 @@ class Sender:
         self._publisher = publisher
         self._before_publish = before_publish
         self._schema_registry = schema_registry
-        self._pipelining_publisher = publisher if isinstance(publisher, PipelinedPublisher) else None
-        self._max_started = 1 if self._pipelining_publisher is None else MAX_IN_FLIGHT
+        self._max_started = MAX_IN_FLIGHT if publisher.capabilities.pipelining else 1
         self._queued: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()  # None wakes the thread so that it stops.
         # Each started batch, its start time in nanoseconds, the function that waits for it, and `used_broker`.
         self._started: deque[tuple[Batch, int, InFlightBatch, bool]] = deque()
@@ -112,8 +103,7 @@ class Sender:
     def omit_positions(self, omit: bool) -> None:
         """Tell the publisher whether it may leave the broker's partition and offset out of its confirmations."""
         if omit != self._omits_positions:
-            if isinstance(self._publisher, OptionalPositionsPublisher):
-                self._publisher.omit_positions(omit)
+            self._publisher.omit_positions(omit)
             self._omits_positions = omit
 
     def submit(self, batch: Batch) -> None:
@@ -190,10 +180,8 @@ class Sender:
 
         def begin(messages: Sequence[Message], unordered: Collection[int]) -> InFlightBatch:
             nonlocal used_broker
-            used_broker = not all(is_webhook(message.destination) for message in messages)
-            if self._pipelining_publisher is not None:
-                return self._pipelining_publisher.begin(messages, unordered)
-            return lambda timeout: self._publisher.publish(messages, unordered)
+            used_broker = self._publisher.uses_broker(messages)
+            return self._publisher.begin(messages, unordered)
 
         wait_for_outcomes = begin_with_schema_ids(messages, unordered, self._schema_registry, begin)
         return wait_for_outcomes, used_broker

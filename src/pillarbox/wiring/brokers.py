@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from pillarbox.brokers.database.connection import bind, has_separate_database, is_database_broker, locate
+from pillarbox.brokers.publishing import Publisher
 from pillarbox.errors import ConfigError
 from pillarbox.masking import mask_whole_url
 from pillarbox.signatures import signature_of
@@ -14,7 +15,6 @@ from pillarbox.wiring.databases import open_tables, resolve_database
 from pillarbox.wiring.settings import import_setting, require_setting
 
 if TYPE_CHECKING:
-    from pillarbox.brokers.publishing import Publisher
     from pillarbox.config import Config
     from pillarbox.relay import RelaySettings
 
@@ -23,33 +23,38 @@ def publisher_for(
     broker: str | Publisher, settings: RelaySettings, options: Mapping[str, Any] | None = None
 ) -> Publisher:
     """Create an unopened publisher from a URL, or validate a custom one. Raise ConfigError (PB-001) if that fails."""
-    if not isinstance(broker, str):
-        if problem := _find_publisher_problem(broker) or (
-            options and "is an object, but options can only be used with a broker URL"
-        ):
-            fix = "Pass a broker URL, or a fully configured object that implements pillarbox.brokers.Publisher."
-            raise ConfigError(f"The publisher {type(broker).__name__} {problem}.", fix=fix)
-        return broker
+    publisher = _make_publisher(broker, settings, options) if isinstance(broker, str) else broker
+    problem = _find_publisher_problem(publisher)
+    if not problem and options and publisher is broker:
+        problem = "is an object, but options can only be used with a broker URL"
+    if problem:
+        fix = "Pass a broker URL, or a fully configured instance of a subclass of pillarbox.brokers.Publisher."
+        raise ConfigError(f"The publisher {type(publisher).__name__} {problem}.", fix=fix)
+    return publisher
+
+
+def _make_publisher(url: str, settings: RelaySettings, options: Mapping[str, Any] | None) -> Publisher:
     from pillarbox.brokers.registry import make_publisher
 
     try:
-        return make_publisher(broker, timeout=settings.broker_timeout, **options or {})
+        return make_publisher(url, timeout=settings.broker_timeout, **options or {})
     except TypeError as error:
         if not options:
             raise
         raise ConfigError(
-            f"The options {', '.join(options)} are not valid for {mask_whole_url(broker)}: {error}.",
+            f"The options {', '.join(options)} are not valid for {mask_whole_url(url)}: {error}.",
             fix="Remove them. Settings for the Kafka client belong in options={'config': {...}}.",
         ) from error
 
 
 def _find_publisher_problem(publisher: object) -> str:
     """Describe why an object is not a publisher, or return an empty string if it is one."""
-    missing = [name for name in ("capabilities", "open", "publish", "close") if not hasattr(publisher, name)]
-    if missing:
-        return f"has no {', '.join(missing)}"
+    if not isinstance(publisher, Publisher):
+        return "does not inherit from pillarbox.brokers.Publisher"
+    if not hasattr(publisher, "capabilities"):
+        return "has no capabilities"
     try:
-        signature_of(cast("Publisher", publisher).publish).bind([], ())
+        signature_of(publisher.publish).bind([], ())
     except TypeError:
         return "has a publish method that does not take (messages, unordered=())"
     return ""

@@ -80,7 +80,7 @@ def relay_for(
     Args:
         database: An ``Engine``, an ``AsyncEngine`` or a database URL. The relay asks an engine for its credentials on
             every new connection, so short-lived tokens keep working.
-        broker: A broker URL, ``"database"``, or your own implementation of `pillarbox.brokers.Publisher`.
+        broker: A broker URL, ``"database"``, or your own subclass of `pillarbox.brokers.Publisher`.
         settings: Defaults to ``RelaySettings()``.
         options: Additional arguments for the publisher, if ``broker`` is a URL. For example, Kafka takes client
             settings as ``{"config": {"oauth_cb": ...}}``. Defaults to none.
@@ -138,7 +138,7 @@ def _create_relay(
     from pillarbox.brokers.database import maintenance
     from pillarbox.brokers.database.publisher import DatabasePublisher
     from pillarbox.brokers.greenlets import adapt_to_greenlets
-    from pillarbox.brokers.webhooks.routing import WebhookRouter, make_webhook_publisher
+    from pillarbox.brokers.webhooks.routing import route_webhooks
     from pillarbox.cdc.store import ModeSwitchingStore
     from pillarbox.relay.loop import RelayLoop
     from pillarbox.relay.polling.watcher import CommitWatcher
@@ -156,14 +156,13 @@ def _create_relay(
         version=__version__,
     )
     prefix, prune_broker = naming_of(engine).prefix, None
-    event_publisher = getattr(publisher, "event_publisher", publisher)  # A Celery publisher can have a second broker.
-    if isinstance(event_publisher, DatabasePublisher):
+    if isinstance(event_publisher := publisher.event_publisher, DatabasePublisher):
         event_publisher.detect_restores(bind("database", lambda: database, prefix), store.relay_id)
         prune_broker = partial(maintenance.prune, event_publisher.url)
     publisher = adapt_to_greenlets(publisher, engine.driver)
     relay = RelayLoop(
         store,
-        WebhookRouter(publisher, make_webhook_publisher(webhooks, settings.broker_timeout)),
+        route_webhooks(publisher, webhooks, settings.broker_timeout),
         settings,
         journal=store.journal,
         transaction_log=store,

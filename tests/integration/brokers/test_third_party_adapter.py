@@ -30,23 +30,17 @@ WITHOUT_CLIENT = BrokerAdapter(publisher="pigeon_sdk:Publisher", client_module="
 """
 
 CLIENT = """
-from pillarbox.brokers import Confirmed, PublisherCapabilities, publish_one_by_one
+from pillarbox.brokers import Confirmed, Publisher, PublisherCapabilities, publish_one_by_one
 from pillarbox.testing import MemoryBroker
 
 SERVER = MemoryBroker()
 
 
-class PigeonPublisher:
+class PigeonPublisher(Publisher):
     capabilities = PublisherCapabilities(scheme="pigeon", positions=False, headers=True)
 
     def __init__(self, url, *, timeout):
         self.timeout = timeout
-
-    def open(self):
-        pass
-
-    def close(self):
-        pass
 
     def publish(self, messages, unordered=()):
         return publish_one_by_one(messages, unordered, self.send, self.timeout)

@@ -369,9 +369,9 @@ def test_outcome_of_a_slow_request_is_reported_later_without_a_second_request(
     publisher, sent, respond = make_publisher(), messages(SHOP, 1), threading.Event()
     server.behaviors["shop"] = lambda request: respond.wait(FOREVER) and status
     for _ in range(2):
-        first, second = publisher.start([*sent, message(SHOP, key=sent[0].key, event_id="later", payload=b"1")])()
+        first, second = publisher.begin([*sent, message(SHOP, key=sent[0].key, event_id="later", payload=b"1")])(0)
         assert all(isinstance(outcome, Withheld) and outcome.retry_after for outcome in (first, second))
     respond.set()
-    outcome = wait_until(lambda: [item for item in publisher.start(sent)() if not isinstance(item, Withheld)])[0]
+    outcome = wait_until(lambda: [item for item in publisher.begin(sent)(0) if not isinstance(item, Withheld)])[0]
     assert classify(outcome) == ("confirmed" if status == 200 else "permanent")
     assert [request.data for request in server.requests["shop"]] in ([[0], [0, 1]] if status == 200 else [[0]])

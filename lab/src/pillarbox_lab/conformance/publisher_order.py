@@ -16,7 +16,6 @@ from pillarbox.brokers.publishing import (
     Confirmed,
     InFlightBatch,
     Outcome,
-    PipelinedPublisher,
     Publisher,
     Rejected,
     Withheld,
@@ -255,7 +254,7 @@ def publish_pipelined(
     publisher: Publisher, batches: Sequence[Sequence[Message]], unordered: Collection[int] = ()
 ) -> list[list[Outcome]]:
     """Publish the batches with two in flight at a time, as a relay does, and return the outcomes of each batch."""
-    if not isinstance(publisher, PipelinedPublisher):
+    if not publisher.capabilities.pipelining:
         pytest.skip("needs a publisher that supports pipelining")
     results: list[list[Outcome]] = []
     in_flight: deque[InFlightBatch] = deque()

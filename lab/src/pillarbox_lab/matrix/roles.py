@@ -105,16 +105,16 @@ class _CatchingUpStore(ModeSwitchingStore):
         return super().read(*args, **kwargs)
 
 
-class _AckDroppingPublisher:
+class _AckDroppingPublisher(Publisher):
     """A publisher that discards the broker's acknowledgments when the lab injects a fault at ``relay.stored``.
 
-    The lab uses this class when no proxy can drop the acknowledgments on the network. The class omits the optional
-    `begin` method (which starts a batch without waiting), so the relay sends every batch through `publish`.
+    The lab uses this class when no proxy can drop the acknowledgments on the network. The class does not support
+    pipelining, so the relay sends every batch through `publish`.
     """
 
     def __init__(self, publisher: Publisher) -> None:
         self._publisher = publisher
-        self.capabilities = publisher.capabilities
+        self.capabilities = publisher.capabilities._replace(pipelining=False)
 
     def open(self) -> None:
         self._publisher.open()

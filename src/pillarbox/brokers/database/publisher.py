@@ -19,6 +19,7 @@ from pillarbox.brokers.publishing import (
     BrokerIdentity,
     Confirmed,
     Outcome,
+    Publisher,
     PublisherCapabilities,
     Rejected,
     Unavailable,
@@ -38,7 +39,7 @@ _SELECT_SCHEMA: Final = (
 _STATEMENT_OVERHEAD: Final = 16_384  # bytes for the SQL text, the key and the standard headers
 
 
-class DatabasePublisher:
+class DatabasePublisher(Publisher):
     """Implements `pillarbox.brokers.Publisher`. A message is confirmed when its transaction has committed.
 
     Args:

@@ -26,6 +26,7 @@ from pillarbox.brokers.publishing import (
     BrokerIdentity,
     InFlightBatch,
     Outcome,
+    Publisher,
     PublisherCapabilities,
     Rejected,
     Unavailable,
@@ -36,7 +37,7 @@ from pillarbox.events.cloudevents import to_binary
 from pillarbox.events.message import Message, to_headers
 
 
-class KafkaPublisher:
+class KafkaPublisher(Publisher):
     """Publishes each message to the topic that its destination names. Routing keys are ignored.
 
     ``timeout`` limits each ``publish`` call, in seconds. After that time, messages without a delivery report are
@@ -44,7 +45,7 @@ class KafkaPublisher:
     one call at a time. It cannot be used after a fork (PB-028).
     """
 
-    capabilities = PublisherCapabilities(scheme="kafka", positions=True, headers=True)
+    capabilities = PublisherCapabilities(scheme="kafka", positions=True, headers=True, pipelining=True)
 
     def __init__(self, url: KafkaUrl, *, timeout: float, client: KafkaClients | None = None) -> None:
         self._url = url

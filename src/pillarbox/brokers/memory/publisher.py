@@ -10,6 +10,7 @@ from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
 from pillarbox.brokers.publishing import (
     Confirmed,
     Outcome,
+    Publisher,
     PublisherCapabilities,
     Rejected,
     Unavailable,
@@ -22,7 +23,7 @@ Answer = Callable[[Message], Outcome | None]
 """Returns the outcome for a message, or None to confirm it."""
 
 
-class MemoryPublisher:
+class MemoryPublisher(Publisher):
     """A thread-safe publisher that stores messages in a list.
 
     Args:

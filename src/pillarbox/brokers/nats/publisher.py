@@ -362,7 +362,9 @@ class NatsPublisher(ThreadedPublisher[PublisherSession]):
     event ID and the subject, which lets the server discard duplicates within the stream's duplicate window.
     """
 
-    capabilities = PublisherCapabilities(scheme="nats", positions=True, headers=True, one_in_flight_per_key=True)
+    capabilities = PublisherCapabilities(
+        scheme="nats", positions=True, headers=True, one_in_flight_per_key=True, pipelining=True
+    )
 
     def __init__(self, url: NatsUrl, *, timeout: float) -> None:
         super().__init__(f"NATS at {url.redacted}", BrokerIdentity("nats", format_addresses(url.hosts)), timeout)

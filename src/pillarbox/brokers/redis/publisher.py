@@ -22,6 +22,7 @@ from pillarbox.brokers.publishing import (
     BrokerIdentity,
     Confirmed,
     Outcome,
+    Publisher,
     PublisherCapabilities,
     Rejected,
     Unavailable,
@@ -37,7 +38,7 @@ from pillarbox.errors import BrokerMisconfiguredError, BrokerUnavailableError
 from pillarbox.events.message import Message
 
 
-class RedisPublisher:
+class RedisPublisher(Publisher):
     """Implements `pillarbox.brokers.Publisher`. A destination's name is the key of its stream."""
 
     capabilities = PublisherCapabilities(scheme="redis", positions=False, headers=True)

@@ -20,6 +20,7 @@ from pillarbox.brokers.publishing import (
     BrokerIdentity,
     Confirmed,
     Outcome,
+    Publisher,
     PublisherCapabilities,
     Rejected,
     Unavailable,
@@ -54,7 +55,7 @@ class _Entry(NamedTuple):
     size: int
 
 
-class SqsPublisher:
+class SqsPublisher(Publisher):
     """Implements `pillarbox.brokers.Publisher` for SQS. A destination is the name of a queue."""
 
     service: ClassVar[Literal["sqs", "sns"]] = "sqs"

@@ -118,17 +118,17 @@ class WebhookPublisher(ThreadedPublisher[_Session]):
         self.endpoints = _limit_concurrency({name: parse_endpoint(name, config) for name, config in endpoints.items()})
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Publish the messages, and wait for slow endpoints too. A relay calls `start` instead."""
-        return self.start(messages, unordered, always_wait=True)()
+        """Publish the messages, and wait for slow endpoints too. A relay calls `begin` instead."""
+        return self.begin(messages, unordered, always_wait=True)(self._timeout)
 
-    def start(
+    def begin(
         self, messages: Sequence[Message], unordered: Collection[int] = (), *, always_wait: bool = False
-    ) -> Callable[[], list[Outcome]]:
+    ) -> Callable[[float], list[Outcome]]:
         """Start publishing. Return a function that returns the outcomes, without waiting for slow endpoints."""
         session, batch = self._ensure_session(), MessageBatch(messages, unordered)
         future = session.loop.start(session.publish(batch, self._timeout, always_wait=always_wait))
 
-        def wait_for_outcomes() -> list[Outcome]:
+        def wait_for_outcomes(seconds: float) -> list[Outcome]:
             try:
                 return future.result(self._timeout + 5)
             except (TimeoutError, CancelledError):  # The event loop is blocked, or the publisher was closed.

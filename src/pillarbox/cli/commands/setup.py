@@ -123,7 +123,6 @@ def switch_broker(context: CommandContext, reason: Reason, by: By = "") -> Resul
     Relays that use the previous broker stop publishing. The new broker must be reachable. Events that were already
     published are not copied to it.
     """
-    from pillarbox.relay.broker_guard import identify_broker
     from pillarbox.relay.polling import broker_registry
     from pillarbox.wiring.brokers import publisher_for, resolve_broker
     from pillarbox.wiring.databases import open_tables
@@ -133,7 +132,7 @@ def switch_broker(context: CommandContext, reason: Reason, by: By = "") -> Resul
     with open_tables(config) as transactions:
         with closing(publisher_for(resolve_broker(config), relay_settings(config.relay))) as publisher:
             publisher.open()
-            broker = identify_broker(publisher)
+            broker = publisher.identity()
         previous = transactions.write(
             lambda connection: broker_registry.switch_broker(connection, broker, by=by, reason=reason)
         )
