@@ -24,7 +24,6 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.memory_limit import reduced_garbage_collection
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.watcher import CommitWatcher
 
 RELAY_ID: Final = "bench"
@@ -53,7 +52,7 @@ def make_relay(
     """Build a relay. ``watch`` times its reads and settlements. Without ``wake``, it only polls."""
     engine = relay_engine(database)
     store: Any = ModeSwitchingStore(engine, relay_id=relay_id, lease=settings.lease)
-    return RelayLoop(
+    return Relay(
         store if watch is None else TimedStore(store, watch),
         publisher,
         settings,

@@ -11,8 +11,7 @@ APPLICATION = """
 from pathlib import Path
 from sqlalchemy import create_engine, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
-from pillarbox.brokers.publishing import Confirmed
-from pillarbox.brokers.publishing import Publisher, PublisherCapabilities
+from pillarbox.brokers import Confirmed, Publisher, PublisherCapabilities
 
 engine = create_engine({database!r})
 asynchronous = create_async_engine({database!r}.replace("sqlite:", "sqlite+aiosqlite:"))

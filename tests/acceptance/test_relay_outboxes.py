@@ -83,6 +83,46 @@ def test_unavailable_broker_does_not_affect_other_outboxes(cli: Cli, tmp_path: P
         relay.until(lambda: by_outbox(relay, "pillarbox_relay_broker_reachable") == {"one": 1, "two": 0})
 
 
+FAILING_PUBLISHER = """
+from pathlib import Path
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.errors import ConfigError
+
+class Failing(MemoryPublisher):
+    def open(self):
+        if not Path("fixed").exists():
+            raise ConfigError("The certificate is missing.")
+"""
+
+
+def test_relay_restarts_after_an_error_that_would_end_a_process_with_one_outbox(cli: Cli, tmp_path: Path) -> None:
+    (cli.folder / "failing.py").write_text(FAILING_PUBLISHER)
+    one = sqlite_shop(tmp_path, "one")
+    two = Shop(sqlite_shop(tmp_path, "two").database, "failing:Failing")
+    one.add_events(2)
+    two.add_events(3)
+    with cli.started(*configure_relay(cli, one=one, two=two)) as relay:
+        relay.wait_for(".two waits for a restart after an error: [PB-001] The certificate is missing.")
+        relay.until(lambda: sent(one) == 2 and "the relay is restarting" in get(relay, "/ready")[1])
+        assert get(relay, "/health")[0] == 200
+        (cli.folder / "fixed").touch()
+        relay.until(lambda: sent(two) == 3)
+        restarts = by_outbox(relay, "pillarbox_relay_restarts_total")
+    assert restarts["one"] == 0 < restarts["two"]
+
+
+def test_relay_that_cannot_be_built_does_not_affect_other_outboxes(cli: Cli, tmp_path: Path) -> None:
+    one = sqlite_shop(tmp_path, "one")
+    two = Shop(sqlite_shop(tmp_path, "two").database, "missing_module:publisher")
+    one.add_events(2)
+    with cli.started(*configure_relay(cli, one=one, two=two)) as relay:
+        relay.wait_for("outbox two has no relay until this process is restarted: [PB-051]")
+        relay.until(lambda: sent(one) == 2)
+        assert (get(relay, "/health")[0], get(relay, "/ready")[0]) == (200, 503)
+        relay.process.send_signal(signal.SIGTERM)
+        assert relay.ended().code == 3
+
+
 def test_each_postgres_schema_can_have_its_own_outbox(cli: Cli, tmp_path: Path, postgres_url: str) -> None:
     shops = {}
     for name in ("tenant_a", "tenant_b"):

@@ -18,7 +18,6 @@ from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay, RelaySettings, crash_recovery
-from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 
 
@@ -51,7 +50,7 @@ def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool
     settings = RelaySettings(
         lease=lease, broker_timeout=lease / 3, retry=RetryPolicy(0.05, 0.1, 1_000), poll_max=0.1, due_interval=0.05
     )
-    return RelayLoop(PollingStore(relay_engine(database), relay_id=name, lease=lease), crashing_publisher, settings)
+    return Relay(PollingStore(relay_engine(database), relay_id=name, lease=lease), crashing_publisher, settings)
 
 
 def main(database: str, broker: str, lease: str, count: str) -> None:

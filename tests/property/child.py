@@ -15,8 +15,7 @@ from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.relay import RelaySettings
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.engines import relay_engine
-from pillarbox.relay import housekeeping, leases, watermark
-from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay import Relay, housekeeping, leases, watermark
 from pillarbox.relay.polling import crash_detector
 from pillarbox.relay.polling.watcher import CommitWatcher
 from pillarbox_lab.processes.child import LabConnection, Task
@@ -76,7 +75,7 @@ def relay(task: Task, lab: LabConnection) -> None:
     injector = SelfKillingInjector(task["relay"], broker, random)
     faultpoints.attach(injector.boundary)
     publisher = FaultyPublisher(broker, injector, random_fault_rates(random), random)
-    relay_loop = RelayLoop(
+    child_relay = Relay(
         store,
         publisher,
         settings,
@@ -84,9 +83,9 @@ def relay(task: Task, lab: LabConnection) -> None:
         create_watcher=partial(CommitWatcher, engine),
         crash_detector=store.crash_detector,
     )
-    signal.signal(signal.SIGTERM, lambda *_: relay_loop.stop())
+    signal.signal(signal.SIGTERM, lambda *_: child_relay.stop())
     lab.report("up")
-    relay_loop.run()
+    child_relay.run()
 
 
 ROLES = {"relay": relay}

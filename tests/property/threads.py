@@ -7,7 +7,7 @@ from random import Random
 
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.relay import RelaySettings
-from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay import Relay
 from pillarbox.relay.polling.watcher import CommitWatcher
 from tests.property.broker import Broker, FaultyPublisher, random_fault_rates
 from tests.property.faults import FaultInjector, FaultyStore, SuspendedClock
@@ -34,7 +34,7 @@ class ThreadRelay:
             self._injector.on_death = detector.stop  # The connections of a killed process close.
         engine = getattr(getattr(real_store, "_polling_store", real_store), "_engine", None)  # None in memory
         create_watcher = None if engine is None else partial(CommitWatcher, engine)
-        self._relay = RelayLoop(
+        self._relay = Relay(
             store,
             publisher,
             settings,

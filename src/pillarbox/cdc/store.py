@@ -329,9 +329,7 @@ class LogStore(_SharedOperations):
                 else:
                     reader.paused_until = 0.0  # No ready rows are left, so end the pause after a recovery.
                 return work._replace(ready=work.ready or len(reader.buffer) > 0, relays=1)
-        # This relay is not reading the log. The relay calls members() whenever the number of relays changes, so
-        # report 0 relays to make it check who owns the partitions.
-        return work._replace(relays=0)
+        return work._replace(needs_rebalance=True)  # This relay is not reading the log, so it may lack a partition.
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
         """Turn the parked deliveries whose retry time or scheduled time has come into ready rows.

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -17,12 +14,12 @@ from pillarbox.db.credentials import url_of
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.event_rows import DEAD_STATES
 from pillarbox.db.naming import check_prefix
-from pillarbox.errors import ConfigError, PillarboxError
+from pillarbox.errors import ConfigError
 from pillarbox.logs import get_logger
 from pillarbox.masking import mask_whole_url
 from pillarbox.memory_limit import limit_malloc_caching, reduced_garbage_collection
 from pillarbox.ops.sql.facts import read_backlog
-from pillarbox.relay.health import Health
+from pillarbox.relay.health import Health, RelayStats
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
 from pillarbox.wiring.brokers import broker_url
@@ -82,36 +79,17 @@ def _reject_shared_tables(relays: Sequence[PlannedRelay]) -> None:
             )
 
 
-@dataclass(slots=True)
-class RestartBackoff:
-    """Exponential backoff between the restarts of a relay, from 1 to 30 seconds.
-
-    The delay is reset once a relay has run for a minute.
-    """
-
-    restarts: int = 0
-    _consecutive_failures: int = 0
-
-    def next_delay(self, uptime: float) -> float:
-        """Count a restart and return its delay in seconds. `uptime` is how many seconds the failed relay ran."""
-        self._consecutive_failures = 1 if uptime >= 60 else self._consecutive_failures + 1
-        self.restarts += 1
-        return float(min(30, 2 ** min(self._consecutive_failures - 1, 5)))
-
-
 class RelayRunner:
-    """Builds and runs the relay of one outbox, and keeps its counters across restarts."""
+    """Builds and runs the relay of one outbox. `pillarbox run --until-empty` does that several times."""
 
-    def __init__(self, plan: PlannedRelay, *, restart_on_error: bool) -> None:
+    def __init__(self, plan: PlannedRelay, *, has_other_outboxes: bool) -> None:
         self.plan = plan
         self.backlog = BacklogCache(lambda: collect_backlog(plan.config))
-        self._restart_on_error = restart_on_error
-        self._backoff = RestartBackoff()
+        self._has_other_outboxes = has_other_outboxes
         self._relay: Relay | None = None
-        self._lock = threading.Lock()
-        self._previous_counters: Counter[str] = Counter()
+        self._stats_of_runs: list[RelayStats] = []
         self._not_running_reason = "the relay is starting"
-        self._stopping = threading.Event()
+        self._stopping = False
 
     def run(self, *, until_empty: bool, broker_timeout: float | None = None) -> None:
         """Run the relay until it is stopped.
@@ -120,37 +98,46 @@ class RelayRunner:
             until_empty: Also return when no events are ready. In this mode, errors are always raised.
             broker_timeout: How long to wait for an unavailable broker, in seconds. None waits indefinitely.
         """
-        while not self._stopping.is_set():
-            started_at = time.monotonic()
-            try:
-                self._build_and_run(until_empty, broker_timeout)
-                return
-            except Exception as error:
-                if not self._restart_on_error or until_empty:
-                    raise
-                self._log_failure(error)
-            self._stopping.wait(self._backoff.next_delay(time.monotonic() - started_at))
+        if self._stopping:
+            return
+        config, relay_id = self.plan.config, self.plan.relay_id
+        try:
+            with build_relay(config, relay_id, wait_for_database=not until_empty) as relay:
+                self._relay = relay
+                self._stats_of_runs.append(relay.stats)
+                if self._stopping:  # stop() was called while the relay was being built.
+                    relay.stop()
+                prefix = f" ({config.table_prefix}…)" if config.table_prefix else ""
+                database = mask_database_url(url_of(resolve_database(config))) + prefix
+                log.info("relay %s: database %s, broker %s", relay_id, database, mask_whole_url(broker_url(config)))
+                limit_malloc_caching()
+                with reduced_garbage_collection():
+                    relay.run(
+                        until_empty=until_empty,
+                        broker_timeout=broker_timeout,
+                        restart_on_any_error=self._has_other_outboxes,
+                    )
+        finally:
+            self._relay, self._not_running_reason = None, "the relay has stopped"
 
     def stop(self) -> None:
         """Ask the relay to finish the events in flight and stop. This method is thread-safe."""
-        self._stopping.set()
+        self._stopping = True
         if (relay := self._relay) is not None:
             relay.stop()
 
     def snapshot(self) -> RelaySnapshot:
         relay = self._relay
-        # While the relay waits for its restart, report live=True and ready=False. A failed liveness probe would restart
-        # the whole process, which would not help.
+        # Without a running relay, report live=True and ready=False. A failed liveness probe would restart the whole
+        # process, which would not help.
         health = Health(True, False, (self._not_running_reason,)) if relay is None else relay.health()
         return RelaySnapshot(self.plan.outbox, self.plan.relay_id, self.counters(), health)
 
     def counters(self) -> dict[str, int]:
         """Return the totals since the process started."""
-        with self._lock:
-            totals = Counter(self._previous_counters)
-            if self._relay is not None:
-                totals.update(_read_counters(self._relay))
-        totals["restarts"] += self._backoff.restarts
+        totals = Counter[str]()
+        for stats in self._stats_of_runs:
+            totals.update({name: value for name, value in stats.as_dict().items() if name not in NON_COUNTER_STATS})
         return dict(totals)
 
     def count_remaining(self) -> int:
@@ -159,50 +146,12 @@ class RelayRunner:
             states = transactions.read(read_backlog).states
         return sum(count for state, count in states.items() if state not in DEAD_STATES)
 
-    def _build_and_run(self, until_empty: bool, broker_timeout: float | None) -> None:
-        config, relay_id = self.plan.config, self.plan.relay_id
-        with ExitStack() as stack:
-            relay = stack.enter_context(build_relay(config, relay_id, wait_for_database=not until_empty))
-            stack.enter_context(self._track(relay))
-            prefix = f" ({config.table_prefix}…)" if config.table_prefix else ""
-            database = mask_database_url(url_of(resolve_database(config))) + prefix
-            log.info("relay %s: database %s, broker %s", relay_id, database, mask_whole_url(broker_url(config)))
-            limit_malloc_caching()
-            stack.enter_context(reduced_garbage_collection())
-            relay.run(until_empty=until_empty, broker_timeout=broker_timeout)
-
-    @contextmanager
-    def _track(self, relay: Relay) -> Iterator[None]:
-        """Make `relay` the current relay, and keep its counters when it stops."""
-        self._relay = relay
-        if self._stopping.is_set():  # stop() was called while the relay was being built.
-            relay.stop()
-        try:
-            yield
-        finally:
-            self._not_running_reason = "the relay has stopped"
-            with self._lock:  # Otherwise counters() could add this relay's counters twice.
-                self._previous_counters.update(_read_counters(relay))
-                self._relay = None
-
-    def _log_failure(self, error: Exception) -> None:
-        if isinstance(error, PillarboxError):
-            self._not_running_reason = f"the relay is restarting after [{error.code}]"
-            log.error("outbox %s: the relay failed and will restart: %s", self.plan.outbox, error)
-        else:
-            self._not_running_reason = f"the relay is restarting after {type(error).__name__}"
-            log.exception("outbox %s: the relay failed with an unexpected error and will restart", self.plan.outbox)
-
-
-def _read_counters(relay: Relay) -> dict[str, int]:
-    return {name: value for name, value in relay.stats.as_dict().items() if name not in NON_COUNTER_STATS}
-
 
 class RelayGroup:
     """All relays of this process. If there are several, a relay that fails restarts without affecting the others."""
 
     def __init__(self, plans: Sequence[PlannedRelay]) -> None:
-        self._runners = [RelayRunner(plan, restart_on_error=len(plans) > 1) for plan in plans]
+        self._runners = [RelayRunner(plan, has_other_outboxes=len(plans) > 1) for plan in plans]
 
     def run(self, *, until_empty: bool, broker_timeout: float | None = None) -> None:
         """Run all relays until they have stopped, then raise the first error, if any. See `RelayRunner.run`."""
@@ -216,6 +165,8 @@ class RelayGroup:
                 runner.run(until_empty=until_empty, broker_timeout=broker_timeout)
             except BaseException as error:  # noqa: BLE001 - raised in the calling thread below
                 errors.append(error)
+                if not until_empty:  # The relay could not be built. The error is raised only when the others stop.
+                    log.error("outbox %s has no relay until this process is restarted: %s", runner.plan.outbox, error)
 
         threads = [
             threading.Thread(target=run_relay, args=(runner,), name=f"relay-{runner.plan.outbox}", daemon=True)

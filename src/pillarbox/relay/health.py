@@ -142,7 +142,7 @@ class RelayStats:
             queued together count as one.
         outages: Outages of the broker or of a destination.
         database_errors: Database calls that failed.
-        restarts: Restarts of the loop after an unexpected error.
+        restarts: Restarts of the loop after an error.
         renewed: Lease renewals.
         held: Deliveries that had to wait for a failed event with the same key, or for an unavailable destination.
         skipped: Failed deliveries that did not block later events because ``on_failure`` is ``"skip"``.

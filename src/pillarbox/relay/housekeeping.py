@@ -40,7 +40,7 @@ class Housekeeping:
     partitions: OwnedPartitions
     settings: RelaySettings
     stats: RelayStats
-    transaction_log: TransactionLog | None = None
+    transaction_log: TransactionLog
 
     def __post_init__(self) -> None:
         self._watermarks = WatermarkTracker(self.store.open_transactions, self.settings.late_commit)
@@ -82,7 +82,7 @@ class Housekeeping:
 
     def is_outbox_empty(self, now: float) -> bool:
         """Return True if the relay's partitions have nothing to publish. If it owns none, check all partitions."""
-        if self.transaction_log is not None and not self.transaction_log.is_drained():
+        if not self.transaction_log.is_drained():
             return False
         if self.partitions:
             if any(partition.holds.awaits_slow_destination for partition in self.partitions):
@@ -147,7 +147,7 @@ class Housekeeping:
 
         While the relay reads the database's transaction log, events arrive in commit order and need no watermarks.
         """
-        if self.transaction_log is not None and self.transaction_log.is_active():
+        if self.transaction_log.is_active():
             self._watermarks.reset()
             return
         for number, safe_id in self._watermarks.take_safe(now).items():

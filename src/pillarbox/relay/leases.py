@@ -20,7 +20,7 @@ from pillarbox.logs import get_logger
 from pillarbox.relay import crash_recovery
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.partitions import OwnedPartitions
-from pillarbox.relay.store import Lease, Members, Store
+from pillarbox.relay.store import Lease, Members, PendingWork, Store
 
 log = get_logger("pillarbox.relay")
 crash_log = get_logger("pillarbox.relay.crashes")
@@ -192,9 +192,9 @@ class Rebalancer:
         if self.is_requested or now >= self._due_at:
             self._rebalance(now)
 
-    def rebalance_while_idle(self, now: float, relay_count: int) -> None:
-        """Rebalance if the number of running relays has changed or the idle interval has passed."""
-        if relay_count != self.relay_count or now >= self._idle_due_at:
+    def rebalance_while_idle(self, now: float, pending: PendingWork) -> None:
+        """Rebalance if the store asks for it, the number of relays has changed, or the idle interval has passed."""
+        if pending.needs_rebalance or pending.relays != self.relay_count or now >= self._idle_due_at:
             self._rebalance(now)
 
     def _rebalance(self, now: float) -> None:

@@ -1,4 +1,4 @@
-"""Tracking outages of the broker (with a circuit breaker) and of single destinations.
+"""Tracking outages of the broker and of single destinations.
 
 An outage never counts towards an event's retry limit. `failure_history` finds the failures that only look like one.
 A probe is a publish that tests whether the outage has ended.
@@ -8,11 +8,19 @@ All times are passed in, as seconds of a monotonic clock.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Final, Literal
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final
 
+from pillarbox.config.relay import RelaySettings
+from pillarbox.db.outages import OutageTracker
 from pillarbox.events.message import Message
+from pillarbox.logs import get_logger
+from pillarbox.relay.health import RelayStats
+
+if TYPE_CHECKING:
+    from pillarbox.relay.retries import Decision
+
+log = get_logger("pillarbox.relay")
 
 MIN_PROBE_DELAY: Final = 1.0
 MAX_PROBE_DELAY: Final = 15.0
@@ -26,47 +34,84 @@ _MAX_PROBES_PER_SECOND: Final = 200
 
 _MAX_TRACKED_SCOPES: Final = 10_000
 
+_RAMP_UP_FACTOR: Final = 8
+"""After an outage, the batch size grows by this factor with each batch: 1, 8, 64 and so on."""
 
-@dataclass(slots=True)
-class CircuitBreaker:
-    """A circuit breaker for the broker. While it is open, one event is tried as a probe every ``interval`` seconds."""
+_MAX_PROBES_WITHOUT_BROKER: Final = 32
+"""Probes take turns among the partitions. If this many in a row do not use the broker, no event is waiting for it.
 
-    interval: float = 1.0
-    _last_failure_at: float | None = None
-    _outage_started_at: float | None = None
+That happens if another relay has taken over those events. Webhooks must then not be limited to one per batch.
+"""
+
+
+class BrokerOutage:
+    """A circuit breaker for the broker.
+
+    During an outage, the relay publishes one event as a probe every ``settings.probe_interval`` seconds. All other
+    events wait, including webhooks. A probe that is a webhook says nothing about the broker, so it does not end the
+    outage. After the outage, the batch size grows gradually.
+
+    Attributes:
+        is_active: True from the first failure of an outage until the broker answers.
+    """
+
+    def __init__(self, settings: RelaySettings, stats: RelayStats, monotonic: Callable[[], float]) -> None:
+        self.is_active = False
+        self._probe_interval = settings.probe_interval
+        self._stats = stats
+        self._tracker = OutageTracker(
+            log, "the relay", "the broker (the outage does not count as an attempt)", monotonic
+        )
+        self._started_at = self._probe_at = 0.0
+        self._batch_limit = self._max_batch_size = settings.batch_size("log")
+        # True if only the broker's answer to an event can end the outage. If the relay merely failed to connect, any
+        # batch ends it, because `BrokerGuard` lets no batch start until it has connected.
+        self._awaits_answer = False
+        self._probes_without_broker = 0
 
     @property
-    def is_open(self) -> bool:
-        """True from the first failure of an outage until a probe succeeds."""
-        return self._last_failure_at is not None
+    def reason(self) -> str:
+        """The message of the latest failure, or an empty string if there is no outage."""
+        return self._tracker.reason
 
-    def permit(self, now: float) -> Literal["full", "probe", "wait"]:
-        """Return whether the relay may publish a full batch, a single probe, or nothing."""
-        if self._last_failure_at is None:
-            return "full"
-        return "probe" if now - self._last_failure_at >= self.interval else "wait"
+    def duration(self, now: float) -> float:
+        """Return how long the current outage has lasted, or 0 if there is none."""
+        return now - self._started_at if self.is_active else 0.0
 
     def seconds_until_probe(self, now: float) -> float:
         """Return the time until the next probe, or 0 if the relay may publish now."""
-        return 0.0 if self._last_failure_at is None else max(0.0, self._last_failure_at + self.interval - now)
+        return max(0.0, self._probe_at - now) if self.is_active else 0.0
 
-    def outage_duration(self, now: float) -> float:
-        """Return how long the current outage has lasted, or 0 if there is none."""
-        return 0.0 if self._outage_started_at is None else now - self._outage_started_at
+    def allows_batch(self, now: float, batches_in_flight: int) -> bool:
+        """Return True if there is no outage, or if it is time for a probe."""
+        return not self.is_active or (now >= self._probe_at and not batches_in_flight)
 
-    def record_failure(self, now: float) -> bool:
-        """Record that the broker is unreachable. Return True if this opened the breaker."""
-        was_closed = self._last_failure_at is None
-        self._last_failure_at = now
-        if was_closed:
-            self._outage_started_at = now
-        return was_closed
+    def limit_batch_size(self, batch_size: int) -> int:
+        """Return how many events the next batch may have, at most ``batch_size``."""
+        if not self.is_active:
+            return min(self._batch_limit, batch_size)
+        return 1 if self._probes_without_broker < _MAX_PROBES_WITHOUT_BROKER else batch_size
 
-    def record_success(self) -> bool:
-        """Record that the broker has answered. Return True if this closed the breaker."""
-        was_open = self._last_failure_at is not None
-        self._last_failure_at = self._outage_started_at = None
-        return was_open
+    def record_failure(self, reason: str, now: float, *, awaits_answer: bool) -> None:
+        """Start or prolong an outage. With ``awaits_answer``, only a batch that uses the broker can end it."""
+        if not self.is_active:
+            self.is_active, self._started_at = True, now
+            self._stats.outages += 1
+        self._probe_at = now + self._probe_interval
+        self._awaits_answer |= awaits_answer
+        self._tracker.record_failure(reason, 0.0)
+
+    def record_batch(self, decision: Decision, now: float, *, used_broker: bool) -> None:
+        """Start, prolong or end an outage, depending on the outcomes of a batch."""
+        if decision.broker_outage is not None:
+            self._batch_limit, self._probes_without_broker = 1, 0
+            self.record_failure(decision.broker_outage, now, awaits_answer=used_broker)
+        elif self._awaits_answer and not used_broker:
+            self._probes_without_broker += 1
+        elif decision.broker_answered or decision.destination_outages:
+            self.is_active = self._awaits_answer = False
+            self._batch_limit = min(self._max_batch_size, self._batch_limit * _RAMP_UP_FACTOR)
+            self._tracker.record_success()
 
 
 def route_scope(message: Message) -> str:

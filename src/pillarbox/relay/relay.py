@@ -2,61 +2,52 @@
 
 from __future__ import annotations
 
-import os
 import threading
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Final, Self
 
+from pillarbox.brokers.publishing import BrokerRegistry, Publisher
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker, is_transient
-from pillarbox.errors import (
-    AccessDeniedError,
-    BrokerUnavailableError,
-    DatabaseUnavailableError,
-    LogMisconfiguredError,
-    LogPositionLostError,
-    SchemaMismatchError,
-    SourceMismatchError,
-    TablesMissingError,
-    UnorderedIdsError,
-    UsedAfterForkError,
-)
 from pillarbox.logs import get_logger
-from pillarbox.relay.health import NOT_LIVE_AFTER, NOT_READY_AFTER, Health, LivenessTracker, RelayStats
-from pillarbox.relay.outages import CircuitBreaker
+from pillarbox.relay.health import Health, RelayStats
+from pillarbox.relay.journal import Journal, JournalBuffer
+from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay.run_state import FAST_STOP_TIMEOUT, RunState
+from pillarbox.relay.store import CrashDetector, NoTransactionLog, Store, TransactionLog, Watcher
+from pillarbox.schemas.registry import SchemaRegistry
 
 log = get_logger("pillarbox.relay")
-
-FAST_STOP_TIMEOUT: Final = 0.4
-"""Seconds that the application waits for the relay to stop while the broker or the database is unavailable."""
 
 _STABLE_AFTER: Final = 60.0
 """If the loop has run for this many seconds before it fails, the backoff between restarts is reset."""
 
-_ERRORS_NEEDING_AN_OPERATOR: Final = (
-    AccessDeniedError,
-    TablesMissingError,
-    SchemaMismatchError,
-    LogMisconfiguredError,
-    LogPositionLostError,
-    SourceMismatchError,
-    UnorderedIdsError,
-)
+RunPruner = Callable[[Callable[[], bool], RelayStats], AbstractContextManager[None]]
+"""Prunes old events during a ``with`` block. Its first argument tells whether this relay is the one that prunes."""
 
 
-class Relay(ABC):
+class Relay:
     """Publishes committed events to the broker, at least once and in order for each destination and ordering key.
 
-    Create a relay with `pillarbox.relay_for`. Several relays can run on the same outbox, in which case they
-    divide its partitions among themselves.
+    Create a relay with `pillarbox.relay_for`, which provides the arguments below. Several relays can run on the same
+    outbox, in which case they divide its partitions among themselves.
 
     Args:
-        settings: The relay's settings.
-        clock: The source of time. Defaults to the system clock.
+        store: The outbox to read.
+        publisher: The broker to publish to.
+        settings: Defaults to ``RelaySettings()``.
+        transaction_log: Set if the store can read events from the database's transaction log.
+        clock: Defaults to the system clock.
+        journal: Stores the relay's state and statistics in the database, where operators can read them.
+        broker_registry: Checks that the publisher's broker is the one recorded for the outbox.
+        create_watcher: Creates a watcher from the function that wakes the relay. By default, the relay only polls.
+        crash_detector: Revokes the leases of crashed relays. Without it, their partitions wait until the leases expire.
+        schema_registry: Provides the schema IDs for Avro and Protobuf events. Without it, events that need one wait.
+        run_pruner: Deletes old events while the relay runs. By default, the relay deletes nothing.
 
     Attributes:
         settings: The relay's settings.
@@ -70,23 +61,47 @@ class Relay(ABC):
                 serve_requests()
     """
 
-    def __init__(self, settings: RelaySettings, clock: Clock | None = None) -> None:
-        self.settings = settings
-        self.stats = RelayStats()
-        self._clock = clock or SystemClock()
-        self._breaker = CircuitBreaker(settings.probe_interval)
-        self._wakeup = _Wakeup()
-        self._stopping = False
-        self._until_empty = False
-        self._broker_timeout: float | None = None
-        self._liveness = LivenessTracker(max(settings.lease, NOT_LIVE_AFTER), self._clock)
-        self._database_outage = self._new_outage_tracker("the database")
-        self._broker_outage = self._new_outage_tracker("the broker (the outage does not count as an attempt)")
+    def __init__(
+        self,
+        store: Store,
+        publisher: Publisher,
+        settings: RelaySettings | None = None,
+        *,
+        transaction_log: TransactionLog | None = None,
+        clock: Clock | None = None,
+        journal: Journal | None = None,
+        broker_registry: BrokerRegistry | None = None,
+        create_watcher: Callable[[Callable[[bool], None]], Watcher] | None = None,
+        crash_detector: CrashDetector | None = None,
+        schema_registry: SchemaRegistry | None = None,
+        run_pruner: RunPruner | None = None,
+    ) -> None:
+        self.settings = settings or RelaySettings()
+        self._run_state = RunState(self.settings, clock or SystemClock())
+        self.stats = self._run_state.stats
+        self._store = store
+        self._run_pruner = run_pruner
         self._restart_backoff = self._new_restart_backoff()
-        self._pid = os.getpid()
-        self._pruning: Callable[[], AbstractContextManager[None]] = nullcontext
+        transaction_log = transaction_log or NoTransactionLog()
+        self._create_loop = partial(
+            RelayLoop,
+            store,
+            publisher,
+            self.settings,
+            self._run_state,
+            transaction_log=transaction_log,
+            journal=JournalBuffer(journal, lambda: self._loop.state(), self._is_leader),
+            broker_registry=broker_registry,
+            create_watcher=create_watcher,
+            crash_detector=crash_detector,
+            schema_registry=schema_registry,
+        )
+        self._loop: RelayLoop = self._create_loop()
+        transaction_log.set_wake_callback(lambda: self._loop.end_pause())
 
-    def run(self, *, until_empty: bool = False, broker_timeout: float | None = None) -> None:
+    def run(
+        self, *, until_empty: bool = False, broker_timeout: float | None = None, restart_on_any_error: bool = False
+    ) -> None:
         """Publish events on the calling thread until `stop` is called.
 
         The relay waits if the broker or the database is unavailable, if access is denied, or if the outbox tables do
@@ -102,6 +117,8 @@ class Relay(ABC):
                 old events. Defaults to False.
             broker_timeout: The maximum number of seconds to wait for an unavailable broker. If it is set, the relay
                 also raises unexpected errors instead of restarting. Defaults to waiting indefinitely.
+            restart_on_any_error: Also restart after an error that waiting cannot resolve, instead of raising it.
+                ``pillarbox relay`` does this if it serves several outboxes. Defaults to False.
 
         Raises:
             BrokerUnavailableError: The broker was unavailable for ``broker_timeout`` seconds (PB-005).
@@ -114,20 +131,22 @@ class Relay(ABC):
 
                 relay_for(engine, "kafka://localhost:9092").run(until_empty=True, broker_timeout=30)
         """
-        self._check_not_forked()
-        self._broker_timeout = broker_timeout
-        self._until_empty = until_empty
-        with self._liveness.running(), nullcontext() if until_empty else self._pruning():
+        self._run_state.check_not_forked()
+        state = self._run_state
+        state.until_empty, state.broker_timeout = until_empty, broker_timeout
+        may_restart = not until_empty and broker_timeout is None
+        run_pruner = None if until_empty else self._run_pruner
+        with state.liveness.running(), run_pruner(self._is_leader, self.stats) if run_pruner else nullcontext():
             while True:
-                started_at = self._clock.monotonic()
+                started_at = state.clock.monotonic()
                 try:
-                    self._run_loop()
+                    self._loop.run()
                     return
                 except Exception as error:
-                    if until_empty or broker_timeout is not None or not is_transient(error):
+                    if not (may_restart and (restart_on_any_error or is_transient(error))):
                         raise
-                    self._prepare_restart(error, self._clock.monotonic() - started_at)
-                    if self._stopping:
+                    self._prepare_restart(error, state.clock.monotonic() - started_at)
+                    if state.stopping:
                         return
 
     @contextmanager
@@ -146,7 +165,7 @@ class Relay(ABC):
             with relay_for(engine, "amqp://localhost/").started() as relay:
                 serve_requests()
         """
-        self._check_not_forked()
+        self._run_state.check_not_forked()
         thread = threading.Thread(target=self.run, name="pillarbox-relay", daemon=True)
         thread.start()
         try:
@@ -165,8 +184,8 @@ class Relay(ABC):
             signal.signal(signal.SIGTERM, lambda *_: relay.stop())
             relay.run()
         """
-        self._stopping = True
-        self._wakeup.set()
+        self._run_state.stopping = True
+        self._run_state.wake()
 
     def wake(self) -> None:
         """Make the relay check for new events now instead of at its next poll. Safe to call from any thread.
@@ -178,10 +197,9 @@ class Relay(ABC):
             session.commit()
             relay.wake()
         """
-        self._check_not_forked()
-        self._wakeup.set()
+        self._run_state.check_not_forked()
+        self._run_state.wake()
 
-    @abstractmethod
     def health(self) -> Health:
         """Report the relay's liveness and readiness. This contacts no server and is safe to call from any thread.
 
@@ -194,39 +212,34 @@ class Relay(ABC):
         Example:
             status_code = 200 if relay.health().ready else 503
         """
+        self._run_state.check_not_forked()
+        restart_reason = self._restart_backoff.reason
+        health = self._loop.health(restart_reason)
+        if restart_reason:
+            return health._replace(ready=False, problems=("the relay is restarting after an error",))
+        return health
 
     @property
     def broker_reachable(self) -> bool:
         """False from the start of a broker outage until the broker answers again."""
-        return not self._breaker.is_open
+        return not self._run_state.broker_outage.is_active
 
-    @abstractmethod
-    def _run_loop(self) -> None:
-        """Connect, publish until the relay stops or fails, and then release the partitions and connections."""
-
-    @abstractmethod
-    def _create_components(self) -> None:
-        """Create the objects that last for one run of the loop."""
-
-    @abstractmethod
-    def _has_unsettled_batches(self) -> bool:
-        """Return True if a batch is being published, or if its results are not yet recorded in the database."""
+    def _is_leader(self) -> bool:
+        return self._loop.is_leader()
 
     def _prepare_restart(self, error: Exception, uptime: float) -> None:
-        """Sleep for the backoff delay, and discard the failed run's state. Leases that it did not release expire."""
+        """Sleep for the backoff delay, and replace the failed loop. Leases that it did not release expire."""
         if uptime > _STABLE_AFTER:
             self._restart_backoff = self._new_restart_backoff()
         self.stats.restarts += 1
-        self._liveness.record_iteration(database_reachable=False)
-        self._sleep(self._restart_backoff.record_failure(error, self.settings.probe_interval))
+        self._run_state.liveness.record_iteration(database_reachable=False)
+        self._run_state.sleep(self._restart_backoff.record_failure(error, self.settings.probe_interval))
         self._restart_backoff.reason = ""  # An empty reason means that the relay is no longer waiting to restart.
-        self._create_components()
-
-    def _new_outage_tracker(self, subject: str) -> OutageTracker:
-        return OutageTracker(log, "the relay", subject, self._clock.monotonic)
+        self._loop = self._create_loop()
 
     def _new_restart_backoff(self) -> OutageTracker:
-        return self._new_outage_tracker("a restart after an unexpected error")
+        name = f"relay {self._store.relay_id}"
+        return OutageTracker(log, name, "a restart after an error", self._run_state.clock.monotonic)
 
     def _join(self, thread: threading.Thread) -> None:
         """Wait for the relay's thread, but do not let an unavailable server delay the application's shutdown.
@@ -235,7 +248,7 @@ class Relay(ABC):
         """
         started_at = time.monotonic()
         while thread.is_alive():
-            timeout = FAST_STOP_TIMEOUT if self._is_server_unresponsive() else self.settings.broker_timeout + 10
+            timeout = FAST_STOP_TIMEOUT if self._loop.is_server_unresponsive() else self.settings.broker_timeout + 10
             if time.monotonic() - started_at > timeout:
                 log.warning(
                     "not waiting for the relay, which has not stopped after %g s; the broker, the database or this"
@@ -244,57 +257,3 @@ class Relay(ABC):
                 )
                 return
             thread.join(0.05)
-
-    def _is_server_unresponsive(self) -> bool:
-        stall_timeout = NOT_READY_AFTER if self._has_unsettled_batches() else FAST_STOP_TIMEOUT
-        return (
-            not self.broker_reachable or bool(self._database_outage.reason) or self._liveness.is_stalled(stall_timeout)
-        )
-
-    def _check_broker_timeout(self) -> None:
-        duration = self._breaker.outage_duration(self._clock.monotonic())
-        if self._broker_timeout is not None and duration >= self._broker_timeout:
-            raise BrokerUnavailableError(
-                f"The broker has been unreachable for {duration:.0f} s. The remaining events stay in the outbox, and"
-                " the outage does not count towards their retry limit.",
-                fix="Check that the broker is running and that its URL is correct, then run the command again.",
-            )
-
-    def _record_database_error(self, error: DatabaseUnavailableError) -> float:
-        """Log and count the error, and return the number of seconds to wait before the next attempt.
-
-        With ``until_empty``, raise the error instead if only an operator can resolve it.
-        """
-        if self._until_empty and isinstance(error, _ERRORS_NEEDING_AN_OPERATOR):
-            raise error
-        self.stats.database_errors += 1
-        self._liveness.record_iteration(database_reachable=False)
-        return self._database_outage.record_failure(error, self.settings.probe_interval)
-
-    def _sleep(self, seconds: float) -> None:
-        """Sleep until the time has passed, or until `wake` or `stop` is called."""
-        self._liveness.expect_sleep(seconds)
-        if not self._stopping:
-            self._wakeup.wait(seconds)
-
-    def _check_not_forked(self) -> None:
-        if os.getpid() != self._pid:
-            raise UsedAfterForkError(
-                f"This relay was created in process {self._pid}, but is being used in process {os.getpid()}.",
-                fix="Create and start the relay in the worker, after the fork. Each worker then runs its own relay.",
-            )
-
-
-class _Wakeup:
-    """Interrupts one wait. ``threading.Event`` is unsuitable, because setting it in a signal handler can deadlock."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._lock.acquire()
-
-    def set(self) -> None:
-        with suppress(RuntimeError):  # Already set.
-            self._lock.release()
-
-    def wait(self, seconds: float) -> None:
-        self._lock.acquire(timeout=max(0.0, seconds))

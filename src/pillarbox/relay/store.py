@@ -124,6 +124,7 @@ class PendingWork(NamedTuple):
     due: bool  # There are parked rows that are due.
     drain: bool  # There are released holds, whose blocked events can now be published.
     relays: int  # The number of running relays.
+    needs_rebalance: bool = False  # The relay should check who owns the partitions, even if `relays` is unchanged.
 
 
 # Leases
@@ -352,6 +353,22 @@ class TransactionLog(Protocol):
 
     def is_drained(self) -> bool:
         """Return True if no committed event is still waiting in the log. This may take several seconds."""
+
+
+class NoTransactionLog:
+    """The `TransactionLog` of a store that can only poll."""
+
+    def is_active(self) -> bool:
+        return False
+
+    def set_wake_callback(self, wake: Callable[[], None]) -> None:
+        """Do nothing, because no events arrive from a log."""
+
+    def note_delay(self) -> None:
+        """Do nothing, because there is no buffer."""
+
+    def is_drained(self) -> bool:
+        return True
 
 
 class Watcher(Protocol):

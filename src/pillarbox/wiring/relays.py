@@ -140,7 +140,7 @@ def _create_relay(
     from pillarbox.brokers.greenlets import adapt_to_greenlets
     from pillarbox.brokers.webhooks.routing import route_webhooks
     from pillarbox.cdc.store import ModeSwitchingStore
-    from pillarbox.relay.loop import RelayLoop
+    from pillarbox.relay import Relay
     from pillarbox.relay.polling.watcher import CommitWatcher
     from pillarbox.retention.background import BackgroundPruner
     from pillarbox.schemas.registry import SchemaRegistry
@@ -160,7 +160,9 @@ def _create_relay(
         event_publisher.detect_restores(bind("database", lambda: database, prefix), store.relay_id)
         prune_broker = partial(maintenance.prune, event_publisher.url)
     publisher = adapt_to_greenlets(publisher, engine.driver)
-    relay = RelayLoop(
+    create_engine = partial(relay_engine, database, pool_size=1, timeouts=Timeouts(lock=1), table_prefix=prefix)
+    pruner = None if pruning is None else BackgroundPruner(create_engine, pruning, store.relay_id, prune_broker)
+    return Relay(
         store,
         route_webhooks(publisher, webhooks, settings.broker_timeout),
         settings,
@@ -170,11 +172,8 @@ def _create_relay(
         create_watcher=partial(CommitWatcher, engine, database=database),
         crash_detector=store.crash_detector,
         schema_registry=SchemaRegistry(schema_registry) if schema_registry else None,
+        run_pruner=pruner.running if pruner else None,
     )
-    if pruning is not None:
-        create_engine = partial(relay_engine, database, pool_size=1, timeouts=Timeouts(lock=1), table_prefix=prefix)
-        relay.prune_with(BackgroundPruner(create_engine, pruning, store.relay_id, prune_broker).running)
-    return relay
 
 
 def relay_settings(relay: RelayConfig) -> RelaySettings:

@@ -37,7 +37,9 @@ def test_an_event_deleted_while_the_broker_hangs_is_not_published(harness: CdcHa
             wait_until(lambda: harness.broker.calls)
             harness.add(2)
             wait_until(
-                lambda: len(relay._store._log_store._reader.buffer) == 3 and relay._sender.unanswered_seconds > 1.5
+                lambda: (
+                    len(relay._store._log_store._reader.buffer) == 3 and relay._loop._sender.unanswered_seconds > 1.5
+                )
             )
             harness.sql("DELETE FROM outbox_event WHERE id = 2")
         finally:

@@ -9,8 +9,7 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.outbox.sql import insert
-from pillarbox.relay import RelaySettings
-from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_harness import ManualRelay, event, hold_on, park
 from tests.deadlines import FOREVER
@@ -78,7 +77,7 @@ def test_a_relay_does_not_wait_for_events_that_are_not_committed(outbox: SqlOutb
             outbox.add([event(key=f"key-{n}") for n in range(count)])
             expected += count
             settings = RelaySettings(batch=max(5, count // 2), lease=30.0, broker_timeout=10.0)
-            RelayLoop(store, publisher, settings).run(until_empty=True)
+            Relay(store, publisher, settings).run(until_empty=True)
             assert len(publisher.arrived) == expected
         application.rollback()
 

@@ -15,7 +15,6 @@ from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.polling.watcher import CommitWatcher
 from tests.crash.relay_harness import RelayHarness
@@ -39,10 +38,10 @@ def running_relay(
     relay_settings = settings(lease, **overrides)
     engine = relay_engine(url, timeouts=Timeouts(lock=locks))
     store = PollingStore(engine, relay_id=name, lease=lease)
-    loop = RelayLoop(
+    relay = Relay(
         store, publisher, relay_settings, journal=store.journal, create_watcher=partial(CommitWatcher, engine)
     )
-    with running(loop, name) as relay:
+    with running(relay, name):
         yield relay
 
 

@@ -9,7 +9,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.events.partitions import PARTITIONS
-from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay import Relay
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_harness import ManualRelay
 from tests.crash.relay_harness import RelayHarness
@@ -74,7 +74,7 @@ def test_relay_without_a_partition_exits_when_the_whole_outbox_is_empty(
             " FROM outbox_relay"
             " WHERE relay_id = 'a'"
         )
-    last = RelayLoop(store(harness, "z"), broker, settings(60.0))
+    last = Relay(store(harness, "z"), broker, settings(60.0))
     thread = threading.Thread(target=lambda: last.run(until_empty=True), daemon=True)
     thread.start()
     wait_until(

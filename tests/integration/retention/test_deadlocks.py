@@ -17,7 +17,6 @@ from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.destination import Topic
 from pillarbox.outbox.sql import insert
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings
@@ -161,7 +160,7 @@ class Workload:
 
     def relay(self, name: str) -> Relay:
         settings = RelaySettings(batch=50, lease=30.0, broker_timeout=10.0, due_interval=0.1)
-        return RelayLoop(PollingStore(self._engine(), relay_id=name, lease=30.0), self.publisher, settings)
+        return Relay(PollingStore(self._engine(), relay_id=name, lease=30.0), self.publisher, settings)
 
     def _relay(self, number: int) -> None:
         relay = self.relay(f"relay-{number}")

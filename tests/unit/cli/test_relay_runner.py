@@ -1,10 +1,10 @@
-"""Which relays `pillarbox relay` runs, and when it restarts them."""
+"""Which relays `pillarbox relay` runs."""
 
 from __future__ import annotations
 
 import pytest
 
-from pillarbox.cli.relay_runner import PlannedRelay, RestartBackoff, plan_relays
+from pillarbox.cli.relay_runner import PlannedRelay, plan_relays
 from pillarbox.config import Config, OutboxConfig, RelayConfig
 from pillarbox.config.models import config_by_outbox
 from pillarbox.errors import ConfigError, InvalidUrlError
@@ -18,9 +18,6 @@ def config(**overrides: object) -> Config:
 
 def plan_for(settings: Config) -> list[PlannedRelay]:
     return plan_relays(config_by_outbox(settings))
-
-
-# Planning ---------------------------------------------------------------------------------------------------------
 
 
 def test_single_outbox_gets_one_relay_with_the_configured_id() -> None:
@@ -56,18 +53,3 @@ def test_invalid_settings_are_rejected_before_any_relay_starts() -> None:
         plan_for(Config(outboxes={"shop": OutboxConfig(database=MYSQL)}))
     with pytest.raises(InvalidUrlError):
         plan_for(config(outboxes={"shop": OutboxConfig(database="nonsense")}))
-
-
-# Restarts ---------------------------------------------------------------------------------------------------------
-
-
-def test_the_restart_delay_doubles_up_to_30_seconds() -> None:
-    backoff = RestartBackoff()
-    assert [backoff.next_delay(0) for _ in range(7)] == [1, 2, 4, 8, 16, 30, 30]
-    assert [backoff.next_delay(0) for _ in range(2000)][-1] == 30
-
-
-def test_the_restart_delay_is_reset_after_a_minute_of_uptime() -> None:
-    backoff = RestartBackoff()
-    assert [backoff.next_delay(uptime) for uptime in (0, 0, 60, 0, 0)] == [1, 2, 1, 2, 4]
-    assert backoff.restarts == 5

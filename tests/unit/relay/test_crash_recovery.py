@@ -15,7 +15,6 @@ from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.loop import RelayLoop
 from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
@@ -42,7 +41,7 @@ def record_crashes(outbox: MemoryOutbox, times: int, key: str = "k") -> None:
 
 
 def relay(outbox: MemoryOutbox, publisher: MemoryPublisher, fault: Callable[[str, str], None] | None = None) -> Relay:
-    return RelayLoop(MemoryStore(outbox, relay_id="a", lease=6.0, fault=fault), publisher, SETTINGS)
+    return Relay(MemoryStore(outbox, relay_id="a", lease=6.0, fault=fault), publisher, SETTINGS)
 
 
 def states(outbox: MemoryOutbox) -> list[str]:
@@ -103,7 +102,7 @@ def test_stopping_relay_is_not_registered_again_by_its_own_heartbeat() -> None:
 
     def fault(name: str, when: str) -> None:
         if name == "deregister" and when == "after":
-            running_relay._heartbeat.renew_now()
+            running_relay._loop._heartbeat.renew_now()
             time.sleep(0.1)  # long enough for a leftover renewal to run
 
     running_relay = relay(outbox, MemoryPublisher(), fault)
@@ -144,7 +143,7 @@ def test_crash_recovery_ends_after_enough_isolated_events_caused_no_crash() -> N
     outbox, publisher = MemoryOutbox(), MemoryPublisher()
     outbox.add(events_of_key(900))
     record_crashes(outbox, 6)
-    RelayLoop(MemoryStore(outbox, relay_id="a", lease=6.0), publisher, SETTINGS).run(until_empty=True)
+    Relay(MemoryStore(outbox, relay_id="a", lease=6.0), publisher, SETTINGS).run(until_empty=True)
     assert len(publisher.arrived) == 900
     assert 500 <= publisher.calls <= 510
 

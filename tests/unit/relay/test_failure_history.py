@@ -10,9 +10,8 @@ import pytest
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.config.retry import RetryPolicy
-from pillarbox.relay import outages
+from pillarbox.relay import Relay, outages
 from pillarbox.relay.failure_history import FailureHistory
-from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.retries import classify
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
@@ -90,7 +89,7 @@ def test_failing_events_become_dead_letters_and_do_not_block_their_partition(
     outbox, failing_ids = MemoryOutbox(), {f"e-{number}" for number in range(failing)}
     publisher = MemoryPublisher(lambda published: failure if published.event_id in failing_ids else None)
     settings = replace(SETTINGS, lease=60, retry=RetryPolicy(max_attempts=1))
-    with RelayLoop(MemoryStore(outbox, relay_id="a", lease=60), publisher, settings).started() as relay:
+    with Relay(MemoryStore(outbox, relay_id="a", lease=60), publisher, settings).started() as relay:
         for number in range(failing):
             outbox.add([message(number, key_in_partition(0, number))])
         wait_until(lambda: relay.stats.retried > 2 * failing)

@@ -17,8 +17,7 @@ from pillarbox.brokers.publishing import Outcome, Rejected
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
-from pillarbox.relay import crash_recovery
-from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay import Relay, crash_recovery
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.relay.test_crash_recovery import SETTINGS, events_of_key, states
@@ -45,7 +44,7 @@ class RelayRun:
         self._poison = poison
         self._crashed = False
         store = MemoryStore(outbox, relay_id="a", lease=6.0, fault=self._fault)
-        self._relay = RelayLoop(store, self.publisher, SLOW_RETRY_SETTINGS)
+        self._relay = Relay(store, self.publisher, SLOW_RETRY_SETTINGS)
 
     def survived(self, settled: Callable[[], bool]) -> bool:
         """Run the relay. Return True once ``settled`` is true, or False if the relay crashes first."""

@@ -6,7 +6,6 @@ from hypothesis import strategies as st
 
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.errors import ConfigError
-from pillarbox.relay.outages import CircuitBreaker
 from pillarbox.relay.retries import next_state
 
 
@@ -44,28 +43,6 @@ def test_outage_does_not_count_as_an_attempt(kind: str) -> None:
 
 def test_missing_response_from_a_healthy_destination_counts_as_an_attempt() -> None:
     assert next_state("unknown", 0, RetryPolicy(), 0.5)[:2] == ("RETRY", 1)
-
-
-def test_the_breaker_lets_one_probe_through_per_interval() -> None:
-    breaker = CircuitBreaker(interval=2)
-    assert breaker.permit(0) == "full"
-    assert breaker.record_failure(10) is True
-    assert (breaker.permit(11.9), breaker.seconds_until_probe(11)) == ("wait", 1)
-    assert breaker.permit(12) == "probe"
-    assert breaker.record_failure(12) is False  # the probe failed: still the same outage
-    assert breaker.permit(13) == "wait"
-    assert breaker.record_success() is True
-    assert breaker.permit(13) == "full"
-
-
-def test_breaker_tracks_the_duration_of_an_outage_until_it_ends() -> None:
-    breaker = CircuitBreaker(interval=2)
-    assert breaker.outage_duration(5) == 0
-    breaker.record_failure(10)
-    breaker.record_failure(12)
-    assert breaker.outage_duration(70) == 60
-    breaker.record_success()
-    assert breaker.outage_duration(71) == 0
 
 
 def test_unknown_outcomes_have_their_own_attempt_limit() -> None:

@@ -19,7 +19,6 @@ from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.outages import MAX_CONSECUTIVE_REJECTIONS
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
@@ -50,7 +49,7 @@ def messages(keys: int, each: int) -> list[Message]:
 
 def make_relay(outbox: MemoryOutbox, publisher: MemoryPublisher, name: str = "a", **overrides: object) -> Relay:
     relay_settings = settings(**overrides)
-    return RelayLoop(MemoryStore(outbox, relay_id=name, lease=relay_settings.lease), publisher, relay_settings)
+    return Relay(MemoryStore(outbox, relay_id=name, lease=relay_settings.lease), publisher, relay_settings)
 
 
 @contextmanager
@@ -328,7 +327,7 @@ def test_relay_waits_for_an_unavailable_database_and_then_continues() -> None:
             raise DatabaseUnavailableError("unavailable")
 
     store = MemoryStore(outbox, relay_id="a", lease=3.0, fault=fault)
-    relay = RelayLoop(store, publisher, settings())
+    relay = Relay(store, publisher, settings())
     with running(relay):
         outbox.add(messages(5, 5))
         wait_until(lambda: all_sent(outbox))
@@ -376,7 +375,7 @@ def test_poison_event_becomes_a_dead_letter_and_other_events_are_published(drain
     for run_no in range(20):
         # Simulate a killed process: it releases nothing, so its leases have to expire.
         relay = make_relay(outbox, publisher, f"run-{run_no}", lease=0.4, broker_timeout=0.1)
-        relay._shut_down = lambda: None  # type: ignore[method-assign]
+        relay._loop._shut_down = lambda: None  # type: ignore[method-assign]
         watcher = threading.Thread(target=stop_when_finished, args=(relay, run_ended := threading.Event()))
         watcher.start()
         try:
@@ -388,8 +387,8 @@ def test_poison_event_becomes_a_dead_letter_and_other_events_are_published(drain
         finally:
             run_ended.set()
             watcher.join()
-            relay._heartbeat.stop()
-            relay._sender.stop(1.0)
+            relay._loop._heartbeat.stop()
+            relay._loop._sender.stop(1.0)
         time.sleep(0.42)
     assert outbox.states()[(ids[120], 0)] == "DEAD"
     assert crashes <= 10

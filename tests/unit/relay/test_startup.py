@@ -11,7 +11,6 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import Relay
-from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.settling import LOG_REPEAT_INTERVAL, MAX_LOG_SUBJECTS, LogRateLimiter
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
@@ -22,7 +21,7 @@ from tests.waiting import wait_until
 def relay_with_pending_events(publisher: MemoryPublisher) -> Relay:
     outbox = MemoryOutbox()
     outbox.add(messages(3, 1))
-    return RelayLoop(MemoryStore(outbox, relay_id="a", lease=3.0), publisher, settings())
+    return Relay(MemoryStore(outbox, relay_id="a", lease=3.0), publisher, settings())
 
 
 def test_until_empty_run_fails_after_the_broker_timeout() -> None:

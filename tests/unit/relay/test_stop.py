@@ -9,13 +9,13 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.consumer.handler_timeout import ThreadInterrupter
-from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay import Relay
 from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
 
 
 @pytest.mark.parametrize("line", range(0, 40, 4))
 def test_stop_does_not_wait_for_the_pause_that_it_interrupts(line: int) -> None:
-    relay = RelayLoop(MemoryStore(MemoryOutbox(), relay_id="relay-1", lease=60.0), MemoryPublisher())
+    relay = Relay(MemoryStore(MemoryOutbox(), relay_id="relay-1", lease=60.0), MemoryPublisher())
     lines = itertools.count()
 
     def interrupt(*_: object) -> Any:
@@ -27,7 +27,7 @@ def test_stop_does_not_wait_for_the_pause_that_it_interrupts(line: int) -> None:
         # On Python 3.11, tracing hangs while an interrupt is pending, such as one left by an earlier test.
         ThreadInterrupter(lambda: None).cancel_pending()
         sys.settrace(interrupt)
-        relay._sleep(0.01)
+        relay._run_state.sleep(0.01)
         sys.settrace(None)
 
     thread = threading.Thread(target=pause, daemon=True)

@@ -19,7 +19,7 @@ import pytest
 
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox.relay.store import EVERY_KEY, Span
+from pillarbox.relay.store import EVERY_KEY, PendingWork, Span
 from pillarbox_lab.conformance.store_harness import (
     LONGER_THAN_A_LEASE,
     MAX_BYTES,
@@ -166,15 +166,15 @@ class ReadingConformance:
         relay = harness.relay()
         relay.acquire()
         spans = [Span(partition_no, 0) for partition_no in range(PARTITIONS)]
-        assert relay.store.has_work(spans) == (False, False, False, 1)  # ready rows, due rows, draining holds, relays
+        assert relay.store.has_work(spans) == PendingWork(ready=False, due=False, drain=False, relays=1)
         last_row_id = harness.add(2, key="k")[1]
         assert relay.store.has_work(spans).ready
         assert not relay.store.has_work([Span(partition_no, last_row_id) for partition_no in range(PARTITIONS)]).ready
         first, second = relay.read()
         relay.settle(parked=[park(first, "RETRY", 30.0), park(second, "HELD")], holds=[hold_on(first, "backoff", 30.0)])
-        assert relay.store.has_work(spans) == (False, False, False, 1)
+        assert relay.store.has_work(spans) == PendingWork(ready=False, due=False, drain=False, relays=1)
         harness.under_test.set_mode(ordering_key_of(first), "drain")
-        assert relay.store.has_work(spans) == (False, False, True, 1)
+        assert relay.store.has_work(spans) == PendingWork(ready=False, due=False, drain=True, relays=1)
         harness.relay("b")
         assert relay.store.has_work(spans).relays == 2
 

@@ -24,8 +24,7 @@ from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.faultpoints import reach
 from pillarbox.outbox import Outbox
-from pillarbox.relay import RelaySettings
-from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.polling.watcher import CommitWatcher
 from pillarbox.relay.store import ReadResult
 from pillarbox.wiring.relays import new_relay_id
@@ -89,9 +88,9 @@ def run_relay(task: Task, lab: LabConnection) -> None:
     engine, host = relay_engine(task["shop_url"]), socket.gethostname()
     store_class = _CatchingUpStore if task["pause_at"] else ModeSwitchingStore
     store = store_class(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
-    loop = RelayLoop(store, publisher, settings, transaction_log=store, create_watcher=partial(CommitWatcher, engine))
-    lab.on_stop_request(loop.stop)
-    loop.run()
+    relay = Relay(store, publisher, settings, transaction_log=store, create_watcher=partial(CommitWatcher, engine))
+    lab.on_stop_request(relay.stop)
+    relay.run()
 
 
 class _CatchingUpStore(ModeSwitchingStore):

@@ -23,7 +23,7 @@ from pillarbox.events.event import Event
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.outbox import Outbox
-from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay import Relay
 from pillarbox.relay.polling.store import PollingStore
 from tests.integration.db.migrations import comparison
 from tests.integration.db.migrations.revisions import (
@@ -124,7 +124,7 @@ def states(engine: Engine) -> dict[str, set[str]]:
 def run_relay(engine: Engine) -> list[str]:
     """Run a relay until the outbox is empty, and return the IDs of the published events."""
     publisher = MemoryPublisher()
-    RelayLoop(PollingStore(engine, relay_id="new", lease=60.0), publisher).run(until_empty=True)
+    Relay(PollingStore(engine, relay_id="new", lease=60.0), publisher).run(until_empty=True)
     return sorted(message.event_id for message in publisher.arrived)
 
 
