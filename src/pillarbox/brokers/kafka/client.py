@@ -152,12 +152,13 @@ class KafkaClients:
 
     def report_only_errors(self, enabled: bool) -> None:
         """Choose whether the gapless producer omits the reports of successes. Call only with nothing in flight."""
-        if enabled and confluent_kafka.__version__ not in ERRORS_ONLY_VERSIONS:
+        version = str(confluent_kafka.__version__)
+        if enabled and version not in ERRORS_ONLY_VERSIONS:
             _log.info(
                 "using ordinary delivery reports, because the faster errors-only mode is tested with confluent-kafka"
                 " %s, but not with %s",
                 " and ".join(ERRORS_ONLY_VERSIONS),
-                confluent_kafka.__version__,
+                version,
             )
             return
         # Without reports, only the key shows which partition a message has primed. That needs a known partitioner.
