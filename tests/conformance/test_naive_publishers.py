@@ -21,9 +21,9 @@ from pillarbox.brokers import (
 )
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.conformance.publisher_outages import Proxied, PublisherOutageConformance
+from pillarbox_lab.proxy import FaultProxy
 
 
 class LineBroker(socketserver.ThreadingTCPServer):

@@ -49,7 +49,7 @@ from pillarbox.consumer.work_queue import JobOutcome, WorkQueue
 from pillarbox.db.errors import is_deadlock
 from pillarbox.db.schema import sanitize_text
 from pillarbox.errors import (
-    DatabaseUnavailableError,
+    DatabaseError,
     MissingDependencyError,
     NewerSchemaVersionError,
     PillarboxError,
@@ -174,9 +174,9 @@ class Processor:
         first_seen_at = self.unknown_types.setdefault(name if is_tracked else "", now)
         remaining = policy.unknown_type_wait - max(now - first_seen_at, job.parked.age if job.parked else 0.0)
         if remaining <= 0:  # It holds no key, because a type that this consumer never handles would stop keys forever.
-            return Park(Failure(format_reason(error), job.attempts + 1, None, holds_key=False))
-        holds_key = policy.on_failure == "hold"
-        return Park(Failure(format_reason(error), job.attempts, remaining, holds_key=holds_key, missing_handler=name))
+            return Park(Failure(format_reason(error), job.attempts + 1, None, holds_key=False, cause="no-handler"))
+        failure = Failure(format_reason(error), job.attempts, remaining, missing_handler=name, cause="no-handler")
+        return Park(failure._replace(holds_key=policy.on_failure == "hold"))
 
     # Run the inbox transaction and the handlers
 
@@ -256,8 +256,8 @@ class Processor:
             self._queue.increment("dropped")
             _log.warning("consumer %s: %s was dropped: %s", self._name, job.incoming, format_reason(error))
             return _FINISHED
-        # `Effects` raises DatabaseUnavailableError. Without a transaction, the handler has its own connections.
-        may_be_outage = action == "retry" and (isinstance(error, DatabaseUnavailableError) or not job.atomic)
+        # `Effects` raises a DatabaseError. Without a transaction, the handler has its own connections.
+        may_be_outage = action == "retry" and (isinstance(error, DatabaseError) or not job.atomic)
         return self._park_failed(job, error, retry=action == "retry", may_be_outage=may_be_outage)
 
     def _after_database_failure(self, job: Job, failure: DatabaseFailure) -> NextStep:

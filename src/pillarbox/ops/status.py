@@ -26,7 +26,7 @@ from pillarbox.db.inspection import check_schema
 from pillarbox.db.orphans import find_known_orphans
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
+from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseError, PillarboxError
 from pillarbox.inbox import heartbeats, parking
 from pillarbox.ops.consumer_health import is_running
 from pillarbox.ops.diagnose import CAUSES, MANUALLY_CLOSED_CAUSES, diagnose
@@ -116,7 +116,7 @@ class Monitor:
     The inboxes are in the outbox's own database and in the databases listed in `inboxes`. `resolve_broker` returns the
     URL of the broker, which is asked about the consumers.
 
-    The monitor's methods raise DatabaseUnavailableError (PB-004) or a subclass if the outbox cannot be read at all. If
+    The monitor's methods raise a DatabaseError if the outbox cannot be read at all. If
     only some queries fail, the result is partial and includes a finding that says so.
     """
 
@@ -230,19 +230,19 @@ class Monitor:
 class _PartialReader:
     """Runs each query once in its own transaction, and records a failure in `errors` instead of raising it."""
 
-    def __init__(self, engine: Engine, errors: dict[str, str] | None = None) -> None:
+    def __init__(self, engine: Engine, errors: dict[str, PillarboxError] | None = None) -> None:
         self.errors = {} if errors is None else errors
         self.database = mask_database_url(engine.url)
         self._transactions = Transactions(engine, tries=1)
         self._failed_seconds = 0.0
-        self._last_error = ""
+        self._last_error: PillarboxError  # It is set before a query can be skipped.
 
     def read(
         self,
         name: str,
         query: Callable[[Connection], T],
         default: T,
-        tolerate: type[DatabaseUnavailableError] = DatabaseUnavailableError,
+        tolerate: type[DatabaseError] = DatabaseError,
     ) -> T:
         """Return the query's result, or `default` if the query raises an error of the class `tolerate`.
 
@@ -254,7 +254,7 @@ class _PartialReader:
                 return self._transactions.read(query)
             except tolerate as error:
                 self._failed_seconds += time.monotonic() - started
-                self._last_error = f"[{error.code}] {error.message}"
+                self._last_error = error
         self.errors[name] = self._last_error
         return default
 

@@ -74,6 +74,11 @@ class BrokerOutage:
         """The message of the latest failure, or an empty string if there is no outage."""
         return self._tracker.reason
 
+    @property
+    def cause(self) -> str | None:
+        """The cause of the latest failure, such as "access-denied". None for an ordinary outage."""
+        return self._tracker.cause
+
     def duration(self, now: float) -> float:
         """Return how long the current outage has lasted, or 0 if there is none."""
         return now - self._started_at if self.is_active else 0.0
@@ -92,20 +97,22 @@ class BrokerOutage:
             return min(self._batch_limit, batch_size)
         return 1 if self._probes_without_broker < _MAX_PROBES_WITHOUT_BROKER else batch_size
 
-    def record_failure(self, reason: str, now: float, *, awaits_answer: bool) -> None:
+    def record_failure(
+        self, error: Exception | str, now: float, *, awaits_answer: bool, cause: str | None = None
+    ) -> None:
         """Start or prolong an outage. With ``awaits_answer``, only a batch that uses the broker can end it."""
         if not self.is_active:
             self.is_active, self._started_at = True, now
             self._stats.outages += 1
         self._probe_at = now + self._probe_interval
         self._awaits_answer |= awaits_answer
-        self._tracker.record_failure(reason, 0.0)
+        self._tracker.record_failure(error, 0.0, cause)
 
     def record_batch(self, decision: Decision, now: float, *, used_broker: bool) -> None:
         """Start, prolong or end an outage, depending on the outcomes of a batch."""
-        if decision.broker_outage is not None:
+        if (failure := decision.broker_outage) is not None:
             self._batch_limit, self._probes_without_broker = 1, 0
-            self.record_failure(decision.broker_outage, now, awaits_answer=used_broker)
+            self.record_failure(failure.reason, now, awaits_answer=used_broker, cause=failure.cause)
         elif self._awaits_answer and not used_broker:
             self._probes_without_broker += 1
         elif decision.broker_answered or decision.destination_outages:

@@ -14,8 +14,8 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from pillarbox import tracing
-from pillarbox.brokers.publishing import InFlightBatch, Outcome, Publisher, Unavailable
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.brokers.publishing import InFlightBatch, Outcome, Publisher, to_unavailable
+from pillarbox.errors import BrokerError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.relay.batch import Batch, get_key_hashes, get_messages
@@ -54,7 +54,7 @@ class Sender:
 
     Args:
         publisher: The broker's publisher.
-        before_publish: Called before each batch. If it raises BrokerUnavailableError, the batch is not published.
+        before_publish: Called before each batch. If it raises a BrokerError, the batch is not published.
         schema_registry: Provides the schema IDs for Avro and Protobuf events.
 
     Attributes:
@@ -170,8 +170,8 @@ class Sender:
     def _start_batch(self, batch: Batch) -> tuple[InFlightBatch, bool]:
         try:
             self._before_publish()
-        except BrokerUnavailableError as error:
-            outcomes: list[Outcome] = [Unavailable(error.message)] * len(batch.deliveries)
+        except BrokerError as error:
+            outcomes: list[Outcome] = [to_unavailable(error)] * len(batch.deliveries)
             return (lambda timeout: outcomes), False
         messages = get_messages(batch.deliveries)
         # UNORDERED is the highest bit of a key hash. It is set for events that were added with `ordered=False`.
@@ -191,8 +191,8 @@ class Sender:
         may_start_another = len(self._started) < self._max_started and not self._stopping
         try:
             outcomes = wait_for_outcomes(_QUEUE_CHECK_INTERVAL if may_start_another else _CONFIRMATION_WAIT_SECONDS)
-        except BrokerUnavailableError as error:
-            outcomes = [Unavailable(error.message)] * len(batch.deliveries)
+        except BrokerError as error:
+            outcomes = [to_unavailable(error)] * len(batch.deliveries)
         if outcomes is not None:  # None means that the wait timed out.
             self._started.popleft()
             self._update_broker_speed(len(outcomes), (time.time_ns() - started_ns) / 1e9)

@@ -2,11 +2,12 @@
 
 import pytest
 
+from pillarbox.brokers import Unavailable
 from pillarbox.relay import RelaySettings, RelayStats
 from pillarbox.relay.outages import BrokerOutage
 from pillarbox.relay.retries import Decision
 
-FAILED, CONFIRMED = Decision(broker_outage="connection refused"), Decision(broker_answered=True)
+FAILED, CONFIRMED = Decision(broker_outage=Unavailable("connection refused")), Decision(broker_answered=True)
 
 
 @pytest.fixture

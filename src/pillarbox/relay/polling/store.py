@@ -71,8 +71,7 @@ class PollingStore:
     raise TablesMissingError (PB-006), SchemaMismatchError (PB-007) or ConfigError (PB-001). From then on, the store
     keeps two connections: one for the heartbeat thread, which renews the leases, and one for the main thread.
 
-    Every call may raise DatabaseUnavailableError (PB-004), DatabaseBusyError (PB-031) or AccessDeniedError (PB-008). It
-    is safe to repeat the call after these errors.
+    Every call may raise a DatabaseError. It is then safe to repeat the call.
 
     Args:
         engine: An engine from ``relay_engine``.
@@ -356,7 +355,7 @@ class PollingStore:
             )
 
     def _record_access_denied(self, connection: Connection, reason: str) -> None:
-        self.journal.write_state(connection, RelayState("refused", reason))
+        self.journal.write_state(connection, RelayState("refused", reason, "access-denied"))
 
     def _warn_if_locked(self, not_acquired: set[int]) -> None:
         """Warn once if two consecutive ``acquire`` calls failed to get free partitions, whose rows must be locked."""
