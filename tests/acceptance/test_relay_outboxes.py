@@ -101,7 +101,7 @@ def test_relay_restarts_after_an_error_that_would_end_a_process_with_one_outbox(
     two = Shop(sqlite_shop(tmp_path, "two").database, "failing:Failing")
     one.add_events(2)
     two.add_events(3)
-    with cli.started(*configure_relay(cli, one=one, two=two)) as relay:
+    with cli.started(*configure_relay(cli, one=one, two=two), "--config", "pillarbox.toml") as relay:
         relay.wait_for(".two waits for a restart after an error: [PB-001] The certificate is missing.")
         relay.until(lambda: sent(one) == 2 and "the relay is restarting" in get(relay, "/ready")[1])
         assert get(relay, "/health")[0] == 200
@@ -115,7 +115,7 @@ def test_relay_that_cannot_be_built_does_not_affect_other_outboxes(cli: Cli, tmp
     one = sqlite_shop(tmp_path, "one")
     two = Shop(sqlite_shop(tmp_path, "two").database, "missing_module:publisher")
     one.add_events(2)
-    with cli.started(*configure_relay(cli, one=one, two=two)) as relay:
+    with cli.started(*configure_relay(cli, one=one, two=two), "--config", "pillarbox.toml") as relay:
         relay.wait_for("outbox two has no relay until this process is restarted: [PB-051]")
         relay.until(lambda: sent(one) == 2)
         assert (get(relay, "/health")[0], get(relay, "/ready")[0]) == (200, 503)
