@@ -27,14 +27,14 @@ count, provided that the count has reached this value.
 OutageCause = Literal[Cause, "destination-rejects"]
 """Why a delivery waits for its destination to recover. "destination-rejects" means that the publisher gave no cause."""
 
-FailureCause = Literal[OutageCause, "rejected", "unconfirmed", "crash-loop", "event-missing", "delivery", "lost"]
+FailureCause = Literal[OutageCause, "rejected", "unconfirmed", "crash-loop", "event-missing", "orphan", "lost"]
 """The values of ``outbox_parked.cause``. Apart from the outages, they mean:
 
 * ``rejected``: the broker has not stored the message.
 * ``unconfirmed``: the broker did not answer.
 * ``crash-loop``: relays crashed while publishing only this event.
 * ``event-missing``: the event's row was deleted.
-* ``delivery``: the event was neither queued nor published.
+* ``orphan``: the event was an orphan.
 * ``lost``: the broker confirmed the message, and an operator has requeued it.
 """
 
