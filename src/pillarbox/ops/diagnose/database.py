@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from datetime import datetime, timedelta
+from datetime import timedelta
 
 from pillarbox.errors import AccessDeniedError, SchemaMismatchError, StatementRejectedError, TablesMissingError
 from pillarbox.i18n import gettext
@@ -123,7 +123,7 @@ def check_rewind(facts: Facts) -> Iterator[Finding]:
             f"pillarbox reconcile --since {count_rewound_minutes(facts)}m",
             "pillarbox ack database-rewound --resolved --reason TEXT",
         ],
-        evidence=[f"relay {incident.reported_by} {incident.body}" for incident in incidents[:3]],
+        evidence=[f"relay {incident.reported_by} {incident.detail}" for incident in incidents[:3]],
         since=min(incident.reported_at for incident in incidents),
         events=last_id - first_id + 1 or None,
     )
@@ -131,9 +131,9 @@ def check_rewind(facts: Facts) -> Iterator[Finding]:
 
 def count_rewound_minutes(facts: Facts) -> int:
     """Return how many minutes into the past the open rewinds may have affected events, with a margin."""
-    # An incident's `subject` is the time of the newest event that survived. It is empty if no event survived.
+    # `affected_since` is the time of the newest event that survived. It is None if no event survived.
     affected_since = min(
-        datetime.fromisoformat(incident.subject) if incident.subject else incident.reported_at - timedelta(days=1)
+        incident.affected_since or incident.reported_at - timedelta(days=1)
         for incident in facts.open_incidents("database-rewound")
     )
     return math.ceil(facts.age(affected_since) / 60) + 5
