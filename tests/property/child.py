@@ -13,10 +13,8 @@ from pillarbox import faultpoints
 from pillarbox.cdc import reader
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.relay import RelaySettings
-from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.engines import relay_engine
-from pillarbox.relay import housekeeping, leases, watermark
-from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay import Relay, housekeeping, leases, watermark
 from pillarbox.relay.polling import crash_detector
 from pillarbox.relay.polling.watcher import CommitWatcher
 from pillarbox_lab.processes.child import LabConnection, Task
@@ -70,13 +68,13 @@ def relay(task: Task, lab: LabConnection) -> None:
     for name, module in TIMING_CONSTANTS.items():
         setattr(module, name, task["timing"][name])
     random, broker = Random(task["seed"]), FileBroker(Path(task["path"]))
-    settings = RelaySettings(**{**task["settings"], "retry": RetryPolicy(**task["settings"]["retry"])})
+    settings = RelaySettings(**task["settings"])
     engine = relay_engine(task["url"])
     store = ModeSwitchingStore(engine, relay_id=task["relay"], lease=settings.lease)
     injector = SelfKillingInjector(task["relay"], broker, random)
     faultpoints.attach(injector.boundary)
     publisher = FaultyPublisher(broker, injector, random_fault_rates(random), random)
-    relay_loop = RelayLoop(
+    child_relay = Relay(
         store,
         publisher,
         settings,
@@ -84,9 +82,9 @@ def relay(task: Task, lab: LabConnection) -> None:
         create_watcher=partial(CommitWatcher, engine),
         crash_detector=store.crash_detector,
     )
-    signal.signal(signal.SIGTERM, lambda *_: relay_loop.stop())
+    signal.signal(signal.SIGTERM, lambda *_: child_relay.stop())
     lab.report("up")
-    relay_loop.run()
+    child_relay.run()
 
 
 ROLES = {"relay": relay}
