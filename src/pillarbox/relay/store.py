@@ -27,14 +27,14 @@ count, provided that the count has reached this value.
 OutageCause = Literal[Cause, "destination-rejects"]
 """Why a delivery waits for its destination to recover. "destination-rejects" means that the publisher gave no cause."""
 
-FailureCause = Literal[OutageCause, "rejected", "unconfirmed", "crash-loop", "event-missing", "delivery", "lost"]
+FailureCause = Literal[OutageCause, "rejected", "unconfirmed", "crash-loop", "event-missing", "orphan", "lost"]
 """The values of ``outbox_parked.cause``. Apart from the outages, they mean:
 
 * ``rejected``: the broker has not stored the message.
 * ``unconfirmed``: the broker did not answer.
 * ``crash-loop``: relays crashed while publishing only this event.
 * ``event-missing``: the event's row was deleted.
-* ``delivery``: the event was neither queued nor published.
+* ``orphan``: the event was an orphan.
 * ``lost``: the broker confirmed the message, and an operator has requeued it.
 """
 
@@ -127,6 +127,7 @@ class PendingWork(NamedTuple):
     due: bool  # There are parked rows that are due.
     drain: bool  # There are released holds, whose blocked events can now be published.
     relays: int  # The number of running relays.
+    needs_rebalance: bool = False  # The relay should check who owns the partitions, even if `relays` is unchanged.
 
 
 # Leases
@@ -356,6 +357,22 @@ class TransactionLog(Protocol):
 
     def is_drained(self) -> bool:
         """Return True if no committed event is still waiting in the log. This may take several seconds."""
+
+
+class NoTransactionLog:
+    """The `TransactionLog` of a store that can only poll."""
+
+    def is_active(self) -> bool:
+        return False
+
+    def set_wake_callback(self, wake: Callable[[], None]) -> None:
+        """Do nothing, because no events arrive from a log."""
+
+    def note_delay(self) -> None:
+        """Do nothing, because there is no buffer."""
+
+    def is_drained(self) -> bool:
+        return True
 
 
 class Watcher(Protocol):
