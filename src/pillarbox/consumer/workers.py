@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from sqlalchemy.engine import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy.util import await_only, greenlet_spawn
 
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.consumer.handler_timeout import HandlerWatchdog
@@ -227,7 +227,7 @@ class AsyncWorkers(Workers):
             self._loop.call_soon(event.set)
 
     def _start_task(self) -> None:
-        task = asyncio.create_task(self._report_errors(self._work()))
+        task = asyncio.create_task(self._report_errors(greenlet_spawn(self._work)))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -243,14 +243,15 @@ class AsyncWorkers(Workers):
             if isinstance(error, asyncio.CancelledError):
                 raise
 
-    async def _work(self) -> None:
+    def _work(self) -> None:
+        """Run one worker, inside a greenlet."""
         has_work = asyncio.Event()
         wake = partial(self._set_event, has_work)
         while not self._queue.closed:
             if jobs := self._queue.take(wake):
-                await greenlet_spawn(self._run_with_spare_connection, jobs)
-            elif not await _wait(has_work, IDLE_EXIT_SECONDS) and self._queue.retire(wake):
-                await self._close_connections(keep=len(self._tasks) - 1)
+                self._run_with_spare_connection(jobs)
+            elif not await_only(_wait(has_work, IDLE_EXIT_SECONDS)) and self._queue.retire(wake):
+                await_only(self._close_connections(keep=len(self._tasks) - 1))
                 return
 
     def _run_with_spare_connection(self, jobs: Sequence[Job]) -> None:
