@@ -54,6 +54,13 @@ def test_relays_prune_published_events_by_default_and_record_it(outbox: SqlOutbo
     assert growth_findings(outbox) == []
 
 
+def test_with_a_period_of_zero_the_next_run_prunes_all_but_the_newest_event(outbox: SqlOutbox) -> None:
+    add(outbox, "a", "b", "c")
+    with running_relay(outbox, retention=0) as relay:
+        wait_until(lambda: relay.stats.pruned == 2)
+    assert statuses(outbox) == ["SENT"]
+
+
 def test_status_uses_the_retention_period_of_the_relay(outbox: SqlOutbox) -> None:
     add_old_events(outbox)
     with running_relay(outbox, retention=30 * 86_400):
