@@ -27,7 +27,8 @@ class LogState(NamedTuple):
     """The single row of ``outbox_cdc``.
 
     Attributes:
-        slot: The name of the replication slot, or of the Debezium connector.
+        slot: The name of the replication slot. Empty on MySQL and MariaDB.
+        connector: The name of the Debezium connector, if there is one.
         first_id: An exclusive lower bound. Only events with higher row IDs can still await publishing from the log.
         seen_id: The highest row ID that was read up to the checkpoint.
         log_position: The checkpointed log position. A change of mode empties it, so that relays stop publishing.
@@ -36,6 +37,7 @@ class LogState(NamedTuple):
     """
 
     slot: str
+    connector: str | None
     first_id: int
     seen_id: int
     log_position: str
@@ -81,7 +83,7 @@ def read_mode(connection: Connection) -> str:
 
 def read_log_state(connection: Connection) -> LogState | None:
     """Return the row of ``outbox_cdc``, or None if the outbox uses polling."""
-    columns = f"slot, first_id, seen_id, log_position, lost, {clock.age(connection, 'read_at')}"
+    columns = f"slot, connector, first_id, seen_id, log_position, lost, {clock.age(connection, 'read_at')}"
     rows = fetch(connection, f"SELECT {columns} FROM outbox_cdc WHERE singleton = 1")
     # The absolute age reveals a stopped reader even if the clock was set back.
     return LogState._make([*rows[0][:-1], abs(float(rows[0][-1]))]) if rows else None

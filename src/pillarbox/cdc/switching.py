@@ -212,7 +212,9 @@ class _Switch:
 
     def to_connector(self, name: str) -> None:
         def start_connector_mode(connection: Connection) -> None:
-            connection.exec_driver_sql("UPDATE outbox_cdc SET slot = %s, first_id = 0, log_position = ''", (name,))
+            slot = name if log_state.slot else ""  # On PostgreSQL, the connector's slot has the connector's name.
+            sql = "UPDATE outbox_cdc SET connector = %s, slot = %s, first_id = 0, log_position = ''"
+            connection.exec_driver_sql(sql, (name, slot))
             incidents.remove(connection, incidents.DEBEZIUM_SKIPPED)  # It was about an earlier connector.
             _set_mode_and_end_leases(connection, modes.DEBEZIUM)
 

@@ -324,7 +324,8 @@ outbox_cdc = Table(
     Column("singleton", SmallInteger, primary_key=True, autoincrement=False),  # Always 1.
     # A random ID of the latest `init --source` run. An earlier run stops when it finds that its ID was replaced.
     Column("epoch", BigInteger, nullable=False),
-    Column("slot", _ascii(63), nullable=False),  # The name of the replication slot, or of the Debezium connector.
+    Column("slot", _ascii(63), nullable=False),  # The name of the replication slot. Empty on MySQL and MariaDB.
+    Column("connector", _ascii(63), nullable=True),  # The name of the Debezium connector, if there is one.
     Column("first_id", BigInteger, nullable=False),  # Only events above this row ID can await publishing by CDC.
     Column("seen_id", BigInteger, nullable=False),  # The highest row ID in the transaction log before log_position.
     Column("log_position", _LONG_TEXT, nullable=False),  # Empty while `init` switches modes or recovers.

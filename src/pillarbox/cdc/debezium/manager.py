@@ -42,9 +42,9 @@ def identify_connector(connection: Connection, name: str | None) -> tuple[Captur
     """Return the event table and the connector's name. A registered connector keeps its name."""
     table = locate_table(connection)
     if read_mode(connection) == modes.DEBEZIUM and (log_state := read_log_state(connection)) is not None:
-        if name not in (None, log_state.slot):
-            raise ConfigError(f"This outbox already has the connector {log_state.slot}.", fix="Omit --name.")
-        name = log_state.slot
+        if name not in (None, log_state.connector):
+            raise ConfigError(f"This outbox already has the connector {log_state.connector}.", fix="Omit --name.")
+        name = log_state.connector
     return table, connector_name(table, connection.engine.url, name)
 
 

@@ -4,8 +4,7 @@ An event is *unconfirmed* while no outcome is recorded for it. It gets its recei
 record in Kafka. The connector's offset is not enough proof: Debezium silently skips events that are missing from the
 transaction log or that it cannot decode.
 
-While Debezium publishes an outbox, no relay reads the log, so two columns of ``outbox_cdc`` are reused. ``slot`` holds
-the connector's name, and ``first_id`` holds the row ID up to which all events have a recorded outcome.
+All events up to the row ID ``outbox_cdc.first_id`` have a recorded outcome.
 """
 
 from __future__ import annotations
