@@ -99,7 +99,6 @@ class ModeSwitchingStore(_SharedOperations):
         engine: The relay's engine.
         source: ``"auto"`` (the default) follows the mode. With ``"polling"`` or ``"log"``, the store raises
             SourceMismatchError (PB-103) while the outbox is in the other mode.
-        keep_sent: Keep events after they are published. Defaults to True.
         **options: The other arguments of `pillarbox.relay.polling.store.PollingStore`.
 
     Example:
@@ -107,13 +106,13 @@ class ModeSwitchingStore(_SharedOperations):
         >>> store = ModeSwitchingStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0)
     """
 
-    def __init__(self, engine: Engine, *, source: str = "auto", keep_sent: bool = True, **options: Any) -> None:
-        super().__init__(PollingStore(engine, keep_sent=keep_sent, **options))
+    def __init__(self, engine: Engine, *, source: str = "auto", **options: Any) -> None:
+        super().__init__(PollingStore(engine, **options))
         self.journal = self._polling_store.journal
         self.broker_registry = self._polling_store.broker_registry
         self.crash_detector = self._polling_store.crash_detector
         self._source = source
-        self._log_store = LogStore(engine, self._polling_store, keep_sent=keep_sent)
+        self._log_store = LogStore(engine, self._polling_store)
         self._current: Store = self._polling_store
         self._is_standby = False
 
@@ -214,18 +213,16 @@ class LogStore(_SharedOperations):
     Args:
         engine: The relay's engine.
         polling_store: Manages the leases, and the events that have ready or parked rows.
-        keep_sent: Keep events after they are published.
 
     Attributes:
         wake: Called from another thread when events arrive or a recovery ends.
     """
 
-    def __init__(self, engine: Engine, polling_store: PollingStore, *, keep_sent: bool) -> None:
+    def __init__(self, engine: Engine, polling_store: PollingStore) -> None:
         super().__init__(polling_store)
         self.wake: Callable[[], None] = lambda: None
         self._engine = engine
         self._database = polling_store.database
-        self._keep_sent = keep_sent
         self._claimed: dict[int, Partition] = {}
         self._reader: LogReader | None = None
         self._unwritten_progress: dict[int, Progress] = {}  # By partition. The next checkpoint writes it.
@@ -329,9 +326,7 @@ class LogStore(_SharedOperations):
                 else:
                     reader.paused_until = 0.0  # No ready rows are left, so end the pause after a recovery.
                 return work._replace(ready=work.ready or len(reader.buffer) > 0, relays=1)
-        # This relay is not reading the log. The relay calls members() whenever the number of relays changes, so
-        # report 0 relays to make it check who owns the partitions.
-        return work._replace(relays=0)
+        return work._replace(needs_rebalance=True)  # This relay is not reading the log, so it may lack a partition.
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
         """Turn the parked deliveries whose retry time or scheduled time has come into ready rows.
@@ -404,14 +399,7 @@ class LogStore(_SharedOperations):
         was_recovering = self._is_recovering
         if self._recover_if_lost(fence):
             return None
-        reader = LogReader(
-            self._engine,
-            self._database,
-            fence,
-            wake=self.wake,
-            on_checkpoint=self._write_progress,
-            enqueue_all=not self._keep_sent,
-        )
+        reader = LogReader(self._engine, self._database, fence, wake=self.wake, on_checkpoint=self._write_progress)
         if was_recovering:
             reader.paused_until = time.monotonic() + _PAUSE_AFTER_RECOVERY
         self._must_catch_up = any(partition.crashes for partition in self._claimed.values())
