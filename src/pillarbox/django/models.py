@@ -75,7 +75,7 @@ class DeadLetter(_ReadOnlyModel):
     """
 
     id = models.BigIntegerField(primary_key=True)
-    state = models.CharField(max_length=9)
+    state = models.CharField(max_length=16)
     attempts = models.SmallIntegerField()
     error = models.TextField()
     error_at = models.DateTimeField()
@@ -96,7 +96,7 @@ class HeldKey(_ReadOnlyModel):
     id = models.BigIntegerField(primary_key=True, db_column="head_id")
     key_hash = models.BigIntegerField()
     destination = models.CharField(max_length=255)
-    mode = models.CharField(max_length=9)
+    mode = models.CharField(max_length=16)
     since = models.DateTimeField()
     due_at = models.DateTimeField(null=True)
     reason = models.TextField()
@@ -116,7 +116,7 @@ class ParkedEvent(_ReadOnlyModel):
     source = models.CharField(max_length=255)
     event_type = models.CharField(max_length=255, null=True)
     message_key = models.TextField()
-    state = models.CharField(max_length=9)
+    state = models.CharField(max_length=16)
     attempts = models.SmallIntegerField()
     error = models.TextField()
     parked_at = models.DateTimeField()
