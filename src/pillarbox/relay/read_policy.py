@@ -10,7 +10,7 @@ from typing import Final
 
 from pillarbox.config.relay import RelaySettings
 from pillarbox.relay.batch import Batch
-from pillarbox.relay.outages import BrokerOutage
+from pillarbox.relay.broker_outage import BrokerOutage
 from pillarbox.relay.reader import BatchReader
 from pillarbox.relay.sender import Sender
 from pillarbox.relay.store import TransactionLog

@@ -12,8 +12,8 @@ from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.logs import get_logger
+from pillarbox.relay.broker_outage import BrokerOutage
 from pillarbox.relay.health import NOT_LIVE_AFTER, LivenessTracker, RelayStats
-from pillarbox.relay.outages import BrokerOutage
 
 log = get_logger("pillarbox.relay")
 

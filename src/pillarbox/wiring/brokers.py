@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from pillarbox.brokers.database.connection import SCHEME, bind, has_separate_database, is_database_broker, locate
 from pillarbox.brokers.publishing import Publisher
@@ -35,7 +35,7 @@ def create_publisher(config: Config) -> Publisher:
     if problem:
         fix = "Pass a broker URL, or a fully configured instance of a subclass of pillarbox.brokers.Publisher."
         raise ConfigError(f"The publisher {type(publisher).__name__} {problem}.", fix=fix)
-    return publisher
+    return cast("Publisher", publisher)
 
 
 def _make_publisher(url: str, timeout: float, options: Mapping[str, Any] | None) -> Publisher:

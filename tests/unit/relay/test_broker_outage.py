@@ -4,7 +4,7 @@ import pytest
 
 from pillarbox.brokers import Unavailable
 from pillarbox.relay import RelaySettings, RelayStats
-from pillarbox.relay.outages import BrokerOutage
+from pillarbox.relay.broker_outage import BrokerOutage
 from pillarbox.relay.retries import Decision
 
 FAILED, CONFIRMED = Decision(broker_outage=Unavailable("connection refused")), Decision(broker_answered=True)
