@@ -26,9 +26,7 @@ def create_publisher(config: Config) -> Publisher:
     if isinstance(setting, BrokerWithOptions):
         options, setting = setting.options, setting.url
     broker = bind(_import_broker(setting), partial(resolve_database, config), config.table_prefix)
-    publisher: Publisher = (
-        _make_publisher(broker, config.relay.broker_timeout, options) if isinstance(broker, str) else broker
-    )
+    publisher = _make_publisher(broker, config.relay.broker_timeout, options) if isinstance(broker, str) else broker
     problem = _find_publisher_problem(publisher)
     if not problem and options and publisher is broker:
         problem = "is an object, but options can only be used with a broker URL"
