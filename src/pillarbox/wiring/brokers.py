@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from pillarbox.brokers.database.connection import SCHEME, bind, has_separate_database, is_database_broker, locate
 from pillarbox.brokers.publishing import Publisher
@@ -26,16 +26,14 @@ def create_publisher(config: Config) -> Publisher:
     if isinstance(setting, BrokerWithOptions):
         options, setting = setting.options, setting.url
     broker = bind(_import_broker(setting), partial(resolve_database, config), config.table_prefix)
-    publisher: Publisher = (
-        _make_publisher(broker, config.relay.broker_timeout, options) if isinstance(broker, str) else broker
-    )
+    publisher = _make_publisher(broker, config.relay.broker_timeout, options) if isinstance(broker, str) else broker
     problem = _find_publisher_problem(publisher)
     if not problem and options and publisher is broker:
         problem = "is an object, but options can only be used with a broker URL"
     if problem:
         fix = "Pass a broker URL, or a fully configured instance of a subclass of pillarbox.brokers.Publisher."
         raise ConfigError(f"The publisher {type(publisher).__name__} {problem}.", fix=fix)
-    return publisher
+    return cast("Publisher", publisher)
 
 
 def _make_publisher(url: str, timeout: float, options: Mapping[str, Any] | None) -> Publisher:
