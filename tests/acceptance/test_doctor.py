@@ -31,8 +31,15 @@ def test_failures_are_printed_last_with_evidence_fix_and_reason(inline: Inline, 
     result = inline.run("doctor", env=shop.env)
     assert result.code == 1
     assert all(f" {check.name}: " in result.out for check in CHECKS)
-    assert re.search(r"FAIL .*\n +found  no relay is running\n +fix  pillarbox relay\n +why  \w", result.out)
+    assert re.search(r"FAIL .*\n +found  No relay is running\n +fix  pillarbox relay\n +why  \w", result.out)
     assert result.out.rindex("unknown  ") < result.out.index("FAIL")
+
+
+def test_relay_that_a_scheduler_starts_is_not_reported_as_missing(inline: Inline, sqlite_url: str) -> None:
+    shop = Shop.create(sqlite_url, "database")
+    assert inline.run("relay", "--until-empty", "--interval", "1h", env=shop.env).code == 0
+    result = inline.run("doctor", "--only", "relays", "--only", "leases", "--json", env=shop.env)
+    assert verdicts(result.json) == {"relays": "pass", "leases": "pass"}
 
 
 @pytest.mark.parametrize(("name", "value"), [("JITTER", "false"), ("BASE", "60"), ("MAX_ATTEMPTS", "30000")])

@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final, Literal, TypeVar, TypeVarTuple, cast
 
-from sqlalchemy import Connection, Engine, exc
+from sqlalchemy import URL, Connection, Engine, exc
 
 from pillarbox.brokers.registry import load_component, scheme_of
 from pillarbox.config import Config
@@ -38,6 +38,7 @@ from pillarbox.errors import (
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.webhooks import is_webhook
 from pillarbox.ops.sql.facts import read_mode
+from pillarbox.ops.status import Monitor, Status, name_inbox_part
 from pillarbox.wiring.brokers import resolve_consumer_broker
 
 T = TypeVar("T")
@@ -68,8 +69,7 @@ class Options:
             not checked.
         prometheus: The URL of a Prometheus server. By default, metrics and alerts are not checked.
         lab_report: The output directory of `pillarbox lab run`. By default, fault tests are not checked.
-        slow_threshold: Warn if a transaction has been open, or an event has waited, for this many seconds.
-            Defaults to 5.
+        slow_threshold: Warn if a transaction has been open for this many seconds. Defaults to 5.
         timeout: The time limit for the whole run, in seconds. No more requests are sent after that. Defaults to 60.
 
     Raises:
@@ -160,7 +160,7 @@ class Database:
         self.dialect = engine.dialect.name.replace("mariadb", "mysql")
         self.table_name = naming_of(engine).name
         self.quote = engine.dialect.identifier_preparer.quote
-        self._engine = engine.execution_options(**{BEGIN_OPTION: "DEFERRED"})  # On SQLite, take no write lock.
+        self.engine = engine.execution_options(**{BEGIN_OPTION: "DEFERRED"})  # On SQLite, take no write lock.
         self._error_types = (exc.SQLAlchemyError, DatabaseError, OSError, engine.dialect.loaded_dbapi.Error)
         self._failures = failures
         self._schema_checked = False
@@ -176,19 +176,28 @@ class Database:
                 return function(connection, *args)
         except self._error_types as driver_error:
             error = translate_error(driver_error, self.url)
-        # grant_statement() queries account_name(). To avoid recursion, do not call it when account_name() has failed.
-        if isinstance(error, AccessDeniedError) and function is not server.account_name:
-            fix = self.grant_statement(privilege) if privilege else self._select_grants()
-            raise CannotCheckError(error.message, fix)
-        if isinstance(error, TablesMissingError) and self.part == "inbox":  # Consumers usually have their own database.
-            raise CannotCheckError(error.message, INBOX_OPTION_FIX)
-        raise self._failures.record(error)
+        # explain() may query account_name(). To avoid recursion, do not call it when account_name() has failed.
+        raise self._failures.record(error) if function is server.account_name else self.explain(error, privilege)
 
-    def query_tables(self, function: Callable[[Connection, *Args], T], *args: *Args) -> T:
-        """Run a query that reads Pillarbox's tables, after verifying their schema version."""
+    def explain(self, error: PillarboxError, privilege: str = "") -> CannotCheckError:
+        """Return the exception that ends the current check after a query has failed."""
+        if isinstance(error, AccessDeniedError):
+            fix = self.grant_statement(privilege) if privilege else self._select_grants()
+            return CannotCheckError(error.message, fix)
+        if isinstance(error, TablesMissingError) and self.part == "inbox":  # Consumers usually have their own database.
+            return CannotCheckError(error.message, INBOX_OPTION_FIX)
+        return self._failures.record(error)
+
+    def require_tables(self) -> None:
+        """End the current check unless Pillarbox's tables are readable and have this release's schema version."""
+        self._failures.raise_if_unavailable_or_timed_out(self.url)
         if not self._schema_checked:
             self.query(check_schema, self.part)
             self._schema_checked = True
+
+    def query_tables(self, function: Callable[[Connection, *Args], T], *args: *Args) -> T:
+        """Run a query that reads Pillarbox's tables, after verifying their schema version."""
+        self.require_tables()
         return self.query(function, *args)
 
     def query_sessions(self, function: Callable[[Connection], T]) -> T:
@@ -233,7 +242,7 @@ class Database:
     def _connect(self) -> Connection:
         try:
             require_sqlite_file(self.url)
-            return self._engine.connect()
+            return self.engine.connect()
         except self._error_types as error:
             raise self._failures.record_unavailable(self.url, translate_error(error, self.url)) from error
 
@@ -249,6 +258,7 @@ class CheckContext:
         self.outbox = outbox
         self.inbox = inbox
         self.failures = failures
+        self._statuses: dict[URL, Status] = {}  # by the URL of the database whose inbox they include
         self._broker_url = resolve_consumer_broker(config) if config.broker else None
         self._scheme = scheme_of(self._broker_url) if isinstance(self._broker_url, str) else ""
         if self._scheme:  # Fail early if the scheme is unknown or the broker's client is not installed.
@@ -285,6 +295,32 @@ class CheckContext:
         """Skip the current check if a Debezium connector publishes the outbox."""
         if self.outbox.query_tables(read_mode) not in {modes.POLLING, *modes.RELAY_READS_LOG}:
             raise NotApplicableError("a connector publishes this outbox instead of a relay")
+
+    def read_status(self, *parts: str) -> Status:
+        """Return the status of `pillarbox status`. End the check if one of these parts could not be read.
+
+        The parts are the keys of `Facts.read_errors`. The broker is not asked, because no check needs the lag.
+        """
+        return self._read_status(self.outbox, parts)
+
+    def read_inbox_status(self) -> Status:
+        """Like `read_status`, for the findings about the consumers' database."""
+        is_separate = self.inbox.url != self.outbox.url
+        return self._read_status(self.inbox, [name_inbox_part(self.inbox.engine) if is_separate else "inbox"])
+
+    def _read_status(self, database: Database, parts: Sequence[str]) -> Status:
+        database.require_tables()
+        if database.url not in self._statuses:
+            self.outbox.require_tables()
+            try:
+                self._statuses[database.url] = Monitor(self.outbox.engine, [database.engine]).status()
+            except DatabaseError as error:
+                raise self.outbox.explain(error) from error
+        status = self._statuses[database.url]
+        for part in parts:
+            if part in status.facts.read_errors:
+                raise database.explain(status.facts.read_errors[part])
+        return status
 
     def require_consumers(self) -> dict[str, float]:
         """Return the age of each consumer's newest inbox record, in seconds. End the check if the inbox is empty."""

@@ -183,7 +183,7 @@ class Monitor:
         readers = {"inbox": outbox_reader}
         for engine in self._inboxes:
             if engine.url != self._engine.url:
-                name, reader = f"inbox {mask_database_url(engine.url)}", _PartialReader(engine, outbox_reader.errors)
+                name, reader = name_inbox_part(engine), _PartialReader(engine, outbox_reader.errors)
                 reader.read(name, lambda connection: check_schema(connection, "inbox"), None)
                 if name not in reader.errors:
                     readers[name] = reader
@@ -225,6 +225,11 @@ class Monitor:
             forced_prune=any(inboxes[database](has_forced_prune) for database in {beat.database for beat in latest}),
         )
         return add_missed_events(facts, partial(outbox_reader.read, "sample of events", default=None), inboxes)
+
+
+def name_inbox_part(engine: Engine) -> str:
+    """Return the key in `Facts.read_errors` for an inbox that is not in the outbox's database."""
+    return f"inbox {mask_database_url(engine.url)}"
 
 
 class _PartialReader:

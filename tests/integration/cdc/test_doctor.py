@@ -18,7 +18,7 @@ def test_doctor_checks_the_log_reader_its_backlog_and_its_ranges(harness: CdcHar
         doctor.apply_fix(doctor.assert_verdict("privileges", "fail", roles={"writer": name}))
         with create_engine(url, poolclass=NullPool).begin() as connection:
             doctor.add(connection, 3)
-    doctor.assert_verdict("backlog", "warn", slow_threshold=0.001)
+    doctor.assert_verdict("backlog", "warn", "3 events affected")
     doctor.assert_verdict("relays", "fail")
     with harness.relay().started():
         wait_until(lambda: harness.states() == {"SENT": 3})

@@ -1,6 +1,7 @@
 """Doctor checks detect problems in a real database, and the SQL that they suggest fixes those problems."""
 
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import pytest
 from sqlalchemy import Connection, create_engine, text
@@ -9,6 +10,7 @@ from pillarbox import Consumer, Event, Received, relay_for
 from pillarbox.config import Config
 from pillarbox.config.models import RetentionConfig
 from pillarbox.doctor import Options, Verdict, examine
+from pillarbox.inbox import parking
 from pillarbox.inbox.deduplication_sql import insert_record
 from tests.acceptance.shop import Shop
 from tests.integration.doctor.harness import OTHERS, DoctorHarness, evidence_text, on, on_servers
@@ -120,11 +122,11 @@ def test_operational_problems_are_detected(doctor: DoctorHarness) -> None:
     doctor.settings["retention"] = RetentionConfig(by_relay=True)
     shop = Shop(doctor.url, "")
     doctor.assert_verdict("inbox-in-use", "unknown")
+    doctor.assert_verdict("backlog", "unknown", "no events are waiting")
     doctor.order(1, 2)
-    doctor.assert_verdict("backlog", "unknown", slow_threshold=600)
-    doctor.assert_verdict("backlog", "warn", "has waited", slow_threshold=0.001)
+    doctor.assert_verdict("backlog", "warn", "No relay is running: 2 events affected")
     doctor.assert_verdict("relays", "fail")
-    doctor.assert_verdict("leases", "fail", "0 of 16")
+    doctor.assert_verdict("leases", "fail", "No relay is running")
     shop.send_all()
     with doctor.engine.begin() as connection:
         insert_record(connection, "stock", "one")
@@ -147,7 +149,20 @@ def test_operational_problems_are_detected(doctor: DoctorHarness) -> None:
     shop.dead_letter_all()
     doctor.assert_verdict("dead-letters", "warn", "1 dead letter")
     doctor.execute("UPDATE outbox_partition SET crashes = 3 WHERE partition_no = 7")
-    doctor.assert_verdict("leases", "fail", "in a row in partition 7")
+    doctor.assert_verdict("leases", "fail", "crashed 3 times in a row")
+
+
+@on("sqlite")
+def test_dead_letter_in_a_separate_inbox_is_reported_without_its_error(doctor: DoctorHarness, tmp_path: Path) -> None:
+    inbox = DoctorHarness(f"sqlite:///{tmp_path / 'inbox.db'}")
+    doctor.assert_verdict("parked-events", "pass", inbox=inbox.url)
+    failure = parking.Failure("KeyError: s3cret", 1, None)
+    with inbox.engine.begin() as connection:
+        parking.park(connection, "stock", [parking.NewEvent(1, "e-1", "orders", "0/0", "k", {}, b"{}", failure)])
+    inbox.engine.dispose()
+    doctor.assert_verdict("parked-events", "pass")
+    result = doctor.assert_verdict("parked-events", "warn", "'stock' has 1 dead letter", inbox=inbox.url)
+    assert "s3cret" not in repr(result)
 
 
 @on("sqlite", "postgres", "mysql")
@@ -225,10 +240,9 @@ def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(doctor: D
 
 @on_servers
 def test_locked_table_affects_only_the_checks_that_read_it(doctor: DoctorHarness) -> None:
-    doctor.settings["retention"] = RetentionConfig(by_relay=True)
     with doctor.engine.connect() as connection:
         connection.execute(text(f"LOCK TABLE outbox_relay {'' if doctor.postgres else 'WRITE'}"))
-        report = examine(Config(**doctor.settings), Options(only=["relays", "pruning"]))
+        report = examine(Config(**doctor.settings), Options(only=["relays", "unique-event-id"]))
         connection.invalidate()
-    assert [result.verdict for result in report.results] == ["unknown", "pass"]
+    assert [result.verdict for result in report.results] == ["pass", "unknown"]
     assert [error.code for error in report.errors] == ["PB-031"]

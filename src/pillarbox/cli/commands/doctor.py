@@ -64,9 +64,7 @@ def doctor(
     lab_report: Annotated[Path | None, option("--lab-report DIR", "The directory of your last `lab run`.")] = None,
     slow_threshold: Annotated[
         float,
-        option(
-            "--slow-threshold SECONDS", "Warn about transactions and events older than this.", callback=positive_seconds
-        ),
+        option("--slow-threshold SECONDS", "Warn about transactions older than this.", callback=positive_seconds),
     ] = 5.0,
     timeout: Annotated[
         float, option("--timeout SECONDS", "Stop sending requests after this long.", callback=positive_seconds)

@@ -2,6 +2,8 @@
 
 A check is a generator that takes a `CheckContext` and yields `Evidence`. To add a check, decorate it with `@check`,
 list it in `runner.CHECKS`, and name it at the end of `docs/operations/doctor.md`.
+
+The checks examine the setup. For the present state, they report the findings of `pillarbox status` (`list_findings`).
 """
 
 from __future__ import annotations
@@ -11,6 +13,8 @@ from dataclasses import dataclass
 
 from pillarbox.doctor.context import CheckContext
 from pillarbox.doctor.report import Evidence, Verdict
+from pillarbox.ops.facts import Finding
+from pillarbox.ops.status import Status
 
 CheckFunction = Callable[[CheckContext], Iterator[Evidence]]
 
@@ -28,6 +32,11 @@ class Check:
 def check(*, title: str, why: str) -> Callable[[CheckFunction], Check]:
     """Declare a check. Its name is the function's name, with hyphens in place of underscores."""
     return lambda function: Check(function.__name__.replace("_", "-"), title, why, function)
+
+
+def list_findings(status: Status, *causes: str) -> list[Finding]:
+    """Return the findings with these causes. Report only their titles, because their evidence can quote payloads."""
+    return [finding for finding in status.findings if finding.cause in causes]
 
 
 def passed(text: str) -> Evidence:

@@ -5,18 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from pillarbox.doctor.checks import built_in, check, failed, passed, warned
+from pillarbox.doctor.checks import built_in, check, failed, list_findings, passed, warned
 from pillarbox.doctor.context import CheckContext
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import tables
 from pillarbox.i18n import gettext
-from pillarbox.ops.effects import in_doubt
-from pillarbox.ops.sql import parked_health
-from pillarbox.wording import age, counted
+from pillarbox.wording import age
 
 _INBOX_KEY: Final = ("consumer", "event_id")
 _MAX_IDLE_SECONDS: Final = 86_400
-_EFFECT_GRACE_SECONDS: Final = 300  # Newer calls are ignored, because they may still be running or waiting for a retry.
+_PARKED_CAUSES: Final = ("consumer-failing", "consumer-parked-limit", "consumer-dead-letters", "consumer-retries")
 
 
 @check(
@@ -75,14 +73,12 @@ def duplicate_detection(_context: CheckContext) -> Iterator[Evidence]:
     why=gettext("A consumer stores a failed event in its database, so the broker shows no lag for it."),
 )
 def parked_events(context: CheckContext) -> Iterator[Evidence]:
-    """Count each consumer's dead letters, and its events that wait for a retry."""
-    summaries = context.inbox.query_tables(parked_health.summarize, "")
-    for parked in (failing := [summary for summary in summaries if summary.count("RETRY", "DEAD")]):
-        dead, waiting = counted(parked.count("DEAD"), "dead letter"), parked.count("RETRY", "HELD")
-        text = f"the consumer {parked.consumer} has {dead} and {counted(waiting, 'other parked event')}"
-        yield warned(text, "pillarbox status")
-    if not failing:
-        yield passed("no event is a dead letter or waits for a retry")
+    """Report the consumers' dead letters and retries that `pillarbox status` finds."""
+    findings = list_findings(context.read_inbox_status(), *_PARKED_CAUSES)
+    for finding in findings:
+        yield warned(finding.title, "pillarbox status")
+    if not findings:
+        yield passed("no event is a dead letter or keeps failing")
 
 
 @check(
@@ -90,13 +86,9 @@ def parked_events(context: CheckContext) -> Iterator[Evidence]:
     why=gettext("A rollback cannot undo a payment or an email. If the response was lost, an operator must check it."),
 )
 def external_effects(context: CheckContext) -> Iterator[Evidence]:
-    """Look for calls whose outcome has been unknown for five minutes. Only calls made through `Effects` are found."""
-    effects = context.inbox.query_tables(
-        lambda connection: in_doubt(connection, older_than=_EFFECT_GRACE_SECONDS, limit=tables.SAMPLE_SIZE)
-    )
-    if not effects:
-        yield passed(f"no call has had an unknown outcome for more than {age(_EFFECT_GRACE_SECONDS)}")
-        return
-    calls = f"{'at least ' if len(effects) == tables.SAMPLE_SIZE else ''}{counted(len(effects), 'call')}"
-    text = f"{calls} with an unknown outcome; the oldest is {effects[0].step!r} of {effects[0].consumer}"
-    yield warned(text, "pillarbox effects list")
+    """Report the effects in doubt that `pillarbox status` finds. It sees only calls made through `Effects`."""
+    findings = list_findings(context.read_inbox_status(), "effects-in-doubt")
+    for finding in findings:
+        yield warned(finding.title, "pillarbox effects list")
+    if not findings:
+        yield passed("no call has an unknown outcome")

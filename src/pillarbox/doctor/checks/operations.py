@@ -8,27 +8,26 @@ import time
 from collections.abc import Iterator
 from http.client import HTTPException
 from pathlib import Path
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar, get_args
 from urllib.parse import urlencode
 
 import msgspec
 
 from pillarbox.brokers.url import open_url
 from pillarbox.db import modes
-from pillarbox.db.backlog import oldest_age
-from pillarbox.doctor.checks import check, passed, unknown, warned
+from pillarbox.doctor.checks import check, list_findings, passed, unknown, warned
 from pillarbox.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckContext
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import tables
 from pillarbox.errors import ConfigError, PrometheusUnavailableError
 from pillarbox.i18n import gettext
-from pillarbox.ops.diagnose.retention import PRUNING_GRACE_SECONDS
-from pillarbox.ops.sql.facts import read_mode
-from pillarbox.ops.sql.retention import read_retention
+from pillarbox.ops.diagnose import CAUSES_THAT_STOP_RELAYS
+from pillarbox.relay.store import OutageCause
 from pillarbox.wording import age, counted
 
 T = TypeVar("T")
 
+_BACKLOG_CAUSES: Final = ("backlog", "retries", "held-keys", *CAUSES_THAT_STOP_RELAYS, *get_args(OutageCause))
 _MAX_FIRST_ROW_ID: Final = 100  # Rollbacks also use up row IDs, so a few missing IDs do not show that a pruner ran.
 _MAX_LAB_RUN_AGE_SECONDS: Final = 90 * 86_400
 _MAX_RESPONSE_BYTES: Final = 32 * 1024 * 1024
@@ -61,15 +60,17 @@ DEAD_LETTER_ALERT: Final = ExpectedAlert(
     why=gettext("A stalled outbox causes no error in the application. Only the age of its events reveals the problem."),
 )
 def backlog(context: CheckContext) -> Iterator[Evidence]:
-    """Compare the age of the oldest waiting event with --slow-threshold. With --prometheus, also look for an alert."""
-    outbox = context.outbox
-    if outbox.query_tables(read_mode) not in (modes.POLLING, modes.LOG, modes.LEAVING):
+    """Report why `pillarbox status` finds events waiting. With --prometheus, also look for an alert."""
+    status = context.read_status("mode", "relays", "partitions", "backlog", "holds", "dead letters")
+    if status.facts.mode == modes.DEBEZIUM:
         yield unknown("the backlog is in the transaction log and cannot be read from a table", "pillarbox status")
-    elif (oldest_seconds := outbox.query_tables(oldest_age, len(outbox.query_tables(tables.partitions)))) is None:
+    elif findings := [finding for finding in list_findings(status, *_BACKLOG_CAUSES) if finding.events]:
+        for finding in findings:
+            yield warned(f"{finding.title}: {counted(finding.events or 0, 'event')} affected", "pillarbox status")
+    elif status.oldest_age is None:
         yield passed("no events are waiting")
     else:
-        text = f"the oldest event has waited for {age(oldest_seconds)}"
-        yield passed(text) if oldest_seconds < context.options.slow_threshold else warned(text, "pillarbox status")
+        yield passed(f"the oldest event has waited for {age(status.oldest_age)}")
     yield _check_alert(context, BACKLOG_ALERT)
 
 
@@ -78,11 +79,11 @@ def backlog(context: CheckContext) -> Iterator[Evidence]:
     why=gettext("A dead letter stays unpublished, and blocks its key, until an operator replays or discards it."),
 )
 def dead_letters(context: CheckContext) -> Iterator[Evidence]:
-    """Count the dead letters. With --prometheus, also look for an alert on them."""
-    if count := context.outbox.query_tables(tables.count_dead_letters):
-        text = f"{'at least ' if count == tables.SAMPLE_SIZE else ''}{counted(count, 'dead letter')}"
-        yield warned(text, "pillarbox dead-letters list")
-    else:
+    """Report the dead letters that `pillarbox status` finds. With --prometheus, also look for an alert on them."""
+    findings = list_findings(context.read_status("dead letters"), "dead-letters")
+    for finding in findings:
+        yield warned(finding.title, "pillarbox dead-letters list")
+    if not findings:
         yield passed("there are no dead letters")
     yield _check_alert(context, DEAD_LETTER_ALERT)
 
@@ -92,21 +93,20 @@ def dead_letters(context: CheckContext) -> Iterator[Evidence]:
     why=gettext("Without pruning, the outbox grows until the disk is full."),
 )
 def pruning(context: CheckContext) -> Iterator[Evidence]:
-    """Compare the age of the oldest published event with `retention.keep` plus two days.
+    """Report the table growth that `pillarbox status` finds, and otherwise look for a pruner.
 
     If `retention.by_relay` is turned off, the result is unknown until the outbox's first events have been deleted.
     """
     context.skip_without_relays()
-    retention, keep = context.outbox.query_tables(read_retention), context.config.retention.keep
-    if retention.oldest_age is None:
+    status = context.read_status("retention")
+    if status.facts.retention is None or status.facts.retention.oldest_age is None:
         text = "no published event can be pruned yet (the newest event is always kept)"
     else:
-        text = f"the oldest published event is {age(retention.oldest_age)} old, and retention.keep is {age(keep)}"
+        text = f"the oldest published event is {age(status.facts.retention.oldest_age)} old"
     fix = "pillarbox prune  # on a schedule, or let the relays prune (retention.by_relay)"
-    if retention.error:
-        yield warned(f"the relay cannot prune: {retention.error}", "pillarbox runbook table-growth")
-    elif retention.oldest_age is not None and retention.oldest_age > keep + PRUNING_GRACE_SECONDS:
-        yield warned(text, fix)
+    if findings := list_findings(status, "table-growth"):
+        for finding in findings:
+            yield warned(finding.title, "pillarbox status")
     elif context.config.retention.by_relay:
         yield passed(f"retention.by_relay is set; {text}")
     elif (first_id := context.outbox.query_tables(tables.lowest_row_id)) > _MAX_FIRST_ROW_ID:

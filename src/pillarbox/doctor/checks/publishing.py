@@ -13,11 +13,12 @@ from typing import Final
 
 from pillarbox.db import inspection
 from pillarbox.db.schema import outbox_parked, outbox_ready
-from pillarbox.doctor.checks import built_in, check, failed, passed, warned
+from pillarbox.doctor.checks import built_in, check, failed, list_findings, passed, unknown, warned
 from pillarbox.doctor.context import CannotCheckError, CheckContext, Database
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import server, tables
 from pillarbox.i18n import gettext
+from pillarbox.ops.status import Status
 from pillarbox.wording import age, counted
 
 _FENCED_TABLES: Final = ("outbox_partition", "outbox_ready", "outbox_parked", "outbox_hold", "outbox_receipt")
@@ -118,14 +119,28 @@ def relays(context: CheckContext) -> Iterator[Evidence]:
     """
     context.skip_without_relays()
     outbox = context.outbox
-    if running := outbox.query_tables(tables.running_relays):
-        yield passed(f"{counted(len(running), 'relay')} running: {', '.join(sorted(running)[:5])}")
+    status = context.read_status("mode", "relays", "partitions")
+    if missing := _check_missing_relays(status):
+        yield missing
     else:
-        yield failed("no relay is running", "pillarbox relay")
+        running = sorted(relay.relay_id for relay in status.facts.active_relays())
+        yield passed(f"{counted(len(running), 'relay')} running: {', '.join(running[:5])}")
     if outbox.dialect == "postgresql":
         for name in outbox.query_tables(server.other_publications):
             drop = f"ALTER PUBLICATION {name} DROP TABLE {outbox.table_name('outbox_event')};"
             yield warned(f"the publication {name} also includes the events", f"{drop} -- if its reader publishes them")
+
+
+def _check_missing_relays(status: Status) -> Evidence | None:
+    """Rate the absence of relays. Return None if a relay is running."""
+    for finding in list_findings(status, "no-relay"):
+        if not finding.subject:  # A finding with a subject is about the outboxes in other schemas.
+            return failed(finding.title, "pillarbox relay")
+    if status.facts.active_relays():
+        return None
+    if status.facts.is_between_runs():
+        return passed("a scheduler starts the relay, and its next run is not overdue")
+    return unknown("no relay is registered, but a lock on the outbox may be the cause", "pillarbox status")
 
 
 @check(
@@ -133,20 +148,22 @@ def relays(context: CheckContext) -> Iterator[Evidence]:
     why=gettext("If no relay owns a partition, its events are not published, and no error is raised."),
 )
 def leases(context: CheckContext) -> Iterator[Evidence]:
-    """Look for partitions without a valid lease, and for repeated crashes in one partition."""
+    """Count the partitions that have a lease, and report the stalls and crash loops that `pillarbox status` finds."""
     context.skip_without_relays()
-    partitions = context.outbox.query_tables(tables.partitions)
-    leased = sum(partition.leased for partition in partitions)
+    status = context.read_status("mode", "relays", "partitions")
+    partitions = status.facts.partitions
+    leased = sum(bool(partition.owner) for partition in partitions)
     text = f"{leased} of {counted(len(partitions), 'partition')} have a valid lease"
-    if not leased:
-        yield failed(text, "pillarbox relay" if partitions else "pillarbox init")
+    if not partitions:
+        yield failed(text, "pillarbox init")
+    elif missing := _check_missing_relays(status):
+        yield missing
     elif leased < len(partitions):
         yield warned(text, "pillarbox status  # rebalancing takes a second or two")
     else:
         yield passed(text)
-    if crashing_partitions := [str(partition.number) for partition in partitions if partition.crashes > 1]:
-        text = f"relays have crashed several times in a row in partition {', '.join(crashing_partitions)}"
-        yield warned(text, "pillarbox status")
+    for finding in list_findings(status, "relay-stalled", "crash-loop"):
+        yield warned(finding.title, "pillarbox status")
 
 
 @check(

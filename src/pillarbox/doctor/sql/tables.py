@@ -157,12 +157,6 @@ def lowest_row_id(connection: Connection) -> int:
     return int(connection.scalar(text("SELECT MIN(id) FROM outbox_event")) or 0)
 
 
-def count_dead_letters(connection: Connection) -> int:
-    """Count the dead letters, up to `SAMPLE_SIZE`."""
-    sample = f"SELECT id FROM outbox_parked WHERE state = 'DEAD' LIMIT {SAMPLE_SIZE}"
-    return int(connection.scalar(text(f"SELECT COUNT(*) FROM ({sample}) d")))
-
-
 def max_writer_clock_skew(connection: Connection) -> float:
     """Sample the newest events. Return how far the application's clock was ahead of the database's at most.
 
@@ -171,27 +165,6 @@ def max_writer_clock_skew(connection: Connection) -> float:
     newest = f"SELECT occurred_at, recorded_at FROM outbox_event ORDER BY id DESC LIMIT {SAMPLE_SIZE}"
     skew = f"{clock.age(connection, 'recorded_at')} - {clock.age(connection, 'occurred_at')}"
     return float(connection.scalar(text(f"SELECT MAX({skew}) FROM ({newest}) e")) or 0.0)
-
-
-def running_relays(connection: Connection) -> list[str]:
-    """Return the IDs of the relays whose registration has not expired."""
-    sql = f"SELECT relay_id FROM outbox_relay WHERE {clock.is_leased(connection, 'alive_until')} LIMIT {SAMPLE_SIZE}"
-    return [*connection.scalars(text(sql))]
-
-
-class Partition(NamedTuple):
-    """A partition, whether a relay holds a valid lease on it, and the number of consecutive crashes of its owners."""
-
-    number: int
-    leased: bool
-    crashes: int
-
-
-def partitions(connection: Connection) -> list[Partition]:
-    """Return all partitions, ordered by number."""
-    is_leased = clock.is_leased(connection, "leased_until")
-    sql = f"SELECT partition_no, owner <> '' AND {is_leased}, crashes FROM outbox_partition"
-    return sorted(Partition(number, bool(leased), crashes) for number, leased, crashes in connection.execute(text(sql)))
 
 
 def newest_inbox_record_ages(connection: Connection) -> dict[str, float]:

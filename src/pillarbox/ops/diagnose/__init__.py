@@ -59,7 +59,7 @@ CAUSES: Final = (
 MANUALLY_CLOSED_CAUSES: Final = ("database-rewound", "log-incomplete", "broker-changed", "consumer-missed-events")
 """Causes that an operator closes manually, because the database cannot always show that they are resolved."""
 
-_CAUSES_THAT_STOP_RELAYS: Final = {
+CAUSES_THAT_STOP_RELAYS: Final = {
     *("lock", "crash-loop", "broker-unavailable", "access-denied", "relay-stalled", "no-relay"),
     *("log-lost", "log-unreadable", "wrong-broker"),
 }
@@ -69,7 +69,7 @@ _MAX_ACK_AGE_SECONDS: Final = 4 * 3600.0
 def diagnose(facts: Facts) -> list[Finding]:
     """Return all findings, the most severe first. The list is empty if the outbox is healthy."""
     findings = [finding for rule in RULES for finding in rule(facts)]
-    if not any(finding.cause in _CAUSES_THAT_STOP_RELAYS for finding in findings):
+    if not any(finding.cause in CAUSES_THAT_STOP_RELAYS for finding in findings):
         findings += relays.check_backlog(facts)
     # The next rule reports "no-relay" for outboxes in other schemas. Such a finding must not suppress this outbox's
     # backlog check, so the rule is not in RULES.
