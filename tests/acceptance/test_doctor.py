@@ -37,7 +37,7 @@ def test_failures_are_printed_last_with_evidence_fix_and_reason(inline: Inline, 
 
 def test_relay_that_a_scheduler_starts_is_not_reported_as_missing(inline: Inline, sqlite_url: str) -> None:
     shop = Shop.create(sqlite_url, "database")
-    assert inline.run("relay", "--until-empty", "--interval", "1h", env=shop.env).code == 0
+    assert inline.run("relay", "--until-empty", "--interval", "3600", env=shop.env).code == 0
     result = inline.run("doctor", "--only", "relays", "--only", "leases", "--json", env=shop.env)
     assert verdicts(result.json) == {"relays": "pass", "leases": "pass"}
 

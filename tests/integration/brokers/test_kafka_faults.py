@@ -149,6 +149,7 @@ def test_unauthorized_topic_is_rejected_without_affecting_other_topics(
     assert isinstance(outcomes[1], Rejected)
     assert outcomes[1].destination_wide
     assert "not authorized" in outcomes[1].reason
+    assert outcomes[1].cause == "access-denied"
 
 
 def test_invalid_topic_name_is_rejected_permanently(broker: KafkaBroker, open_kafka: OpenKafka) -> None:

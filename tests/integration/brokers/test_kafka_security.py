@@ -163,6 +163,7 @@ def test_visible_but_unwritable_topic_is_rejected_without_affecting_others(broke
     assert isinstance(outcomes[1], Rejected)
     assert outcomes[1].destination_wide
     assert "authoriz" in outcomes[1].reason.lower()
+    assert outcomes[1].cause == "access-denied"
     assert isinstance(outcomes[3], (Rejected, Withheld))
 
 
@@ -179,6 +180,7 @@ def test_publishing_recovers_once_the_user_is_granted_write_access(
             assert set(kinds(outcomes[1:])) <= {Unavailable, Unknown, Withheld}
             assert isinstance(outcomes[0], (Unavailable, Unknown))
             assert "Cluster authorization failed" in outcomes[0].reason
+            assert outcomes[0].cause == "access-denied"
             assert not getattr(outcomes[0], "destination_healthy", False), "this must not count as an attempt"
         broker.allow_alice(destination.name)
         deadline = time.monotonic() + 20

@@ -283,6 +283,13 @@ def test_the_publisher_declares_queues_rejects_events_and_recovers_from_an_outag
         assert publisher.publish([task]) == [Confirmed()]
 
 
+def test_the_publisher_reports_a_rejected_password_as_access_denied(engine, rabbitmq_url):
+    url = make_url(rabbitmq_url).set(username="nobody", password="wrong").render_as_string(hide_password=False)
+    with application(engine, url) as app, closing(CeleryPublisher(app)) as publisher:
+        (outcome,) = publisher.publish([message_of(*capture_events(app.tasks["describe"].s(1))[1][0])])
+    assert outcome.cause == "access-denied"
+
+
 def test_the_publisher_names_an_unreachable_broker(app):
     with pytest.raises(errors.BrokerUnavailableError, match=r"127\.0\.0\.1:1"):
         CeleryPublisher(app).open()

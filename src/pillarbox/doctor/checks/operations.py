@@ -104,9 +104,9 @@ def pruning(context: CheckContext) -> Iterator[Evidence]:
     else:
         text = f"the oldest published event is {age(status.facts.retention.oldest_age)} old"
     fix = "pillarbox prune  # on a schedule, or let the relays prune (retention.by_relay)"
-    if findings := list_findings(status, "table-growth"):
-        for finding in findings:
-            yield warned(finding.title, "pillarbox status")
+    # A finding with a subject is about an inbox.
+    if growth := next((finding for finding in list_findings(status, "table-growth") if not finding.subject), None):
+        yield warned(growth.title, "pillarbox status")
     elif context.config.retention.by_relay:
         yield passed(f"retention.by_relay is set; {text}")
     elif (first_id := context.outbox.query_tables(tables.lowest_row_id)) > _MAX_FIRST_ROW_ID:
