@@ -1,7 +1,7 @@
 """`pillarbox debezium`: manage a Debezium connector on Kafka Connect, which publishes the outbox instead of a relay.
 
-The connector does not record what it has published. `debezium settle` does that later: it looks for the events in
-Kafka, and writes a receipt (a row of `outbox_receipt`) for each event that it finds.
+The connector does not record what it has published. `debezium confirm` does that later: it looks for the events in
+Kafka, and writes a receipt for each event that it finds.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def print_config(
     """Print the connector configuration, with secrets masked."""
     from pillarbox.cdc.debezium.manager import identify_connector
     from pillarbox.cdc.debezium.settings import connector_settings, mask_settings
-    from pillarbox.wiring.brokers import broker_url
+    from pillarbox.wiring.brokers import require_broker_url
     from pillarbox.wiring.databases import open_checked_engine
 
     options, config = _connector_options(no_tuning, no_plugin, overrides), context.settings()
@@ -76,7 +76,7 @@ def print_config(
         event_table, name = identify_connector(connection, name)
     data = {
         "name": name,
-        "config": mask_settings(connector_settings(name, event_table, engine.url, broker_url(config), options)),
+        "config": mask_settings(connector_settings(name, event_table, engine.url, require_broker_url(config), options)),
     }
     return Result(data, json.dumps(data, indent=2).splitlines)
 
@@ -98,11 +98,11 @@ def register(
 
     Afterwards, relays stay idle, and `Outbox.add` writes only the event row.
     """
-    from pillarbox.wiring.brokers import broker_url
+    from pillarbox.wiring.brokers import require_broker_url
 
     options, config = _connector_options(no_tuning, no_plugin, overrides), context.settings()
     with _open_manager(context, connect, name) as manager:
-        manager.register(broker_url(config), options, snapshot=snapshot, webhooks=config.webhooks)
+        manager.register(require_broker_url(config), options, snapshot=snapshot, webhooks=config.webhooks)
     message = f"The connector {manager.name} is running. Running applications switch to it within a minute."
     return Result({"name": manager.name}, lambda: message)
 
@@ -119,8 +119,8 @@ def show_status(context: CommandContext, connect: ConnectUrl, name: Name = None)
         "state": f"{state.connector}, task {state.task or 'missing'}, on {state.worker}" if state else "not registered",
         "outbox mode": status.mode,
         "offset": status.offset and json.dumps(status.offset),
-        "bytes of log needed": status.log.lost or status.log.behind,
-        "ids not settled": status.unsettled,  # Roughly how many events are not yet recorded as published.
+        "bytes of log needed": status.log.lost or status.log.unread_bytes,
+        "ids not confirmed": status.unconfirmed,  # Roughly how many events are not yet recorded as published.
     }
     return Result(asdict(status), lambda: table((), rows.items()))
 
@@ -139,9 +139,9 @@ def check(context: CommandContext, connect: ConnectUrl, name: Name = None) -> Re
     return Result({"problems": [*map(asdict, problems)]}, lambda: lines or "No problems found.", code)
 
 
-@app.command("settle")
+@app.command("confirm")
 @command(*OUTBOX_OPTIONS, "broker")
-def settle(
+def confirm(
     context: CommandContext,
     connect: ConnectUrl,
     timeout: Annotated[
@@ -153,8 +153,8 @@ def settle(
     Only events with a receipt can be pruned. The exit code is 1 if an event is missing from Kafka.
     """
     with _open_manager(context, connect) as manager, closing(_open_topic_reader(context)) as reader:
-        settled = manager.settle(reader, timeout)
-    return Result({"settled": settled}, lambda: f"Settled {counted(settled, 'event')}.")
+        confirmed = manager.confirm(reader, timeout)
+    return Result({"confirmed": confirmed}, lambda: f"Confirmed {counted(confirmed, 'event')}.")
 
 
 @app.command("remove")
@@ -186,9 +186,9 @@ def _open_manager(context: CommandContext, url: str, name: str | None = None) ->
 def _open_topic_reader(context: CommandContext) -> TopicReader:
     from pillarbox.brokers.registry import load_topic_reader_factory
     from pillarbox.cdc.debezium.settings import bootstrap_servers
-    from pillarbox.wiring.brokers import broker_url
+    from pillarbox.wiring.brokers import require_broker_url
 
-    url = broker_url(context.settings())
+    url = require_broker_url(context.settings())
     bootstrap_servers(url)  # Called only for its check: it raises an error unless the broker is Kafka.
     reader_factory = load_topic_reader_factory(url)
     assert reader_factory is not None

@@ -1,7 +1,7 @@
 """`pillarbox reconcile` and `pillarbox requeue`: find lost or duplicated events, and publish lost events again.
 
-A receipt is the outbox's record that the broker confirmed an event. A business row is a row in the application's own
-tables. A report is "balanced" if nothing is wrong, and its "gaps" are the systems that could not be checked.
+A business row is a row in the application's own tables. A report is "balanced" if nothing is wrong, and its "gaps" are
+the systems that could not be checked.
 """
 
 from __future__ import annotations
@@ -128,7 +128,8 @@ def reconcile(
     # Outboxes on one broker may share topics and consumers. They are checked together, so that each is read only once.
     groups: dict[object, list[str]] = {}
     for name, config in selected.items():
-        groups.setdefault((name,) if config.broker == "database" else config.broker, []).append(name)
+        broker = config.broker if isinstance(config.broker, str) else id(config.broker)  # It may not be hashable.
+        groups.setdefault((name,) if broker == "database" else broker, []).append(name)
 
     def reconcile_group(names: list[str]) -> Result:
         file = Path(f"{out}.{names[0]}") if out and len(groups) > 1 else out
