@@ -157,6 +157,7 @@ def test_timeout_marks_the_destination_unhealthy_if_too_few_replicas_are_in_sync
     assert isinstance(starved, Unknown)
     assert not starved.destination_healthy
     assert "too few replicas" in starved.reason
+    assert (healthy.cause, starved.cause) == (None, "too-few-replicas")
 
 
 def test_cluster_is_checked_before_sending_after_an_outage() -> None:
