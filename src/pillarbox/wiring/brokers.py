@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from pillarbox.brokers.database.connection import SCHEME, bind, has_separate_database, is_database_broker, locate
+from pillarbox.brokers.publishing import Publisher
 from pillarbox.config.import_path import is_import_path
 from pillarbox.config.locations import BrokerWithOptions
 from pillarbox.errors import ConfigError
@@ -15,7 +17,6 @@ from pillarbox.wiring.databases import open_tables, resolve_database
 from pillarbox.wiring.settings import import_setting, require_setting
 
 if TYPE_CHECKING:
-    from pillarbox.brokers.publishing import Publisher
     from pillarbox.config import Config
 
 
@@ -25,33 +26,40 @@ def create_publisher(config: Config) -> Publisher:
     if isinstance(setting, BrokerWithOptions):
         options, setting = setting.options, setting.url
     broker = bind(_import_broker(setting), partial(resolve_database, config), config.table_prefix)
-    if not isinstance(broker, str):
-        if problem := _find_publisher_problem(broker) or (
-            options and "is an object, but options can only be used with a broker URL"
-        ):
-            fix = "Pass a broker URL, or a fully configured object that implements pillarbox.brokers.Publisher."
-            raise ConfigError(f"The publisher {type(broker).__name__} {problem}.", fix=fix)
-        return cast("Publisher", broker)
+    publisher: Publisher = (
+        _make_publisher(broker, config.relay.broker_timeout, options) if isinstance(broker, str) else broker
+    )
+    problem = _find_publisher_problem(publisher)
+    if not problem and options and publisher is broker:
+        problem = "is an object, but options can only be used with a broker URL"
+    if problem:
+        fix = "Pass a broker URL, or a fully configured instance of a subclass of pillarbox.brokers.Publisher."
+        raise ConfigError(f"The publisher {type(publisher).__name__} {problem}.", fix=fix)
+    return publisher
+
+
+def _make_publisher(url: str, timeout: float, options: Mapping[str, Any] | None) -> Publisher:
     from pillarbox.brokers.registry import make_publisher
 
     try:
-        return make_publisher(broker, timeout=config.relay.broker_timeout, **options or {})
+        return make_publisher(url, timeout=timeout, **options or {})
     except TypeError as error:
         if not options:
             raise
         raise ConfigError(
-            f"The options {', '.join(options)} are not valid for {mask_whole_url(broker)}: {error}.",
+            f"The options {', '.join(options)} are not valid for {mask_whole_url(url)}: {error}.",
             fix="Remove them. Settings for the Kafka client belong in options={'config': {...}}.",
         ) from error
 
 
 def _find_publisher_problem(publisher: object) -> str:
     """Describe why an object is not a publisher, or return an empty string if it is one."""
-    missing = [name for name in ("capabilities", "open", "publish", "close") if not hasattr(publisher, name)]
-    if missing:
-        return f"has no {', '.join(missing)}"
+    if not isinstance(publisher, Publisher):
+        return "does not inherit from pillarbox.brokers.Publisher"
+    if not hasattr(publisher, "capabilities"):
+        return "has no capabilities"
     try:
-        signature_of(cast("Publisher", publisher).publish).bind([], ())
+        signature_of(publisher.publish).bind([], ())
     except TypeError:
         return "has a publish method that does not take (messages, unordered=())"
     return ""

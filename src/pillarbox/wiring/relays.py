@@ -76,7 +76,7 @@ def relay_for(
     Args:
         database: An ``Engine``, an ``AsyncEngine`` or a database URL. The relay asks an engine for its credentials on
             every new connection, so short-lived tokens keep working.
-        broker: A broker URL, ``"database"``, or your own implementation of `pillarbox.brokers.Publisher`.
+        broker: A broker URL, ``"database"``, or your own subclass of `pillarbox.brokers.Publisher`.
         settings: Defaults to ``RelaySettings()``.
         options: Additional arguments for the publisher, if ``broker`` is a URL. For example, Kafka takes client
             settings as ``{"config": {"oauth_cb": ...}}``. Defaults to none.
@@ -119,9 +119,9 @@ def _create_relay(config: Config, engine: Engine, publisher: Publisher, relay_id
     from pillarbox.brokers.database import maintenance
     from pillarbox.brokers.database.publisher import DatabasePublisher
     from pillarbox.brokers.greenlets import adapt_to_greenlets
-    from pillarbox.brokers.webhooks.routing import WebhookRouter, make_webhook_publisher
+    from pillarbox.brokers.webhooks.routing import route_webhooks
     from pillarbox.cdc.store import ModeSwitchingStore
-    from pillarbox.relay.loop import RelayLoop
+    from pillarbox.relay import Relay
     from pillarbox.relay.polling.watcher import CommitWatcher
     from pillarbox.retention.background import BackgroundPruner
     from pillarbox.schemas.registry import SchemaRegistry
@@ -138,19 +138,17 @@ def _create_relay(config: Config, engine: Engine, publisher: Publisher, relay_id
         lease=settings.lease,
         host=socket.gethostname(),
         version=__version__,
-        # With a retention period of 0, the relay deletes events right after sending them. If they must be archived, it
-        # leaves them to the pruner (the periodic cleanup), because only the pruner can archive.
-        keep_sent=pruning is None or pruning.keep.sent > 0 or pruning.archive is not None,
     )
     prefix, prune_broker = naming_of(engine).prefix, None
-    event_publisher = getattr(publisher, "event_publisher", publisher)  # A Celery publisher can have a second broker.
-    if isinstance(event_publisher, DatabasePublisher):
+    if isinstance(event_publisher := publisher.event_publisher, DatabasePublisher):
         event_publisher.detect_restores(bind("database", lambda: database, prefix), store.relay_id)
         prune_broker = partial(maintenance.prune, event_publisher.url)
     publisher = adapt_to_greenlets(publisher, engine.driver)
-    relay = RelayLoop(
+    create_engine = partial(relay_engine, database, pool_size=1, timeouts=Timeouts(lock=1), table_prefix=prefix)
+    pruner = None if pruning is None else BackgroundPruner(create_engine, pruning, store.relay_id, prune_broker)
+    return Relay(
         store,
-        WebhookRouter(publisher, make_webhook_publisher(config.webhooks, settings.broker_timeout)),
+        route_webhooks(publisher, config.webhooks, settings.broker_timeout),
         settings,
         journal=store.journal,
         transaction_log=store,
@@ -158,11 +156,8 @@ def _create_relay(config: Config, engine: Engine, publisher: Publisher, relay_id
         create_watcher=partial(CommitWatcher, engine, database=database),
         crash_detector=store.crash_detector,
         schema_registry=SchemaRegistry(config.schema_registry) if config.schema_registry else None,
+        run_pruner=pruner.running if pruner else None,
     )
-    if pruning is not None:
-        create_engine = partial(relay_engine, database, pool_size=1, timeouts=Timeouts(lock=1), table_prefix=prefix)
-        relay.prune_with(BackgroundPruner(create_engine, pruning, store.relay_id, prune_broker).running)
-    return relay
 
 
 def new_relay_id(name: str | None = None) -> str:
