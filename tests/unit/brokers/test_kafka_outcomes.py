@@ -120,13 +120,19 @@ def test_only_the_failed_messages_of_a_batch_are_rejected() -> None:
         (KafkaError.MSG_SIZE_TOO_LARGE, Rejected("", permanent=True)),
         (KafkaError.INVALID_RECORD, Rejected("", permanent=True)),
         (KafkaError.TOPIC_EXCEPTION, Rejected("", permanent=True)),
-        (KafkaError.TOPIC_AUTHORIZATION_FAILED, Rejected("", permanent=False, destination_wide=True)),
+        (
+            KafkaError.TOPIC_AUTHORIZATION_FAILED,
+            Rejected("", permanent=False, destination_wide=True, cause="access-denied"),
+        ),
         (KafkaError.INVALID_TIMESTAMP, Rejected("", permanent=False, destination_wide=True)),
-        (KafkaError.CLUSTER_AUTHORIZATION_FAILED, Unavailable("")),
-        (KafkaError.UNKNOWN_TOPIC_OR_PART, Rejected("", permanent=False, destination_wide=True)),
-        (KafkaError._UNKNOWN_TOPIC, Rejected("", permanent=False, destination_wide=True)),
-        (KafkaError.NOT_ENOUGH_REPLICAS, Unavailable("", broker_reachable=True)),
-        (KafkaError.LEADER_NOT_AVAILABLE, Unavailable("", broker_reachable=True)),
+        (KafkaError.CLUSTER_AUTHORIZATION_FAILED, Unavailable("", cause="access-denied")),
+        (
+            KafkaError.UNKNOWN_TOPIC_OR_PART,
+            Rejected("", permanent=False, destination_wide=True, cause="destination-missing"),
+        ),
+        (KafkaError._UNKNOWN_TOPIC, Rejected("", permanent=False, destination_wide=True, cause="destination-missing")),
+        (KafkaError.NOT_ENOUGH_REPLICAS, Unavailable("", broker_reachable=True, cause="too-few-replicas")),
+        (KafkaError.LEADER_NOT_AVAILABLE, Unavailable("", broker_reachable=True, cause="too-few-replicas")),
         (KafkaError._QUEUE_FULL, Unavailable("")),
         (KafkaError._MSG_TIMED_OUT, Unknown("", destination_healthy=True)),
         (KafkaError.REQUEST_TIMED_OUT, Unknown("", destination_healthy=True)),
@@ -135,7 +141,7 @@ def test_only_the_failed_messages_of_a_batch_are_rejected() -> None:
         (KafkaError._TRANSPORT, Unknown("", destination_healthy=False)),
         (KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER, Unknown("", destination_healthy=False)),
         (KafkaError._FATAL, Unknown("", destination_healthy=False)),
-        (KafkaError.NOT_ENOUGH_REPLICAS_AFTER_APPEND, Unknown("", destination_healthy=False)),
+        (KafkaError.NOT_ENOUGH_REPLICAS_AFTER_APPEND, Unknown("", destination_healthy=False, cause="too-few-replicas")),
         (KafkaError.UNKNOWN, Unknown("", destination_healthy=True)),
         (32_000, Unknown("", destination_healthy=True)),
     ],
@@ -157,6 +163,7 @@ def test_timeout_marks_the_destination_unhealthy_if_too_few_replicas_are_in_sync
     assert isinstance(starved, Unknown)
     assert not starved.destination_healthy
     assert "too few replicas" in starved.reason
+    assert (healthy.cause, starved.cause) == (None, "too-few-replicas")
 
 
 def test_cluster_is_checked_before_sending_after_an_outage() -> None:
