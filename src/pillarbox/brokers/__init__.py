@@ -1,8 +1,8 @@
 """Interfaces for publishing to and consuming from message brokers.
 
-To add a broker, implement `Publisher` (to send), `Source` (to receive) or both, describe them in a `BrokerAdapter`, and
-register the adapter in the ``pillarbox.brokers`` entry point group. The built-in brokers are the subpackages of this
-package, and they are registered in the same way.
+To add a broker, subclass `Publisher` (to send), implement `Source` (to receive), or do both. Describe them in a
+`BrokerAdapter`, and register the adapter in the ``pillarbox.brokers`` entry point group. The built-in brokers are the
+subpackages of this package, and they are registered in the same way.
 """
 
 from pillarbox.brokers.consuming import HistorySource, IncomingMessage, Source, StoredRecord, TopicReader
@@ -10,9 +10,7 @@ from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
     Confirmed,
-    IdentifiablePublisher,
     Outcome,
-    PipelinedPublisher,
     Publisher,
     PublisherCapabilities,
     Rejected,
@@ -30,11 +28,9 @@ __all__ = [
     "BrokerIdentity",
     "Confirmed",
     "HistorySource",
-    "IdentifiablePublisher",
     "IncomingMessage",
     "Message",
     "Outcome",
-    "PipelinedPublisher",
     "Publisher",
     "PublisherCapabilities",
     "Rejected",

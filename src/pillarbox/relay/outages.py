@@ -1,4 +1,4 @@
-"""Tracking outages of the broker (with a circuit breaker) and of single destinations.
+"""Tracking outages of single destinations. `broker_outage` tracks those of the whole broker.
 
 An outage never counts towards an event's retry limit. `failure_history` finds the failures that only look like one.
 A probe is a publish that tests whether the outage has ended.
@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final
 
 from pillarbox.events.message import Message
 
@@ -25,48 +24,6 @@ _MAX_PROBES_PER_SECOND: Final = 200
 """If many keys are blocked, probe delays grow to limit probes to about this rate and not slow other destinations."""
 
 _MAX_TRACKED_SCOPES: Final = 10_000
-
-
-@dataclass(slots=True)
-class CircuitBreaker:
-    """A circuit breaker for the broker. While it is open, one event is tried as a probe every ``interval`` seconds."""
-
-    interval: float = 1.0
-    _last_failure_at: float | None = None
-    _outage_started_at: float | None = None
-
-    @property
-    def is_open(self) -> bool:
-        """True from the first failure of an outage until a probe succeeds."""
-        return self._last_failure_at is not None
-
-    def permit(self, now: float) -> Literal["full", "probe", "wait"]:
-        """Return whether the relay may publish a full batch, a single probe, or nothing."""
-        if self._last_failure_at is None:
-            return "full"
-        return "probe" if now - self._last_failure_at >= self.interval else "wait"
-
-    def seconds_until_probe(self, now: float) -> float:
-        """Return the time until the next probe, or 0 if the relay may publish now."""
-        return 0.0 if self._last_failure_at is None else max(0.0, self._last_failure_at + self.interval - now)
-
-    def outage_duration(self, now: float) -> float:
-        """Return how long the current outage has lasted, or 0 if there is none."""
-        return 0.0 if self._outage_started_at is None else now - self._outage_started_at
-
-    def record_failure(self, now: float) -> bool:
-        """Record that the broker is unreachable. Return True if this opened the breaker."""
-        was_closed = self._last_failure_at is None
-        self._last_failure_at = now
-        if was_closed:
-            self._outage_started_at = now
-        return was_closed
-
-    def record_success(self) -> bool:
-        """Record that the broker has answered. Return True if this closed the breaker."""
-        was_open = self._last_failure_at is not None
-        self._last_failure_at = self._outage_started_at = None
-        return was_open
 
 
 def route_scope(message: Message) -> str:
