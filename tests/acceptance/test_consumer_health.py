@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from sqlalchemy import NullPool, create_engine
+from sqlalchemy import Connection, NullPool, create_engine
 
 from pillarbox import Consumer, Received
 from pillarbox.inbox import heartbeats
@@ -51,7 +51,7 @@ def consuming(pipeline: Pipeline, database: str, *, source: str = "", blocked: b
     released = threading.Event()
 
     @consumer.on("order.created")
-    def reserve(event: Received) -> None:
+    def reserve(event: Received, connection: Connection) -> None:
         released.wait(100 if blocked else 0)
 
     with consumer.start(0):

@@ -31,6 +31,26 @@ def hanging(request: pytest.FixtureRequest) -> Iterator[subprocess.Popen[str]]:
         process.kill()
 
 
+FORKING = """
+import multiprocessing, time
+from pillarbox.cli.signals import run_until_signaled
+
+def work():
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(5,))
+    child.start()
+    child.terminate()
+    child.join()
+    print(child.exitcode)
+
+run_until_signaled(work, lambda: None, 60)
+"""
+
+
+def test_a_process_that_the_work_forks_can_be_terminated() -> None:
+    result = subprocess.run([sys.executable, "-c", FORKING], capture_output=True, text=True, timeout=60, check=True)
+    assert int(result.stdout) == -signal.SIGTERM
+
+
 @pytest.mark.parametrize("hanging", [0.3], indirect=True)
 def test_process_exits_with_1_at_the_deadline(hanging: subprocess.Popen[str]) -> None:
     hanging.send_signal(signal.SIGTERM)

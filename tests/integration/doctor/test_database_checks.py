@@ -55,6 +55,24 @@ def test_inbox_record_committed_without_the_handlers_changes_is_detected(doctor:
         doctor.assert_verdict("inbox-transaction", verdict, **since)
 
 
+@on_servers
+def test_handlers_without_a_transaction_are_not_expected_to_commit_with_the_inbox(doctor: DoctorHarness) -> None:
+    since = doctor.binlog_options()
+    with doctor.engine.begin() as connection:
+        doctor.add(connection, 1)
+    consumer = Consumer("mailer", database=doctor.engine, broker="database", sources=["orders"])
+
+    @consumer.on("placed")
+    def send_email(event: Received) -> None: ...
+
+    with relay_for(doctor.engine, "database").started(), consumer.start() as running:
+        running.wait_until(lambda: running.stats.applied, timeout=60)
+    doctor.assert_verdict("inbox-transaction", "pass", "mailer run without a transaction", **since)
+    with doctor.engine.begin() as connection:
+        insert_record(connection, "careless", "one")
+    doctor.assert_verdict("inbox-transaction", "warn", **since)
+
+
 # MySQL's list of transactions stays stale while the relays of other tests keep reading it.
 @on("postgres", pytest.param("mysql", marks=pytest.mark.long), *OTHERS)
 def test_idle_transaction_is_reported_and_its_fix_ends_it(doctor: DoctorHarness) -> None:

@@ -17,7 +17,7 @@ from pillarbox.consumer.failure_handling import (
     WaitForDatabase,
 )
 from pillarbox.consumer.lifecycle import Flag
-from pillarbox.consumer.limits import Limits, choose_limits
+from pillarbox.consumer.limits import Limits, SharedLimit, choose_limits
 from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.consumer.scheduler import Claim, Job, Mode, Scheduler
 from pillarbox.consumer.work_queue import MAX_CLAIMS_AHEAD, STALL_SECONDS, WorkQueue
@@ -180,9 +180,9 @@ def test_retries_get_more_than_half_of_the_workers_only_if_no_new_event_waits(ne
 # Claims for handlers without a transaction
 
 
-def run_without_transaction(seconds: float, rounds: int) -> QueueHarness:
+def run_without_transaction(seconds: float, rounds: int, limits: Limits = Limits(2, 2)) -> QueueHarness:
     """Return a queue with two workers and a backlog, after some rounds in which each handler took ``seconds``."""
-    harness = QueueHarness(capacity=2_000, limits=Limits(2, 2), atomic=False)
+    harness = QueueHarness(capacity=2_000, limits=limits, atomic=False)
     harness.put(*[None] * 2_000)
     harness.store_writes()
     for _ in range(rounds):
@@ -200,13 +200,38 @@ def test_events_are_claimed_before_a_worker_is_free_only_while_handlers_are_quic
     assert (len(harness.queue.claims()), len(harness.take_all())) == (claims, 2)
 
 
-def test_claims_that_wait_behind_slow_handlers_are_released_for_other_processes() -> None:
+@pytest.mark.parametrize("parked_fraction", [0.0, 0.5])
+def test_claims_that_wait_behind_slow_handlers_are_released_for_other_processes(parked_fraction: float) -> None:
     harness = run_without_transaction(0.001, rounds=8)
+    harness.queue.parked_fraction = parked_fraction
     running = harness.take_all()
     harness.clock.advance(2 * STALL_SECONDS)
     harness.put()
     harness.store_writes()
     assert [*harness.queue.claims().values()] == [job.claim for job in running]
+
+
+def test_claims_are_released_if_slow_handlers_of_another_consumer_fill_the_shared_limit() -> None:
+    shared = SharedLimit(2)
+    harness = run_without_transaction(0.001, rounds=8, limits=Limits(2, 2, shared_others=shared))
+    assert shared.acquire(force=False)
+    (running,) = harness.take_all()
+    harness.clock.advance(2 * STALL_SECONDS)
+    harness.put()
+    harness.store_writes()
+    assert [*harness.queue.claims().values()] == [running.claim]
+
+
+def test_claims_ahead_are_released_when_handlers_become_slower_but_still_finish() -> None:
+    harness = run_without_transaction(0.001, rounds=8)
+    for _ in range(3):
+        running = harness.take_all()
+        harness.clock.advance(0.6 * STALL_SECONDS)
+        for job in running:
+            harness.queue.settle([(job, Succeeded())])
+        harness.put()
+        harness.store_writes()
+    assert len(harness.queue.claims()) == 2
 
 
 # Default limits
