@@ -163,3 +163,22 @@ def test_hold_is_deleted_instead_of_postponed_if_the_crashed_process_had_finishe
     key.expire(crashes=2)
     assert key.run(key.claim("b", delay=30)) == []
     assert key.read() == ([], [])
+
+
+@pytest.mark.parametrize("database", ["postgres"], indirect=True)
+def test_finishing_an_event_does_not_read_the_parked_events_of_another_key(database: Engine) -> None:
+    """If one key has nearly all parked events, the statistics suggest that any row matches any key."""
+    key, count = Key(database), 2_000
+    blocked = [NewEvent(KEY + 1, f"held-{number}", "orders", "", "other", {}, b"") for number in range(count)]
+    key.run(partial(parking.park, consumer=key.consumer, events=blocked))
+    key.run(lambda connection: connection.execute(text("ANALYZE inbox_parked")))
+    key.run(key.park("a"))
+    key.run(key.claim("first"))
+
+    def count_rows_read(connection: Connection) -> int:
+        sql = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relid = 'inbox_parked'::regclass"
+        before = connection.scalar(text(sql))
+        key.release("first", "a")(connection)
+        return int(connection.scalar(text(sql)) - before)
+
+    assert key.run(count_rows_read) < count / 100

@@ -24,6 +24,7 @@ class Exporter:
 
     def __init__(self, url: str) -> None:
         self.engine, self.released = create_engine(url), threading.Event()
+        self.broker = f"database+{url}"
         self.app = Pillarbox(self.engine, broker="database", run_consumers=True)
         self.app.install()
         consumer = self.app.consumer("exporter", sources=["jobs"], settings=ConsumerSettings(workers=2))
@@ -48,7 +49,8 @@ class Exporter:
                 return any(beat.report.handling_seconds > after_seconds for beat in heartbeats.read(connection))
 
         wait_until(is_running, 60)
-        return [*consumers.check_consumer_health(Monitor(self.engine, broker="database").status().facts)]
+        status = Monitor(self.engine, resolve_broker=lambda: self.broker).status()
+        return [*consumers.check_consumer_health(status.facts)]
 
 
 @pytest.fixture
