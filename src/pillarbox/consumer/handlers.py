@@ -205,13 +205,17 @@ class HandlerRegistry:
         self._modes[handler.event_type] = Mode(atomic, shares_batch=atomic or any(each.batched for each in handlers))
         self.all_atomic = all(mode.atomic for mode in self._modes.values())
 
+    @property
+    def any_atomic(self) -> bool:
+        return any(mode.atomic for mode in self._modes.values())
+
     def mode_of(self, incoming: IncomingMessage) -> Mode:
         """Return how a message's handlers run. This reads only the message's headers."""
         if self.all_atomic:
             return _ATOMIC
         event_type = incoming.headers.get(TYPE) or to_plain(incoming.headers).get(TYPE)
         if event_type is None:  # Its schema may still name a type, so choose a mode that suits every handler.
-            return Mode(any(mode.atomic for mode in self._modes.values()), shares_batch=False)
+            return Mode(self.any_atomic, shares_batch=False)
         return self._modes.get(event_type, _ATOMIC)
 
     def _update_session_class(self, handler: Handler) -> None:

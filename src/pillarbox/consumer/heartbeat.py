@@ -120,12 +120,18 @@ class _Sampler:
         first = minute - 60 * heartbeats.HISTORY_MINUTES
         self._minutes = {start: counts for start, counts in self._minutes.items() if first <= start <= minute}
 
+    def _find_longest(self, now: float, *, atomic_only: bool) -> heartbeats.RunningHandler | None:
+        for attempt, since in sorted(self._running_since.items(), key=lambda item: item[1]):
+            incoming = self._state.running[attempt]
+            if not atomic_only or self._runtime.handlers.mode_of(incoming).atomic:
+                return heartbeats.RunningHandler(sanitize_error(str(incoming))[:300], incoming.source, now - since)
+        return None
+
     def report(self, now: float, *, stopped: bool = False) -> heartbeats.Report:
         runtime, state = self._runtime, self._state
         (earlier, earlier_count), count = self._finished[0], runtime.stats.acknowledged
         self._finished.append((now, count))
-        attempt, since = min(self._running_since.items(), key=lambda item: item[1], default=(None, now))
-        incoming, wall_time = state.running.get(attempt), runtime.settings.clock.now()
+        longest, wall_time = self._find_longest(now, atomic_only=False), runtime.settings.clock.now()
         # An event may be old when it arrives, for example if it was scheduled or replayed. That time is not lag.
         lag = min(now - self._empty_at, max([0.0, *(event_age(message, wall_time) for message in state.buffered)]))
         is_connecting = state.seconds_since_poll is None and not stopped
@@ -134,6 +140,8 @@ class _Sampler:
             broker=runtime.instruments.broker_scheme,
             sources=runtime.sources,
             event_types=[*runtime.handlers],
+            all_atomic=runtime.handlers.all_atomic,
+            any_atomic=runtime.handlers.any_atomic,
             may_skip=_may_skip(runtime.failures),
             uptime=now - self._started_at,
             stopped=stopped and self._stop_flag.is_set(),  # Otherwise an exception ended the run, which is a crash.
@@ -148,9 +156,10 @@ class _Sampler:
             duplicates=runtime.stats.duplicates,
             buffered=len(state.buffered),
             lag=lag,
-            handling=sanitize_error(str(incoming or ""))[:300],
-            handling_source=incoming.source if incoming else "",
-            handling_seconds=now - since,
+            handling=longest.message if longest else "",
+            handling_source=longest.source if longest else "",
+            handling_seconds=longest.seconds if longest else 0.0,
+            time_limited=self._find_longest(now, atomic_only=runtime.settings.handler_timeout is None),
             handler_timeout=runtime.settings.handler_timeout,
             max_parked=runtime.failures.max_parked,
             max_parked_bytes=runtime.failures.max_parked_bytes,

@@ -19,11 +19,16 @@ DEFAULT_ASYNC_WORKERS: Final = 100
 
 
 class SharedLimit:
-    """A limit on the running handlers of all consumers that use one engine. It is thread-safe."""
+    """A limit on the running handlers of all consumers that use one engine. It is thread-safe.
+
+    Attributes:
+        released_at: The monotonic time at which a handler last finished.
+    """
 
     def __init__(self, size: int) -> None:
         self._lock = threading.Lock()
         self.free = size
+        self.released_at = 0.0
 
     def acquire(self, *, force: bool) -> bool:
         """Count a handler if the limit allows it, or in any case with ``force``."""
@@ -32,9 +37,10 @@ class SharedLimit:
             self.free -= acquired
             return acquired
 
-    def release(self) -> None:
+    def release(self, now: float) -> None:
         with self._lock:
             self.free += 1
+            self.released_at = now
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +110,13 @@ class Slots:
         shared = self._shared[atomic]
         return shared is None or shared.free > 0 or not self._busy[atomic]
 
+    def is_full_since(self, time: float) -> bool:
+        """Return whether no handler without a transaction can start, and no shared slot was freed after ``time``."""
+        if len(self) >= self._limits.workers:
+            return True
+        shared = self._limits.shared_others
+        return shared is not None and shared.released_at < time and not self.is_free(atomic=False)
+
     def acquire(self, *, atomic: bool) -> bool:
         shared = self._shared[atomic]
         if not self.is_free(atomic=atomic) or (shared and not shared.acquire(force=not self._busy[atomic])):
@@ -114,12 +127,13 @@ class Slots:
     def start_retry(self) -> None:
         self._retries += 1
 
-    def release(self, seconds: float, *, atomic: bool, is_retry: bool, new_events_wait: bool) -> None:
-        """Free a worker that was busy for ``seconds``."""
+    def release(self, started_at: float, now: float, *, atomic: bool, is_retry: bool, new_events_wait: bool) -> None:
+        """Free a worker that has been busy since ``started_at``."""
+        seconds = now - started_at
         self._busy[atomic] -= 1
         self._retries -= is_retry
         if shared := self._shared[atomic]:
-            shared.release()
+            shared.release(now)
         self.charge(seconds if is_retry else -seconds, new_events_wait=new_events_wait)
 
     def charge(self, retry_seconds: float, *, new_events_wait: bool) -> None:

@@ -199,6 +199,10 @@ class Scheduler:
             self._ready[queue.jobs[0].step].append(queue)
         return bool(self._ready[step])
 
+    def peek(self, now: float, step: Step) -> Job | None:
+        """Return the job that ``take`` would start first for this step, if any."""
+        return self._ready[step][0].jobs[0] if self.is_ready(now, step) else None
+
     def take(self, now: float, limit: int, step: Step = Step.APPLY_NEW) -> list[Job]:
         """Start up to ``limit`` jobs that may share a transaction, and return them in order of arrival."""
         if not self.is_ready(now, step):

@@ -192,7 +192,8 @@ class WorkQueue:
             now, first = self._clock.monotonic(), outcomes[0][0]
             was_full = self._free_slots(now) == 0
             self._slots.release(
-                now - first.started_at,
+                first.started_at,
+                now,
                 atomic=first.step is not Step.RUN_CLAIMED,
                 is_retry=_is_retry(first),
                 new_events_wait=self._new_events_wait(now),
@@ -393,6 +394,7 @@ class WorkQueue:
             self._notify_worker(now)
             if now - self._stall_checked_at >= STALL_SECONDS / 10 and self._may_start(now):
                 self._stall_checked_at = now
+                self._release_waiting_claims(now)
                 self._park_behind_slow_handlers(now)
             self._notify_parking_worker(now)
 
@@ -433,9 +435,9 @@ class WorkQueue:
         return not self.is_empty and self._clock.monotonic() - self._progress_at < STALL_SECONDS
 
     def buffered(self) -> list[IncomingMessage]:
-        """Return the messages that are fetched but not finished. Any thread may call this."""
+        """Return the messages that are fetched, but neither finished nor parked. Any thread may call this."""
         with self._lock:
-            return [job.incoming for job in self._scheduler if job.parked is None]
+            return [job.incoming for job in self._scheduler if job.claim is None]
 
     def find_problem(self) -> str:
         """Return the error for which a message is postponed, or an empty string. Any thread may call this."""
@@ -493,6 +495,15 @@ class WorkQueue:
         if job.needs_ack:
             self._finished.append(job.incoming)
 
+    def _release_waiting_claims(self, now: float) -> None:
+        """Leave claimed events to other processes, if the handlers turn out to be too slow to start them soon."""
+        while (job := self._scheduler.peek(now, Step.RUN_CLAIMED)) and job.claim:
+            is_surplus = now - job.claim.renewed_at > STALL_SECONDS and self._claims_below_limit(now) < 0
+            if not (is_surplus or self._is_stalled(now)):
+                break
+            self._scheduler.take(now, 1, Step.RUN_CLAIMED)
+            self._settle(job, Park(), now)
+
     def _park_behind_slow_handlers(self, now: float) -> None:
         """Park the events that wait behind slow handlers, if that lets other keys or other processes continue."""
         if self.parked_fraction >= MAX_FRACTION_FOR_SLOW_HANDLERS or self._is_writer_busy():
@@ -502,9 +513,6 @@ class WorkQueue:
                 if not self._slots.is_free(atomic=atomic):
                     unordered = self._scheduler.take_unordered(step, STATEMENT_BYTES)
                     self._writes += (Write([job], Park()) for job in unordered)
-        if self._is_stalled(now):
-            while jobs := self._scheduler.take(now, 1, Step.RUN_CLAIMED):
-                self._settle(jobs[0], Park(), now)  # Release a claim that was taken before a worker was free.
         is_full = self._scheduler.count_free_slots() <= self._min_slots_to_refill
         if not is_full or len(self._slots) >= self._limits.workers or self._new_events_wait(now):
             return
@@ -522,7 +530,7 @@ class WorkQueue:
                     self._claims[key_hash] = job.claim
 
     def _is_stalled(self, now: float) -> bool:
-        return len(self._slots) >= self._limits.workers and now - self._progress_at > STALL_SECONDS
+        return now - self._progress_at > STALL_SECONDS and self._slots.is_full_since(now - STALL_SECONDS)
 
     def _is_writer_busy(self) -> bool:
         return self._limits.single_writer and self._slots.transactions > 0
@@ -553,8 +561,10 @@ class WorkQueue:
         """Return how many more claims this process can start soon. Other processes can take the remaining holds."""
         if self._is_stalled(now) or not self._may_start(now):
             return 0
-        limit = self._limits.workers * self._batch + self._count_ahead(now)
-        return max(0, limit - len(self._claims) + self._releasing)
+        return max(0, self._claims_below_limit(now))
+
+    def _claims_below_limit(self, now: float) -> int:
+        return self._limits.workers * self._batch + self._count_ahead(now) - len(self._claims) + self._releasing
 
     def _count_ahead(self, now: float) -> int:
         while self._quick_runs and now - self._quick_runs[0] > QUICK_HANDLER_SECONDS:

@@ -30,28 +30,40 @@ class Minute(msgspec.Struct, frozen=True, array_like=True):
     failed: int
 
 
+class RunningHandler(msgspec.Struct, frozen=True):
+    """A description of a message, its topic or queue, and the seconds for which it has been in a handler."""
+
+    message: str
+    source: str
+    seconds: float
+
+
 class Report(msgspec.Struct, frozen=True):
     """What a consumer process reports about itself. Durations are in seconds.
 
     Attributes:
         broker: The scheme of the broker URL.
         event_types: The types that have a handler.
+        all_atomic: Whether all handlers run in a transaction. `any_atomic` says whether at least one does.
         may_skip: Whether the failure policy can acknowledge such an event without an inbox record or a dead letter.
         uptime: The time since the process started to consume.
         interval: The time between scheduled runs. Only the last report of a run that emptied its sources has it.
         problem: Why the process cannot consume, or an empty string. It has had a problem for `problem_seconds`.
         rate: The messages finished per second, over the last two intervals.
         retried: The failed attempts since the start. `duplicates` also counts from the start.
-        buffered: The messages that are fetched but not finished. The oldest has waited for at least `lag`.
+        buffered: The messages that are fetched, but neither finished nor parked. The oldest has waited for `lag`.
         since_applied: The time since the process last applied an event, or None if it has applied none.
         history: The minutes of the last hour in which a handler has finished.
         max_parked: The process stops fetching at this many parked events, or at `max_parked_bytes`.
         handling: Describes the message that has been in a handler for the longest time, `handling_seconds`.
+        time_limited: The longest-running handler that has a transaction or a timeout. Others may run for hours.
     """
 
     broker: str = ""
     sources: Sequence[str] = ()
     event_types: Sequence[str] = ()
+    all_atomic: bool = True
+    any_atomic: bool = True
     may_skip: bool = False
     uptime: float = 0.0
     stopped: bool = False
@@ -67,6 +79,7 @@ class Report(msgspec.Struct, frozen=True):
     handling: str = ""
     handling_source: str = ""
     handling_seconds: float = 0.0
+    time_limited: RunningHandler | None = None
     handler_timeout: float | None = None
     max_parked: int = 0
     max_parked_bytes: int = 0

@@ -438,11 +438,13 @@ def finish_events(connection: Connection, consumer: str, event_ids: Sequence[str
     if dialect_of(connection) is not POSTGRES or not event_ids:
         delete_events(connection, consumer, event_ids)
         return hashes
+    # ORDER BY forces the primary key. Without it, each hold scans all parked events if one key has most of them.
     sql = (
         "WITH deleted AS (DELETE FROM inbox_parked WHERE event_id = ANY(CAST(? AS varchar[])) AND consumer = ?"
         f" RETURNING event_id) DELETE FROM inbox_hold h WHERE {match_holds(connection, hashes)} AND"
         " (SELECT 1 FROM inbox_parked p WHERE p.key_hash = h.key_hash AND p.consumer = h.consumer"
-        " AND p.event_id NOT IN (SELECT event_id FROM deleted) LIMIT 1) IS NULL RETURNING key_hash"
+        " AND p.event_id NOT IN (SELECT event_id FROM deleted) ORDER BY p.key_position LIMIT 1) IS NULL"
+        " RETURNING key_hash"
     )
     return hashes.difference(execute(connection, sql, [*event_ids], consumer, consumer).scalars())
 

@@ -70,7 +70,8 @@ def test_handlers_without_a_transaction_are_not_expected_to_commit_with_the_inbo
     doctor.assert_verdict("inbox-transaction", "pass", "mailer run without a transaction", **since)
     with doctor.engine.begin() as connection:
         insert_record(connection, "careless", "one")
-    doctor.assert_verdict("inbox-transaction", "warn", **since)
+    result = doctor.assert_verdict("inbox-transaction", "warn", **since)
+    assert ("record of careless" if doctor.postgres else ", 1 wrote no other table") in evidence_text(result)
 
 
 # MySQL's list of transactions stays stale while the relays of other tests keep reading it.

@@ -8,7 +8,7 @@ import pytest
 
 from pillarbox.brokers import Subscription
 from pillarbox.dashboard.pipeline import build_pipeline
-from pillarbox.inbox.heartbeats import Heartbeat, Report
+from pillarbox.inbox.heartbeats import Heartbeat, Report, RunningHandler
 from pillarbox.ops.consumer_health import combine
 from pillarbox.ops.diagnose.consumers import check_consumer_health
 from pillarbox.ops.facts import Facts
@@ -28,7 +28,7 @@ def facts_of(heartbeats: list[Heartbeat], subscription: Subscription | None) -> 
     return Facts(datetime.now(UTC), consumers=combine(heartbeats, [subscription] if subscription else [], {"kafka"}))
 
 
-SLOW = {"handling": "event 1", "handling_source": "orders", "handling_seconds": 25.0}
+SLOW: dict[str, Any] = {"time_limited": RunningHandler("event 1", "orders", 25.0)}
 CASES = {
     "restart of the only instance": ([beat(15, stopped=True)], group(0, 40, 15), ""),
     "killed instance that the broker still lists": ([beat(40), beat()], group(2), ""),

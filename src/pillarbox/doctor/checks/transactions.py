@@ -16,6 +16,7 @@ from pillarbox.doctor.context import CannotCheckError, CheckContext, Database
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import commits, server, tables
 from pillarbox.i18n import gettext
+from pillarbox.inbox import heartbeats
 from pillarbox.outbox.outbox import MAX_EVENTS
 from pillarbox.wording import age, counted
 
@@ -70,14 +71,18 @@ def inbox_transaction(context: CheckContext) -> Iterator[Evidence]:
     """Check that the transactions of recent inbox records also wrote other rows.
 
     On PostgreSQL, one such transaction per consumer is enough to pass, so the check can miss a faulty handler.
-    It also warns about handlers that run without a transaction on purpose.
+    The heartbeats show which consumers have handlers that run without a transaction on purpose.
     """
     outbox, inbox = context.outbox, context.inbox
     fix = "def handler(event: Received, session: Session): ...  # write only through this session"
     if inbox.dialect == "sqlite":
         raise CannotCheckError(_NOT_ON_SQLITE)
-    consumers = context.require_consumers()
-    if inbox.dialect == "mysql":
+    consumers = [*context.require_consumers()]
+    reports = {beat.consumer: beat.report for beat in reversed(inbox.query_tables(heartbeats.read))}
+    for name in [name for name in consumers if name in reports and not reports[name].any_atomic]:
+        consumers.remove(name)
+        yield passed(f"the handlers of {name} run without a transaction, so they run at least once")
+    if inbox.dialect == "mysql" and consumers:
         # --binlog-from is a position on the outbox's server. Do not use it if the inbox is on another MySQL server.
         same_address = (inbox.url.host, inbox.url.port) == (outbox.url.host, outbox.url.port)
         other_server = outbox.dialect == "mysql" and not same_address
@@ -89,12 +94,12 @@ def inbox_transaction(context: CheckContext) -> Iterator[Evidence]:
         text = f"xmin shows that {atomic_count} of {sample} committed with other rows"
         if atomic_count:
             yield passed(text)
+        elif name in reports and not reports[name].all_atomic:
+            yield unknown(f"{text}; some of its handlers run without a transaction")
+        elif fully_scanned:
+            yield warned(text, fix)
         else:
-            yield (
-                warned(text, fix)
-                if fully_scanned
-                else unknown(f"{text}; some tables are too large or are not readable")
-            )
+            yield unknown(f"{text}; some tables are too large or are not readable")
 
 
 def _check_binlog(database: Database, table: str, start: str | None, fix: str) -> Iterator[Evidence]:
@@ -104,6 +109,9 @@ def _check_binlog(database: Database, table: str, start: str | None, fix: str) -
         yield failed(f"the table {name} is {engine}, which does not support transactions", alter)
     full_name = f"{database.url.database}.{database.table_name(table)}"
     inserts = [commit for commit in _read_binlog(database, start) if full_name in commit.inserted]
+    if table == "inbox_event":  # An event that ran without a transaction is recorded when its parked row is deleted.
+        parked = f"{database.url.database}.{database.table_name('inbox_parked')}"
+        inserts = [commit for commit in inserts if parked not in commit.written]
     if not inserts:
         raise CannotCheckError(
             f"the part of the binary log that was read has no insert into {full_name}",

@@ -225,11 +225,15 @@ def _check_blocked(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
 
 
 def _check_stuck(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
-    beat = consumer.busiest
-    if beat is None or (seconds := beat.report.handling_seconds) <= max(
-        GRACE_SECONDS, beat.report.handler_timeout or 0
-    ):
+    stuck = [
+        (handler.seconds, handler.message, beat)
+        for beat in consumer.running
+        if (handler := beat.report.time_limited) and handler.source == consumer.source
+        if handler.seconds > max(GRACE_SECONDS, beat.report.handler_timeout or 0)
+    ]
+    if not stuck:
         return None
+    seconds, message, beat = max(stuck, key=lambda item: item[0])
     return _build_finding(
         "handler-stuck",
         "critical" if seconds > CRITICAL_SECONDS else "warning",
@@ -238,7 +242,7 @@ def _check_stuck(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
             "Find out what the handler is waiting for, or restart that process. The event is then delivered again."
             " Set `handler_timeout` to interrupt such handlers, or to allow a longer time."
         ),
-        [f"{beat.instance} has been handling {beat.report.handling} for {age(seconds)}"],
+        [f"{beat.instance} has been handling {message} for {age(seconds)}"],
         seconds + beat.age,
         consumer,
         facts,

@@ -71,7 +71,8 @@ def check_handler_locks(facts: Facts) -> Iterator[Finding]:
     beats = [beat for consumer in facts.consumers for beat in consumer.running]
     for database, locks in facts.handler_blockers.items():
         # The server may hide the age of another user's transaction, so the handlers' waiting time counts too.
-        waited = max((beat.report.handling_seconds for beat in beats if beat.database == database), default=0.0)
+        handlers = (beat.report.time_limited for beat in beats if beat.database == database)
+        waited = max((handler.seconds for handler in handlers if handler), default=0.0)
         for lock in locks:
             if max(lock.seconds, waited) > GRACE_SECONDS:
                 yield Finding(
