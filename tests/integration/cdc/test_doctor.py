@@ -11,6 +11,7 @@ from tests.waiting import wait_until
 @pytest.mark.long
 def test_doctor_checks_the_log_reader_its_backlog_and_its_ranges(harness: CdcHarness) -> None:
     doctor = DoctorHarness(harness.url)
+    doctor.settings["retention"] = {"by_relay": False}
     since = doctor.binlog_options()
     doctor.order(1, 2)
     doctor.assert_verdict("atomic-writes", "pass", **since)
