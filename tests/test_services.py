@@ -43,6 +43,7 @@ def test_other_mysql_servers_have_the_expected_versions(
 
 
 @pytest.mark.parametrize("database_name", DATABASES, indirect=True)
+@pytest.mark.matrix("each_case_and_database")
 def test_only_the_newer_servers_skip_locked_rows(database_name: str, database_url: str) -> None:
     engine = create_engine(database_url)
     with engine.begin() as connection:
@@ -132,6 +133,7 @@ def test_a_killed_server_comes_back_with_what_was_committed(mysql57_url: str) ->
 
 
 @pytest.mark.fault
+@pytest.mark.long
 def test_a_killed_broker_is_gone_and_registers_again(kafka_admin: AdminClient) -> None:
     if "kafka" not in services.running():
         pytest.skip("the cluster was provided by the user, so the test must not kill it")

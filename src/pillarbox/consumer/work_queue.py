@@ -11,6 +11,7 @@ The queue's lock is never held while a handler runs or during network I/O.
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import Final, assert_never
@@ -52,6 +53,14 @@ POLL_SECONDS: Final = 1.0
 
 STALL_SECONDS: Final = 1.0
 """Workers count as stalled if all of them are busy and none has finished for this long."""
+
+QUICK_HANDLER_SECONDS: Final = 0.1
+MAX_CLAIMS_AHEAD: Final = 200
+"""Without a transaction, a worker would have to wait for a claim's commit between any two events.
+
+For each such handler that has succeeded within the last ``QUICK_HANDLER_SECONDS``, and took less than that, a process
+claims one more event, and buffers one more message, up to this number.
+"""
 
 MAX_FRACTION_FOR_SLOW_HANDLERS: Final = 0.25
 """Events that wait behind a slow handler are parked only while parked events use less than this part of the limits."""
@@ -127,7 +136,7 @@ class WorkQueue:
         self._batch = batch
         self._ack_batch = ack_batch
         self._mode_of = mode_of
-        self._min_slots_to_refill = scheduler.free_slots * REFILL_FRACTION
+        self._min_slots_to_refill = scheduler.count_free_slots() * REFILL_FRACTION
         self._lock = threading.Lock()
         self._wake_polling_thread = threading.Condition(self._lock)
         self._idle_workers: list[Wake] = []  # a stack, so that a light load keeps only one worker and its connection
@@ -137,6 +146,7 @@ class WorkQueue:
         self._writes: list[Write] = []
         self._claims: dict[int, Claim] = {}
         self._releasing = 0  # the number of claims that only wait for their release
+        self._quick_runs = deque[float](maxlen=MAX_CLAIMS_AHEAD)  # the times at which they ended
         self._claim_at = self._last_claim_at = self._stall_checked_at = 0.0
         self._is_parking = self._parking_worker_sleeps = False
         self._parking_worker_wakes_at = 0.0
@@ -213,6 +223,8 @@ class WorkQueue:
                 is_held = isinstance(step, Park) and step.failure is None
                 self._writes.append(Write([job], step, job.claim, due=now + HELD_WRITE_DELAY_SECONDS * is_held))
                 self._releasing += job.claim is not None
+                if isinstance(step, Succeeded) and now - job.started_at < QUICK_HANDLER_SECONDS:
+                    self._quick_runs.append(now)
             case WaitForDatabase(seconds):
                 self._stats.database_unavailable += 1
                 self._database_retry_at = now + seconds
@@ -283,7 +295,7 @@ class WorkQueue:
                 if write.running and write.running.claim:
                     self._acknowledge(write.running)
                     write.running.claim.is_lost = write not in claims
-                    write.running.set_claim(write.running.claim)
+                    self._scheduler.set_claim(write.running, write.running.claim)
                     write.running.claim.is_pending = False
                 if write.claim is not None:
                     del self._claims[write.claim.key_hash]
@@ -292,7 +304,7 @@ class WorkQueue:
                         write.jobs += self._scheduler.take_waiting(first.queue, max_size=0)
                 if claim := claims.get(write) if write.wants_claim else None:
                     self._acknowledge(first)
-                    first.set_claim(claim)
+                    self._scheduler.set_claim(first, claim)
                     self._claims[claim.key_hash] = claim
                     self._scheduler.requeue(first)
                 for job in write.jobs[1:] if claim else write.jobs:
@@ -490,7 +502,10 @@ class WorkQueue:
                 if not self._slots.is_free(atomic=atomic):
                     unordered = self._scheduler.take_unordered(step, STATEMENT_BYTES)
                     self._writes += (Write([job], Park()) for job in unordered)
-        is_full = self._scheduler.free_slots <= self._min_slots_to_refill
+        if self._is_stalled(now):
+            while jobs := self._scheduler.take(now, 1, Step.RUN_CLAIMED):
+                self._settle(jobs[0], Park(), now)  # Release a claim that was taken before a worker was free.
+        is_full = self._scheduler.count_free_slots() <= self._min_slots_to_refill
         if not is_full or len(self._slots) >= self._limits.workers or self._new_events_wait(now):
             return
         for job in self._running:
@@ -505,6 +520,9 @@ class WorkQueue:
                     self._writes.append(Write(jobs, Park(), running=None if job.claim else job))
                     job.claim = job.claim or Claim(key_hash, now, is_pending=True)
                     self._claims[key_hash] = job.claim
+
+    def _is_stalled(self, now: float) -> bool:
+        return len(self._slots) >= self._limits.workers and now - self._progress_at > STALL_SECONDS
 
     def _is_writer_busy(self) -> bool:
         return self._limits.single_writer and self._slots.transactions > 0
@@ -533,10 +551,15 @@ class WorkQueue:
 
     def _free_claims(self, now: float) -> int:
         """Return how many more claims this process can start soon. Other processes can take the remaining holds."""
-        is_stalled = len(self._slots) >= self._limits.workers and now - self._progress_at > STALL_SECONDS
-        if is_stalled or not self._may_start(now):
+        if self._is_stalled(now) or not self._may_start(now):
             return 0
-        return max(0, self._limits.workers * self._batch - len(self._claims) + self._releasing)
+        limit = self._limits.workers * self._batch + self._count_ahead(now)
+        return max(0, limit - len(self._claims) + self._releasing)
+
+    def _count_ahead(self, now: float) -> int:
+        while self._quick_runs and now - self._quick_runs[0] > QUICK_HANDLER_SECONDS:
+            self._quick_runs.popleft()
+        return len(self._quick_runs)
 
     def _free_retries(self, now: float) -> int:
         free = self._free_claims(now)
@@ -581,7 +604,9 @@ class WorkQueue:
             self._wake_polling_thread.notify()
 
     def _free_slots(self, now: float) -> int:
-        free = 0 if self._pause.is_set() or self.parked_fraction >= 1 else self._scheduler.free_slots
+        if self._pause.is_set() or self.parked_fraction >= 1:
+            return 0
+        free = self._scheduler.count_free_slots(extra=self._count_ahead(now))
         return 0 if free < self._min_slots_to_refill and self._new_events_wait(now) else free
 
 
