@@ -25,10 +25,10 @@ import msgspec
 from sqlalchemy import Connection
 
 from pillarbox.db.dialects import POSTGRES, dialect_of
-from pillarbox.db.raw_sql import chunked, chunked_by_weight, encode_json, execute, placeholders
+from pillarbox.db.raw_sql import chunked, chunked_by_weight, decode_json, encode_json, execute, placeholders
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_text
 from pillarbox.events.cloudevents import to_plain
-from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, TYPE
+from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, ORDERED, TYPE, read_header
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_records
 
@@ -499,6 +499,7 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
     """Apply an operator's action to at most 400 parked events, and record it in ``inbox_repair``.
 
     * ``"replay"`` gives a dead letter a new set of attempts. It keeps its position among the events of its key.
+      Events that had no handler return to their key's hold, in the order of ``event_ids``.
     * ``"retry"`` makes an event that waits for a retry due now. It keeps its count of attempts.
     * ``"release"`` moves a dead letter to a hold of its own, so that the later events of its key continue.
     * ``"discard"`` and ``"erase"`` delete an event in any state. They write its inbox record, so that a redelivery is a
@@ -527,6 +528,9 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
             _insert_holds(connection, consumer, {own_hash: (row.source, Schedule(None))})
             sql = f"UPDATE inbox_parked SET key_hash = {own_hash:d} WHERE {_ONE_EVENT}"
             execute(connection, sql, row.event_id, consumer)
+    if action == "replay":
+        by_id = {row.event_id: row for row in rows if row.cause == "no-handler" and row.key_hash >= UNORDERED}
+        _return_to_keys(connection, consumer, [by_id[event_id] for event_id in event_ids if event_id in by_id])
     if ids and action in ("discard", "erase"):
         insert_records(connection, consumer, ids)
         delete_events(connection, consumer, ids)
@@ -538,6 +542,25 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
     return ids
 
 
+def _return_to_keys(connection: Connection, consumer: str, rows: Sequence[Any]) -> None:
+    """Append events to the holds of their keys. In holds of their own, the events of a key would run concurrently."""
+    ordered = [
+        (row, hash_key(row.source, key))
+        for row in rows
+        if (key := decode_json(row.message_key)) is not None
+        and read_header(decode_json(row.headers), ORDERED) != "false"
+    ]
+    if not ordered:
+        return
+    holds = {key_hash: (row.source, Schedule()) for row, key_hash in ordered}
+    _insert_holds(connection, consumer, holds)
+    positions = _read_positions(connection, consumer, holds, "DESC")
+    for row, key_hash in ordered:
+        position = positions[key_hash] = positions.get(key_hash, 0) + 1
+        sql = f"UPDATE inbox_parked SET key_hash = {key_hash:d}, key_position = {position:d} WHERE {_ONE_EVENT}"
+        execute(connection, sql, row.event_id, consumer)
+
+
 def _lock_events(
     connection: Connection, consumer: str, event_ids: Sequence[str]
 ) -> tuple[dict[int, Hold], Sequence[Any]]:
@@ -545,7 +568,7 @@ def _lock_events(
     if not event_ids:
         return {}, []
     sql = (
-        "SELECT key_hash, event_id, source, state, attempts, error FROM inbox_parked"
+        "SELECT key_hash, event_id, source, state, attempts, error, cause, message_key, headers FROM inbox_parked"
         f" WHERE event_id IN ({placeholders(event_ids)}) AND consumer = ? LIMIT {len(event_ids)}"
     )
     holds: dict[int, Hold] = {}

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import Connection, create_engine
 
-from pillarbox import ConsumerSettings, Event, Pillarbox, Received
+from pillarbox import ConsumerSettings, Event, Pillarbox, Received, relay_for
 from pillarbox.inbox import heartbeats
 from pillarbox.ops import subscriptions
 from pillarbox.ops.diagnose import consumers
@@ -25,15 +25,15 @@ class Exporter:
     def __init__(self, url: str) -> None:
         self.engine, self.released = create_engine(url), threading.Event()
         self.broker = f"database+{url}"
-        self.app = Pillarbox(self.engine, broker="database", run_consumers=True)
+        self.app = Pillarbox(self.engine, broker="database")
         self.app.install()
-        consumer = self.app.consumer("exporter", sources=["jobs"], settings=ConsumerSettings(workers=2))
+        self.consumer = self.app.consumer("exporter", sources=["jobs"], settings=ConsumerSettings(workers=2))
 
-        @consumer.on("export")
+        @self.consumer.on("export")
         def export(event: Received) -> None:
             self.released.wait(FOREVER)
 
-        @consumer.on("update")
+        @self.consumer.on("update")
         def update(event: Received, connection: Connection) -> None:
             self.released.wait(FOREVER)
 
@@ -48,7 +48,7 @@ class Exporter:
             with self.engine.connect() as connection:
                 return any(beat.report.handling_seconds > after_seconds for beat in heartbeats.read(connection))
 
-        wait_until(is_running, 60)
+        wait_until(is_running, 30)
         status = Monitor(self.engine, resolve_broker=lambda: self.broker).status()
         return [*consumers.check_consumer_health(status.facts)]
 
@@ -59,7 +59,7 @@ def exporter(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Exp
     monkeypatch.setattr(subscriptions, "CACHE_SECONDS", 0.0)
     monkeypatch.setattr(consumers, "GRACE_SECONDS", GRACE_SECONDS)
     exporter = Exporter(database_url)
-    with exporter.app.running():
+    with relay_for(exporter.engine, "database").started(), exporter.consumer.start():
         yield exporter
         exporter.released.set()
     exporter.engine.dispose()
