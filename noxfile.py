@@ -34,7 +34,7 @@ def lowest(session: nox.Session) -> None:
     run_tests(
         session,
         # These import FastStream or RocketMQ: see requirements/lowest-excludes.in.
-        f"--deselect={doctests}[pillarbox.faststream]",
+        f"--deselect={doctests}[pillarbox.frameworks.faststream]",
         f"--deselect={doctests}[pillarbox_lab.clients.rocketmq]",
         "--ignore=tests/docs/test_public_api.py",
         "--ignore=tests/integration/frameworks/test_faststream.py",

@@ -20,11 +20,11 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.brokers.webhooks.routing import route_webhooks
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.models import WebhookConfig
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.memory_limit import reduced_garbage_collection
+from pillarbox.process.memory_limit import reduced_garbage_collection
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.polling.watcher import CommitWatcher
+from pillarbox.relay.wakeup.watcher import CommitWatcher
 
 RELAY_ID: Final = "bench"
 

@@ -15,7 +15,7 @@ from bench.topic_rate import WARM_UP_TYPE
 from pillarbox.cdc.debezium.connect import ConnectClient
 from pillarbox.cdc.debezium.manager import ConnectorManager
 from pillarbox.cdc.debezium.settings import NO_LOCK, ConnectorOptions
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.schema import outbox_event
 from tests.kafka_connect import delete_topics_of
 

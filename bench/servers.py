@@ -19,7 +19,7 @@ from sqlalchemy import create_engine
 
 from pillarbox.brokers.database.topics import Topics
 from pillarbox.cdc.switching import use_log
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from tests import servers
 

@@ -27,7 +27,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from pika.exceptions import AMQPError
 from sqlalchemy import URL, make_url
 
-from pillarbox.db.private_pymysql import build_connection_class
+from pillarbox.db.drivers.private_pymysql import build_connection_class
 from services import mosquitto
 
 ENV_FILE = Path(__file__).resolve().parent.parent / ".services" / "env"

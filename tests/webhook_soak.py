@@ -6,9 +6,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from pillarbox import faultpoints
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.inbox import WebhookReceiver
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 from pillarbox_lab.processes.child import LabConnection, Task
 from pillarbox_lab.soak.handlers import apply_event
 

@@ -21,7 +21,7 @@ from sqlalchemy import Connection, Engine, create_engine, make_url, text
 
 from bench import machine
 from bench.servers import DATABASES, find_server, fresh_database
-from pillarbox.db.engines import sqlite_engine
+from pillarbox.db.connections.engines import sqlite_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.event import Event
 from pillarbox.events.partitions import hash_of, partition_of

@@ -22,7 +22,7 @@ from bench import machine
 from bench.servers import NoServerError, describe_servers, find_server
 from pillarbox import Inbox, Outbox
 from pillarbox.cdc.switching import use_log
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.destination import Topic
 from pillarbox_lab.alarms import Alarm, create_plain_engine, lab_alarm
 from pillarbox_lab.clients import open_sender

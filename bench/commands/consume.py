@@ -28,12 +28,12 @@ from bench.servers import DATABASES, TOPIC_PARTITIONS, find_server, fresh_broker
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.consumer import Consumer, ConsumerSettings, Received
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.codec import JSON
 from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.message import Message
-from pillarbox.memory_limit import reduced_garbage_collection
+from pillarbox.process.memory_limit import reduced_garbage_collection
 from tests import servers
 from tests.nats_server import Streams
 

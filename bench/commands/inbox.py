@@ -20,7 +20,7 @@ from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, Table, 
 
 from bench import machine
 from bench.servers import DATABASES, find_server, fresh_database
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.inbox import Inbox
 

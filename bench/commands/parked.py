@@ -23,8 +23,8 @@ from bench.servers import (
     install_tables,
     log_progress,
 )
-from pillarbox.db.engines import relay_engine
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops import dead_letters
 from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 

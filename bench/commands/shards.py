@@ -18,7 +18,7 @@ from sqlalchemy import bindparam, make_url, text
 from bench import machine
 from bench.bulk import BulkSpec, bulk
 from bench.servers import Broker, describe_servers, fresh_broker, fresh_database, install_tables, log_progress
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from tests import servers
 
 _COMMAND = (sys.executable, "-m", "pillarbox")

@@ -21,9 +21,9 @@ from bench.product import RELAY_ID, make_relay, open_publisher, watched
 from bench.raw import open_broker, open_database
 from bench.raw.loop import Position, RawBroker, Row, drain, poll_until_stopped
 from pillarbox.brokers.publishing import Confirmed, Outcome
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.memory_limit import reduced_garbage_collection
+from pillarbox.process.memory_limit import reduced_garbage_collection
 from pillarbox.relay import RelaySettings
 
 ConfirmationTimes = list[tuple[str, int]]

@@ -12,7 +12,7 @@ from docs_build.reference.descriptions import require
 from docs_build.reference.markdown import code_list, prose, table
 from pillarbox.ops.diagnose import runbooks
 from pillarbox.ops.facts import Backlog
-from pillarbox.relay.health import Health
+from pillarbox.process.health import Health
 from pillarbox.telemetry import metrics
 from pillarbox.telemetry.backlog import BacklogReading
 

@@ -6,7 +6,7 @@ from celery import Celery
 from sqlalchemy import Column, Integer, MetaData, Table, create_engine
 from sqlalchemy.orm import Session, sessionmaker
 
-from pillarbox.celery import configure, delay, once
+from pillarbox.frameworks.celery import configure, delay, once
 
 metadata = MetaData()
 orders = Table("orders", metadata, Column("id", Integer))

@@ -8,5 +8,5 @@ DATABASES = {
     "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db", "OPTIONS": {"transaction_mode": "IMMEDIATE"}}
 }
 
-INSTALLED_APPS = ["shop", "pillarbox.django"]
+INSTALLED_APPS = ["shop", "pillarbox.frameworks.django"]
 PILLARBOX = {"BROKER": os.environ.get("BROKER", "database"), "ROUTES": {"order.placed": "orders"}}

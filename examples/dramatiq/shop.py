@@ -7,7 +7,7 @@ from dramatiq.brokers.rabbitmq import RabbitmqBroker
 from sqlalchemy import Column, Integer, MetaData, Table, create_engine
 from sqlalchemy.orm import Session, sessionmaker
 
-from pillarbox.dramatiq import configure, once, send
+from pillarbox.frameworks.dramatiq import configure, once, send
 
 metadata = MetaData()
 orders = Table("orders", metadata, Column("id", Integer))

@@ -8,7 +8,7 @@ from pydantic import BaseModel
 from sqlalchemy import Column, Integer, MetaData, Table
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
-from pillarbox.faststream import BrokerOutbox, once
+from pillarbox.frameworks.faststream import BrokerOutbox, once
 
 metadata = MetaData()
 orders = Table("orders", metadata, Column("id", Integer))

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from pillarbox.application import Pillarbox
     from pillarbox.config.retry import RetryPolicy
     from pillarbox.consumer import Consumer, ConsumerSettings, FailedEvent, FailurePolicy, HandlerCall, Received
-    from pillarbox.db.engines import sqlite_engine, use_explicit_begin
+    from pillarbox.db.connections.engines import sqlite_engine, use_explicit_begin
     from pillarbox.db.migrations.install import install
     from pillarbox.db.migrations.metadata import include_object, tables
     from pillarbox.errors import PillarboxError, PillarboxWarning
@@ -36,7 +36,7 @@ __version__ = "0.1.0"
 _NAMES_BY_MODULE = {
     "pillarbox.application": ["Pillarbox"],
     "pillarbox.consumer": ["Consumer", "ConsumerSettings", "FailedEvent", "FailurePolicy", "HandlerCall", "Received"],
-    "pillarbox.db.engines": ["sqlite_engine", "use_explicit_begin"],
+    "pillarbox.db.connections.engines": ["sqlite_engine", "use_explicit_begin"],
     "pillarbox.db.migrations.install": ["install"],
     "pillarbox.db.migrations.metadata": ["include_object", "tables"],
     "pillarbox.errors": ["PillarboxError", "PillarboxWarning"],

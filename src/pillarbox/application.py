@@ -21,26 +21,26 @@ from pillarbox.config import Config, load_in_application
 from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.background import BackgroundConsumers
 from pillarbox.consumer.consumer import runtime_of
-from pillarbox.consumer.starting import StartAt
-from pillarbox.db.borrowing import is_borrowing
-from pillarbox.db.consumer_engine import is_async_url
-from pillarbox.db.credentials import Database, url_of
+from pillarbox.consumer.start_position import StartAt
+from pillarbox.db.application.borrowing import is_borrowing
+from pillarbox.db.application.sessions import AsyncTarget, Target, is_async_target
+from pillarbox.db.connections.consumer_engine import is_async_url
+from pillarbox.db.connections.credentials import Database, url_of
 from pillarbox.db.errors import mask_database_url
-from pillarbox.db.sessions import AsyncTarget, Target, is_async_target
 from pillarbox.errors import ConfigError, InvalidConsumerError
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event
-from pillarbox.flask import FlaskMiddleware
-from pillarbox.logs import get_logger
+from pillarbox.frameworks.flask import FlaskMiddleware
 from pillarbox.outbox import AsyncOutbox, CancelResult, Queued
 from pillarbox.outbox.drafts import Routes
 from pillarbox.relay import Relay, RelaySettings
+from pillarbox.text.logs import get_logger
 from pillarbox.wiring.brokers import create_publisher, install_broker
 from pillarbox.wiring.relays import create_embedded_relay
 from pillarbox.wiring.settings import settings_from_arguments
 
 if TYPE_CHECKING:
-    from pillarbox.litestar import PillarboxPlugin
+    from pillarbox.frameworks.litestar import PillarboxPlugin
 
 log = get_logger("pillarbox.application")
 
@@ -390,7 +390,7 @@ class Pillarbox:
         Raises:
             MissingDependencyError: Litestar is not installed (PB-003).
         """
-        from pillarbox.litestar import PillarboxPlugin
+        from pillarbox.frameworks.litestar import PillarboxPlugin
 
         return PillarboxPlugin(self)
 

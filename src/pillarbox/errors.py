@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from pillarbox.masking import mask_text
+from pillarbox.text.masking import mask_text
 
 __all__ = [
     "AccessDeniedError",

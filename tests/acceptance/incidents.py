@@ -19,7 +19,7 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from sqlalchemy import NullPool, create_engine, make_url
 
 from pillarbox import Event, Outbox
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox_lab.proxy import FaultProxy
 from services.layout import Layout
 from services.postgres import BINARIES

@@ -11,9 +11,9 @@ from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.inbox import parking
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql.store import PollingStore
 from pillarbox.relay.store import FailureCause
 from pillarbox_lab.conformance.store_harness import ManualRelay, park
 

@@ -11,7 +11,7 @@ import pytest
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, install, relay_for
 from pillarbox.config import Config
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.ops import dead_letters
 from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.wiring.databases import open_tables

@@ -230,7 +230,7 @@ def test_init_and_the_relays_pruning_cover_a_separate_database(cli: Cli, inline:
 @pytest.mark.long
 def test_a_relay_prunes_the_database_broker_behind_a_celery_publisher(cli: Cli, shop: Shop) -> None:
     (cli.folder / "tasks.py").write_text(
-        "from celery import Celery\nfrom pillarbox.celery import CeleryPublisher\n"
+        "from celery import Celery\nfrom pillarbox.frameworks.celery import CeleryPublisher\n"
         f"publisher = CeleryPublisher(Celery(broker='memory://'), events={shop.broker!r})\n"
     )
     shop.add_events(2)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.inbox import Effects
 from pillarbox.inbox.effect_calls import idempotency_key
 from tests.acceptance.processes import Inline

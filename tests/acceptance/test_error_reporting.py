@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.schema import SCHEMA_VERSION
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop

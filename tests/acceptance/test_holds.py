@@ -7,7 +7,7 @@ from typing import NamedTuple
 import pytest
 
 from pillarbox import Event, Outbox
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop

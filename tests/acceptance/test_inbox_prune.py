@@ -1,7 +1,7 @@
 """`pillarbox prune --part inbox` removes old inbox records."""
 
-from pillarbox.db.engines import relay_engine
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.inbox import heartbeats
 from pillarbox.inbox.deduplication_sql import insert_records
 from pillarbox.ops.audit import read_inbox_entries

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import inspect
 
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from tests.acceptance.processes import Cli, Inline
 from tests.integration.db.migrations.revisions import add_second_revision, create_tables_of_earlier_checkout
 

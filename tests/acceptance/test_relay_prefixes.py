@@ -8,7 +8,7 @@ import pytest
 
 from pillarbox import Event, Outbox
 from pillarbox.brokers.database.topics import Topics
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
 from tests.acceptance.test_relay_endpoints import get

@@ -13,8 +13,8 @@ from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.url import parse_broker_url
 from pillarbox.config import load
 from pillarbox.dashboard import DashboardOptions
-from pillarbox.db.consumer_engine import consumer_engine
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import InvalidUrlError
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from pillarbox import Event, Outbox
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from tests.acceptance.processes import Cli
 from tests.acceptance.shop import Shop
 

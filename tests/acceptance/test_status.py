@@ -2,7 +2,7 @@
 
 import json
 
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
 

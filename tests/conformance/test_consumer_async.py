@@ -10,7 +10,7 @@ from sqlalchemy import Engine, insert
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, create_async_engine
 
 from pillarbox import Consumer, Received
-from pillarbox.db.consumer_engine import consumer_async_engine
+from pillarbox.db.connections.consumer_engine import consumer_async_engine
 from pillarbox.errors import InvalidHandlerError, TablesMissingError
 from pillarbox_lab.conformance.consumer import DeliveryConformance, TransactionConformance
 from pillarbox_lab.conformance.consumer_batches import BatchConformance, BatchTransactionConformance

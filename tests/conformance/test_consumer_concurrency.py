@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.consumer.claiming import LeaseRenewer
+from pillarbox.consumer.parking.claiming import LeaseRenewer
 from pillarbox.consumer.processor import MAX_DEADLOCKS
 from pillarbox.events.message import PACKED
 from pillarbox.inbox import MANUAL, Effects

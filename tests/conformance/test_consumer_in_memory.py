@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Engine
 
 from pillarbox.brokers.memory.source import MemoryBroker
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import (

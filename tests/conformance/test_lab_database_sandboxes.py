@@ -12,7 +12,7 @@ from _pytest.mark import ParameterSet
 from sqlalchemy import Connection, Engine, create_engine, insert, make_url, text
 
 from pillarbox import Event, Inbox, Outbox, relay_for
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import InvalidUrlError
 from pillarbox_lab.alarms import create_plain_engine, lab_alarm, lab_notification
 from pillarbox_lab.model import EventId, Facts, NotVisible, Record, Row

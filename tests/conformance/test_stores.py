@@ -6,10 +6,10 @@ from datetime import timedelta
 
 import pytest
 
-from pillarbox.clock import FakeClock
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
+from pillarbox.process.clock import FakeClock
 from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox_lab.conformance.store import StoreConformance
 from pillarbox_lab.conformance.store_harness import StoreCapabilities, StoredReceipt

@@ -16,7 +16,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import EffectInDoubtError
 from pillarbox.inbox import MANUAL, SAME_KEY, Effects, Inbox, InDoubt, Lookup
 from tests.payment_server import Bank

@@ -15,10 +15,10 @@ from collections.abc import Collection, Sequence
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.publishing import Outcome, Rejected, Withheld
 from pillarbox.config.retry import RetryPolicy
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay, RelaySettings, crash_recovery
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql.store import PollingStore
 
 
 class CrashingPublisher(DatabasePublisher):

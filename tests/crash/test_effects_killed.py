@@ -19,7 +19,7 @@ from dataclasses import replace
 import pytest
 from sqlalchemy import Engine, text
 
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.inbox.effect_calls import idempotency_key
 from pillarbox.ops.effects import Decision, in_doubt, resolve

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.db.engines import Timeouts
+from pillarbox.db.connections.engines import Timeouts
 from pillarbox.events.partitions import PARTITIONS, hash_of, partition_of
 from tests.acceptance.processes import Started
 from tests.crash.relay_harness import RelayHarness

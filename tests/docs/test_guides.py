@@ -55,7 +55,7 @@ import after, before, handlers
 from django.test import TestCase
 from shop.models import Reservation
 
-from pillarbox.django import captured_events
+from pillarbox.frameworks.django import captured_events
 
 
 class OldProducerTests(TestCase):

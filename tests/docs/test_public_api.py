@@ -16,12 +16,12 @@ from tests.paths import ROOT
 PUBLIC_MODULES = [
     "pillarbox",
     "pillarbox.brokers",
-    "pillarbox.celery",
     "pillarbox.dashboard",
-    "pillarbox.django",
-    "pillarbox.dramatiq",
     "pillarbox.errors",
-    "pillarbox.faststream",
+    "pillarbox.frameworks.celery",
+    "pillarbox.frameworks.django",
+    "pillarbox.frameworks.dramatiq",
+    "pillarbox.frameworks.faststream",
     "pillarbox.inbox",
     "pillarbox.ops",
     "pillarbox.testing",
@@ -118,8 +118,8 @@ def test_docs_and_examples_import_only_public_names(path: Path) -> None:
 
 
 def test_the_import_check_finds_private_names() -> None:
-    text = "from pillarbox import Event, clock\nimport pillarbox.db\nfrom pillarbox.events.event import (\n  Event,\n)"
-    assert find_private_imports(text) == ["pillarbox.db", "pillarbox.clock", "pillarbox.events.event.Event"]
+    text = "from pillarbox import Event, wiring\nimport pillarbox.db\nfrom pillarbox.events.event import (\n  Event,\n)"
+    assert find_private_imports(text) == ["pillarbox.db", "pillarbox.wiring", "pillarbox.events.event.Event"]
 
 
 @pytest.mark.parametrize("name", [*DEFINITIONS, *METHODS])

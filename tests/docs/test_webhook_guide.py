@@ -13,7 +13,7 @@ import datetime, os
 import django, django.conf, standardwebhooks
 
 database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "partner.db"}
-django.conf.settings.configure(INSTALLED_APPS=["pillarbox.django"], DATABASES={"default": database})
+django.conf.settings.configure(INSTALLED_APPS=["pillarbox.frameworks.django"], DATABASES={"default": database})
 django.setup()
 from django.test import RequestFactory
 import views

@@ -34,7 +34,7 @@ def test_a_type_checker_reports_exactly_the_planted_mistakes(command: list[str])
 
 
 def test_the_integrations_accept_every_argument_of_a_consumer() -> None:
-    from pillarbox.django.consumer import Consumer as DjangoConsumer
+    from pillarbox.frameworks.django.consumer import Consumer as DjangoConsumer
 
     expected = inspect.signature(Consumer).parameters.keys() - {"database"}
     assert inspect.signature(Pillarbox.consumer).parameters.keys() - {"self"} == expected

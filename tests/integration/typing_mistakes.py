@@ -11,8 +11,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncInbox, ConsumerSettings, Event, FailurePolicy, Inbox, Pillarbox, Received, event_type
-from pillarbox.django import Consumer as DjangoConsumer
-from pillarbox.django import outbox
+from pillarbox.frameworks.django import Consumer as DjangoConsumer
+from pillarbox.frameworks.django import outbox
 
 # isort: split
 from pillarbox import OutBox  # noqa: F401  # WRONG

@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db import modes
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql.insert import ConnectionExecutor, build_row

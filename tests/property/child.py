@@ -13,10 +13,10 @@ from pillarbox import faultpoints
 from pillarbox.cdc import reader
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.relay import RelaySettings
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.relay import Relay, housekeeping, leases, watermark
-from pillarbox.relay.polling import crash_detector
-from pillarbox.relay.polling.watcher import CommitWatcher
+from pillarbox.relay.sql import crash_detector
+from pillarbox.relay.wakeup.watcher import CommitWatcher
 from pillarbox_lab.processes.child import LabConnection, Task
 from tests.property.broker import FaultyPublisher, random_fault_rates
 from tests.property.faults import FaultInjector

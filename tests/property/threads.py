@@ -8,7 +8,7 @@ from random import Random
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.relay import RelaySettings
 from pillarbox.relay import Relay
-from pillarbox.relay.polling.watcher import CommitWatcher
+from pillarbox.relay.wakeup.watcher import CommitWatcher
 from tests.property.broker import Broker, FaultyPublisher, random_fault_rates
 from tests.property.faults import FaultInjector, FaultyStore, SuspendedClock
 from tests.property.harnesses import Harness

@@ -1,4 +1,4 @@
-from pillarbox.django import Consumer
+from pillarbox.frameworks.django import Consumer
 
 from .models import Reservation
 from .orders import OrderPlaced

@@ -4,7 +4,7 @@ from decimal import Decimal
 from django.db import transaction
 
 from pillarbox import Event, event_type
-from pillarbox.django import outbox
+from pillarbox.frameworks.django import outbox
 
 from .models import Order
 

@@ -1,6 +1,6 @@
 from django.test import TestCase
 
-from pillarbox.django import captured_events
+from pillarbox.frameworks.django import captured_events
 
 from .consumers import stock
 from .models import Reservation

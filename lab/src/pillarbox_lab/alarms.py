@@ -29,7 +29,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.schema import DefaultClause
 
-from pillarbox.db.tls import enforce_tls
+from pillarbox.db.connections.tls import enforce_tls
 from pillarbox.events.event import Event
 from pillarbox.events.types import event_type
 

@@ -23,7 +23,7 @@ from typing import Any, Final, Literal, NewType
 
 from msgspec import Struct
 
-from pillarbox.i18n import gettext
+from pillarbox.text.i18n import gettext
 
 EventId = NewType("EventId", str)
 

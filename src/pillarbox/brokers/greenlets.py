@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 
 from pillarbox.brokers.publishing import BrokerIdentity, InFlightBatch, Outcome, Publisher
 from pillarbox.events.message import Message
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers")
 T = TypeVar("T")

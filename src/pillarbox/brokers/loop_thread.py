@@ -20,7 +20,7 @@ from pillarbox.brokers.publishing import BrokerIdentity, Publisher, check_not_fo
 from pillarbox.config import retry
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import BrokerUnavailableError, PillarboxError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers")
 

@@ -18,8 +18,8 @@ from itertools import islice
 from typing import Final
 
 from pillarbox.cdc.interface import Checkpoint, Chunk, LoggedEvent, LogStream
-from pillarbox.db.event_rows import count_within_bytes
-from pillarbox.db.ranges import Range, build_ranges, merge_ranges
+from pillarbox.db.queries.event_rows import count_within_bytes
+from pillarbox.db.queries.ranges import Range, build_ranges, merge_ranges
 from pillarbox.errors import LogPositionLostError
 from pillarbox.relay.batch import Columns
 from pillarbox.relay.store import DeliveryKey, ReadResult

@@ -24,14 +24,14 @@ from pillarbox.cdc.interface import Checkpoint, Chunk, LoggedEvent
 from pillarbox.cdc.sources import get_log_source
 from pillarbox.cdc.state import Fence, StepDownError
 from pillarbox.cdc.verification import Audit, Auditor, CommitFilter, find_missing_rows, warn_about_skipped_events
-from pillarbox.db import incidents
+from pillarbox.db.connections.persistent_connection import Database
 from pillarbox.db.errors import translate_error
-from pillarbox.db.persistent_connection import Database
-from pillarbox.db.ranges import Range
+from pillarbox.db.queries import incidents
+from pillarbox.db.queries.ranges import Range
 from pillarbox.errors import DatabaseUnavailableError, LogPositionLostError, PillarboxError
-from pillarbox.logs import get_logger
-from pillarbox.memory_limit import cap_to_memory_limit
+from pillarbox.process.memory_limit import cap_to_memory_limit
 from pillarbox.relay.store import ReadResult
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.cdc")
 

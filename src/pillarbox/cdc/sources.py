@@ -10,9 +10,9 @@ from sqlalchemy import Connection, Engine
 from pillarbox.cdc import state
 from pillarbox.cdc.interface import LogRetention, LogSource
 from pillarbox.db import modes
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.db.errors import mask_database_url, missing_driver
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError
 
 # Each module imports an optional driver, so it is loaded only when needed.

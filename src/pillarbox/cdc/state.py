@@ -14,8 +14,8 @@ from sqlalchemy import Connection
 from pillarbox.cdc.interface import Checkpoint, LoggedEvent
 from pillarbox.db import clock, modes
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.event_rows import IDS_PER_STATEMENT, count_destinations
-from pillarbox.db.ranges import Range
+from pillarbox.db.queries.event_rows import IDS_PER_STATEMENT, count_destinations
+from pillarbox.db.queries.ranges import Range
 from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.schema import sanitize_error
 from pillarbox.relay.store import Lease

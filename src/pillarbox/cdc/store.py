@@ -1,6 +1,6 @@
 """The stores from which a relay gets its events when it can read the database's transaction log.
 
-`LogStore` and `pillarbox.relay.polling.store.PollingStore` are the two implementations of
+`LogStore` and `pillarbox.relay.sql.store.PollingStore` are the two implementations of
 `pillarbox.relay.store.Store`, which documents the methods. A relay uses a `ModeSwitchingStore`, which
 forwards each call to the implementation for the outbox's current mode.
 
@@ -23,11 +23,11 @@ from pillarbox.cdc.reader import LogReader
 from pillarbox.cdc.state import Fence, StepDownError, read_log_state, read_mode
 from pillarbox.cdc.switching import BackgroundRecovery
 from pillarbox.db import modes
-from pillarbox.db.ranges import estimate_log_backlog
+from pillarbox.db.queries.ranges import estimate_log_backlog
 from pillarbox.errors import DatabaseError, SourceMismatchError
 from pillarbox.relay.batch import group_ids_by_partition
-from pillarbox.relay.polling.statements import ALWAYS
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql.statements import ALWAYS
+from pillarbox.relay.sql.store import PollingStore
 from pillarbox.relay.store import (
     DanglingDelivery,
     Delivery,
@@ -99,10 +99,10 @@ class ModeSwitchingStore(_SharedOperations):
         engine: The relay's engine.
         source: ``"auto"`` (the default) follows the mode. With ``"polling"`` or ``"log"``, the store raises
             SourceMismatchError (PB-103) while the outbox is in the other mode.
-        **options: The other arguments of `pillarbox.relay.polling.store.PollingStore`.
+        **options: The other arguments of `pillarbox.relay.sql.store.PollingStore`.
 
     Example:
-        >>> from pillarbox.db.engines import relay_engine
+        >>> from pillarbox.db.connections.engines import relay_engine
         >>> store = ModeSwitchingStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0)
     """
 

@@ -25,15 +25,16 @@ from pillarbox.cdc import state
 from pillarbox.cdc.interface import Checkpoint
 from pillarbox.cdc.sources import get_log_source, inspect_checkpoint
 from pillarbox.cdc.state import Fence, LogState, StepDownError
-from pillarbox.db import clock, incidents, modes
-from pillarbox.db.engines import Timeouts, relay_engine
-from pillarbox.db.event_rows import read_highest_id, read_partition_count
+from pillarbox.db import clock, modes
+from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.persistent_connection import PersistentConnection
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.inspection import check_server
 from pillarbox.db.naming import naming_of
-from pillarbox.db.persistent_connection import PersistentConnection
-from pillarbox.db.ranges import MAX_ROW_ID, delete_stale_ranges, find_untracked_events
+from pillarbox.db.queries import incidents
+from pillarbox.db.queries.event_rows import read_highest_id, read_partition_count
+from pillarbox.db.queries.ranges import MAX_ROW_ID, delete_stale_ranges, find_untracked_events
 from pillarbox.db.raw_sql import fetch
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import (
     DatabaseBusyError,
     LogMisconfiguredError,
@@ -41,7 +42,7 @@ from pillarbox.errors import (
     MigrationLockedError,
     SourceMismatchError,
 )
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.cdc")
 T = TypeVar("T")
@@ -59,7 +60,7 @@ def use_log(engine: Engine, *, timeout: float = 60.0) -> list[str]:
     """Make relays read the transaction log. If they already read it but their position is lost, run a recovery.
 
     Args:
-        engine: An engine from `pillarbox.db.engines.relay_engine`, with at least two connections.
+        engine: An engine from `pillarbox.db.connections.engines.relay_engine`, with at least two connections.
         timeout: Seconds to wait for open transactions that have added events. Defaults to 60.
 
     Returns:

@@ -21,10 +21,10 @@ from sqlalchemy import Connection
 from pillarbox.cdc.interface import LoggedEvent, LogSource
 from pillarbox.cdc.state import Fence
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.event_rows import IDS_PER_STATEMENT, group_ids, read_highest_id
-from pillarbox.db.ranges import filter_log_only, filter_untracked, find_untracked_events
+from pillarbox.db.queries.event_rows import IDS_PER_STATEMENT, group_ids, read_highest_id
+from pillarbox.db.queries.ranges import filter_log_only, filter_untracked, find_untracked_events
 from pillarbox.db.raw_sql import chunked, fetch
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.cdc")
 

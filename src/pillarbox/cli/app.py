@@ -11,7 +11,7 @@ import typer
 
 from pillarbox.cli.command import Application, CommandGroup
 from pillarbox.errors import MissingDependencyError, ObjectImportError
-from pillarbox.wording import PROGRAM
+from pillarbox.text.wording import PROGRAM
 
 SECTIONS: Final = {
     "Run": {

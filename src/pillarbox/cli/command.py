@@ -16,8 +16,8 @@ from typer.core import TyperGroup
 from pillarbox.cli import options
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.output import print_json, print_lines
-from pillarbox.masking import mask_whole_url
-from pillarbox.wording import OPTIONS
+from pillarbox.text.masking import mask_whole_url
+from pillarbox.text.wording import OPTIONS
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from pillarbox.config.loading import LoadedConfig
     from pillarbox.config.models import Config
     from pillarbox.consumer import Consumer
-    from pillarbox.db.transactions import Transactions
+    from pillarbox.db.connections.transactions import Transactions
 
 P = ParamSpec("P")
 
@@ -176,9 +176,9 @@ class CommandContext:
         Raises:
             TablesMissingError: The database has no inbox (PB-006).
         """
-        from pillarbox.db.engines import Timeouts
+        from pillarbox.db.connections.engines import Timeouts
+        from pillarbox.db.connections.transactions import Transactions
         from pillarbox.db.inspection import check_schema
-        from pillarbox.db.transactions import Transactions
         from pillarbox.wiring.databases import open_engine
 
         config = config or self.settings(require_outbox=False)

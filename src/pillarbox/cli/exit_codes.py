@@ -8,9 +8,9 @@ from typing import Final
 
 from pillarbox import errors
 from pillarbox.cli.output import print_json
-from pillarbox.logs import get_logger
-from pillarbox.masking import printable
-from pillarbox.wording import adapt_commands
+from pillarbox.text.logs import get_logger
+from pillarbox.text.masking import printable
+from pillarbox.text.wording import adapt_commands
 
 
 class ExitCode(IntEnum):

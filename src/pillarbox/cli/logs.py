@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from typing import Final
 
 from pillarbox.config.models import LogConfig
-from pillarbox.logs import sanitize
-from pillarbox.masking import mask_text, printable_json
+from pillarbox.text.logs import sanitize
+from pillarbox.text.masking import mask_text, printable_json
 
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 

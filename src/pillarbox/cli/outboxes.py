@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from pillarbox.cli.command import CommandContext, Result, confirm, reject_options
 from pillarbox.cli.exit_codes import ExitCode, error_to_json, exit_code
 from pillarbox.cli.output import print_lines
-from pillarbox.concurrency import map_concurrently
 from pillarbox.errors import DeadLetterNotFoundError, PillarboxError, TablesMissingError
-from pillarbox.wording import adapt_commands
+from pillarbox.process.concurrency import map_concurrently
+from pillarbox.text.wording import adapt_commands
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
-    from pillarbox.db.transactions import Transactions
+    from pillarbox.db.connections.transactions import Transactions
 
 P = TypeVar("P")
 T = TypeVar("T")

@@ -11,19 +11,19 @@ from sqlalchemy import Connection, Engine
 
 from pillarbox.brokers.registry import get_adapter, is_registered, load_topic_reader_factory, scheme_of
 from pillarbox.config import Config
-from pillarbox.db.audit_log import Action
-from pillarbox.db.backlog import read_known_destinations
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.inspection import has_table
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.queries.audit_log import Action
+from pillarbox.db.queries.backlog import read_known_destinations
 from pillarbox.errors import ConfigError, PruneLockedError
 from pillarbox.events.destination import Topic
-from pillarbox.events.webhooks import is_webhook
+from pillarbox.events.webhook_signing import is_webhook
 from pillarbox.inbox import heartbeats
-from pillarbox.logs import get_logger
 from pillarbox.retention.inbox_pruner import InboxPruner, InboxPruneSettings, check_keep
 from pillarbox.retention.pruner import Pruner, record_retention
+from pillarbox.text.logs import get_logger
+from pillarbox.text.wording import age
 from pillarbox.wiring.brokers import resolve_consumer_broker
-from pillarbox.wording import age
 
 log = get_logger("pillarbox.retention")
 

@@ -10,18 +10,19 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from pillarbox.config.locations import describe_location
 from pillarbox.config.models import DEFAULT_OUTBOX, Config
-from pillarbox.db.credentials import url_of
+from pillarbox.db.connections.credentials import url_of
 from pillarbox.db.errors import mask_database_url
-from pillarbox.db.event_rows import DEAD_STATES
 from pillarbox.db.naming import check_prefix
-from pillarbox.db.outbox_state import record_scheduled_run
+from pillarbox.db.queries.event_rows import DEAD_STATES
+from pillarbox.db.queries.outbox_state import record_scheduled_run
 from pillarbox.errors import ConfigError
-from pillarbox.logs import get_logger
-from pillarbox.memory_limit import limit_malloc_caching, reduced_garbage_collection
 from pillarbox.ops.sql.facts import read_backlog
-from pillarbox.relay.health import Health, RelayStats
+from pillarbox.process.health import Health
+from pillarbox.process.memory_limit import limit_malloc_caching, reduced_garbage_collection
+from pillarbox.relay.health import RelayStats
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
+from pillarbox.text.logs import get_logger
 from pillarbox.wiring.brokers import require_broker
 from pillarbox.wiring.databases import dialect_name, open_tables, resolve_database
 from pillarbox.wiring.monitoring import collect_backlog

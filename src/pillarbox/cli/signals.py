@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Final, NamedTuple
 
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.cli")
 

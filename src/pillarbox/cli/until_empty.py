@@ -13,8 +13,8 @@ import typer
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option, positive_seconds
 from pillarbox.errors import BrokerError, DatabaseError
-from pillarbox.logs import get_logger
-from pillarbox.wording import counted
+from pillarbox.text.logs import get_logger
+from pillarbox.text.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.cli.relay_runner import RelayGroup

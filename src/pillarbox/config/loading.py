@@ -25,8 +25,8 @@ from pillarbox.config.locations import describe_location
 from pillarbox.config.models import ENV_PREFIX, FLAGS, NAMED_SECTIONS, Config, environment_variable
 from pillarbox.config.section import LOADING, Section, explain
 from pillarbox.errors import ConfigError, UntrustedConfigFileError
-from pillarbox.logs import get_logger
-from pillarbox.masking import MASK, mask_text
+from pillarbox.text.logs import get_logger
+from pillarbox.text.masking import MASK, mask_text
 
 _FILE_NAME: Final = "pillarbox.toml"
 _FILE_VARIABLE: Final = "PILLARBOX_CONFIG"

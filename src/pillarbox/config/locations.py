@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, Field, WithJsonSchema
 
-from pillarbox.masking import mask_whole_url
+from pillarbox.text.masking import mask_whole_url
 
 
 @dataclass(frozen=True, slots=True, eq=False)

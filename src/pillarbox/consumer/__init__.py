@@ -2,9 +2,9 @@
 
 from pillarbox.brokers.registry import Broker
 from pillarbox.consumer.consumer import Consumer
-from pillarbox.consumer.decoding import FailedEvent, Received
+from pillarbox.consumer.handling.decoding import FailedEvent, Received
+from pillarbox.consumer.handling.middleware import HandlerCall
 from pillarbox.consumer.lifecycle import RunningConsumer
-from pillarbox.consumer.middleware import HandlerCall
 from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
 

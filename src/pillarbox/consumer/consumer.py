@@ -13,17 +13,17 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.registry import Broker, require_component
-from pillarbox.consumer.decoding import Received
-from pillarbox.consumer.handlers import HandlerKind, make_dead_letter_callback, make_handler
+from pillarbox.consumer.handling.decoding import Received
+from pillarbox.consumer.handling.handlers import HandlerKind, make_dead_letter_callback, make_handler
+from pillarbox.consumer.handling.middleware import Middleware
 from pillarbox.consumer.lifecycle import RunningConsumer, shutdown_on_signals
-from pillarbox.consumer.middleware import Middleware
 from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
-from pillarbox.consumer.starting import StartAt
-from pillarbox.db.credentials import Database
+from pillarbox.consumer.start_position import StartAt
+from pillarbox.db.connections.credentials import Database
 from pillarbox.errors import InvalidConsumerError, InvalidHandlerError
 from pillarbox.events.limits import check_name
-from pillarbox.relay.health import Health
+from pillarbox.process.health import Health
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Callable[..., object])

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from math import inf
 
 from pillarbox.config import retry
-from pillarbox.consumer.failure_handling import format_reason
+from pillarbox.consumer.handling.failure_handling import format_reason
 from pillarbox.db.outages import OutageTracker
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 
 class DatabaseOutage:

@@ -20,18 +20,18 @@ from typing import Final, Protocol, TypeVar
 
 from sqlalchemy import Connection
 
-from pillarbox.consumer.claiming import WATCH_SECONDS, HoldWatch
-from pillarbox.consumer.handlers import HandlerRegistry
+from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.monitoring import LoopState, MonitoredRuntime, event_age
+from pillarbox.consumer.parking.claiming import WATCH_SECONDS, HoldWatch
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
-from pillarbox.db.credentials import Database
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.connections.sharing import Registry, SharedPool, database_key, shared_pool
 from pillarbox.db.schema import sanitize_error
-from pillarbox.db.sharing import Registry, SharedPool, database_key, shared_pool
 from pillarbox.errors import DatabaseBusyError, InvalidUrlError, PillarboxError
 from pillarbox.inbox import heartbeats
 from pillarbox.inbox.claims import have_scheduled_holds
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 

@@ -11,10 +11,10 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final
 
-from pillarbox.consumer.handler_timeout import ShutdownInterrupted
+from pillarbox.consumer.handling.handler_timeout import ShutdownInterrupted
 from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.errors import PillarboxError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 

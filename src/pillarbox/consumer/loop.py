@@ -3,7 +3,7 @@
 1. Poll the broker and schedule each message behind the earlier messages of its key (``scheduler.py``).
 2. A worker decodes the message (``processor.py``) and runs its handlers in the transaction that also writes its
    inbox record (``inbox_transaction.py``).
-3. If the event fails, or an earlier event of its key has failed, it is parked in the database (``parking_worker.py``).
+3. If the event fails, or an earlier event of its key has failed, it is parked in the database (``parking/worker.py``).
 4. A message that is applied or parked is acknowledged.
 5. When a parked event is due, a process of the consumer claims it (``claiming.py``) and continues with step 2.
 
@@ -25,28 +25,28 @@ from typing import Final, Protocol
 
 from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage, Source
-from pillarbox.consumer.claiming import HoldClaimer, HoldWatch, LeaseRenewer
 from pillarbox.consumer.database_outage import DatabaseOutage
-from pillarbox.consumer.failure_handling import Crashed, NotAttempted
-from pillarbox.consumer.handler_timeout import HandlerWatchdog, ShutdownInterrupted
-from pillarbox.consumer.handlers import HandlerRegistry
-from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.failure_handling import Crashed, NotAttempted
+from pillarbox.consumer.handling.handler_timeout import HandlerWatchdog, ShutdownInterrupted
+from pillarbox.consumer.handling.handlers import HandlerRegistry
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.limits import Limits
 from pillarbox.consumer.monitoring import ConsumerStats, Instruments, LoopState
-from pillarbox.consumer.parking_worker import ParkingWorker
-from pillarbox.consumer.poison_detection import PoisonDetector
+from pillarbox.consumer.parking.claiming import HoldClaimer, HoldWatch, LeaseRenewer
+from pillarbox.consumer.parking.poison_detection import PoisonDetector
+from pillarbox.consumer.parking.worker import ParkingWorker
 from pillarbox.consumer.processor import Processor
 from pillarbox.consumer.scheduler import Job, Scheduler
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, buffer_capacity
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.consumer.workers import Workers
-from pillarbox.db.engines import is_in_memory
+from pillarbox.db.connections.engines import is_in_memory
 from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.errors import BrokerError
 from pillarbox.inbox.claims import Claimant
-from pillarbox.logs import get_logger
-from pillarbox.memory_limit import cap_to_memory_limit
+from pillarbox.process.memory_limit import cap_to_memory_limit
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 

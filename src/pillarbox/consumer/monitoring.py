@@ -15,16 +15,16 @@ from sqlalchemy import Connection
 
 from pillarbox import tracing
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.handlers import DecodedEvent
-from pillarbox.consumer.inbox_connection import InboxConnection
-from pillarbox.consumer.inbox_transaction import BatchResult, DatabaseFailure, Failed, apply_events
-from pillarbox.db.credentials import Database
-from pillarbox.db.sharing import shared_pool
+from pillarbox.consumer.handling.handlers import DecodedEvent
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.inbox_transaction import BatchResult, DatabaseFailure, Failed, apply_events
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.connections.sharing import shared_pool
 from pillarbox.errors import DatabaseBusyError, PillarboxError
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import OCCURRED_AT
 from pillarbox.inbox.effects_sql import in_doubt
-from pillarbox.relay.health import Health
+from pillarbox.process.health import Health
 from pillarbox.telemetry.metrics import ConsumerCollector
 from pillarbox.telemetry.server import ListenAddress, consumer_routes, serve
 

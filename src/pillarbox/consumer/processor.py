@@ -12,7 +12,7 @@ from typing import Final
 from pillarbox import faultpoints
 from pillarbox.config import retry
 from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error
-from pillarbox.consumer.failure_handling import (
+from pillarbox.consumer.handling.failure_handling import (
     Finished,
     NextStep,
     NotAttempted,
@@ -24,7 +24,7 @@ from pillarbox.consumer.failure_handling import (
     decide_after_failure,
     format_reason,
 )
-from pillarbox.consumer.handlers import (
+from pillarbox.consumer.handling.handlers import (
     DecodedEvent,
     HandlerRegistry,
     MalformedMessageError,
@@ -32,8 +32,8 @@ from pillarbox.consumer.handlers import (
     UnknownTaskError,
     decode_message,
 )
-from pillarbox.consumer.inbox_connection import InboxConnection
-from pillarbox.consumer.inbox_transaction import (
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.inbox_transaction import (
     Applied,
     DatabaseFailure,
     Duplicate,
@@ -58,7 +58,7 @@ from pillarbox.errors import (
 )
 from pillarbox.events.limits import MAX_NAME_LENGTH
 from pillarbox.inbox.parking import Failure, hash_event_id, hash_key
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 

@@ -20,24 +20,24 @@ from pillarbox.brokers.consuming import IncomingMessage, PrefetchingSource, Sour
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
 from pillarbox.config import Config, load_in_application
-from pillarbox.consumer.claiming import HoldWatch
 from pillarbox.consumer.database_outage import describe_database_error
-from pillarbox.consumer.failure_handling import Succeeded
-from pillarbox.consumer.handlers import HandlerRegistry, Unhandled, decode_message, is_async_function
+from pillarbox.consumer.handling.failure_handling import Succeeded
+from pillarbox.consumer.handling.handlers import HandlerRegistry, Unhandled, decode_message, is_async_function
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
 from pillarbox.consumer.heartbeat import send_heartbeats
-from pillarbox.consumer.inbox_connection import InboxConnection
-from pillarbox.consumer.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.limits import choose_limits
 from pillarbox.consumer.loop import MIN_RECONNECT_SECONDS, POLL_SECONDS, ConsumerLoop
 from pillarbox.consumer.monitoring import ConsumerStats, Instruments, LoopState, evaluate_health
-from pillarbox.consumer.poison_detection import is_crash_loop
+from pillarbox.consumer.parking.claiming import HoldWatch
+from pillarbox.consumer.parking.poison_detection import is_crash_loop
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, broker_prefetch
-from pillarbox.consumer.starting import StartAt, open_at_latest
+from pillarbox.consumer.start_position import StartAt, open_at_latest
 from pillarbox.consumer.workers import AsyncWorkers, ThreadWorkers, Workers
-from pillarbox.db.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
-from pillarbox.db.credentials import Database
-from pillarbox.db.engines import is_in_memory
+from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.connections.engines import is_in_memory
 from pillarbox.db.errors import translate_error
 from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.outages import OutageTracker, is_transient
@@ -51,8 +51,8 @@ from pillarbox.errors import (
 from pillarbox.events.message import Message, to_headers
 from pillarbox.inbox.claims import Claimant
 from pillarbox.inbox.deduplication_sql import find_records, insert_records
-from pillarbox.logs import get_logger
-from pillarbox.relay.health import Health
+from pillarbox.process.health import Health
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 

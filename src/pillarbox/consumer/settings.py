@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Final, Literal, get_args
 
-from pillarbox.clock import Clock, SystemClock
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.errors import InvalidConsumerError
+from pillarbox.process.clock import Clock, SystemClock
 
 ErrorAction = Literal["retry", "dead_letter", "drop"]
 """The action to take when a handler raises an exception."""

@@ -2,7 +2,7 @@
 
 * The *polling thread* talks to the broker. It adds each fetched message as a *job*, and acknowledges finished messages.
 * *Workers* take jobs, run their handlers, and record the outcomes with `WorkQueue.settle`.
-* The *parking worker* (``parking_worker.py``) writes outcomes such as failures to the database. It also claims
+* The *parking worker* (``parking/worker.py``) writes outcomes such as failures to the database. It also claims
   parked events that are due, and adds them as jobs.
 
 The queue's lock is never held while a handler runs or during network I/O.
@@ -20,8 +20,7 @@ import msgspec
 
 from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.clock import Clock
-from pillarbox.consumer.failure_handling import (
+from pillarbox.consumer.handling.failure_handling import (
     Crashed,
     Finished,
     NextStep,
@@ -37,6 +36,7 @@ from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.consumer.scheduler import Claim, Job, KeyQueue, Mode, Scheduler, Step
 from pillarbox.inbox.claims import ClaimedHold
 from pillarbox.inbox.parking import STATEMENT_BYTES, hash_key
+from pillarbox.process.clock import Clock
 
 JobOutcome = tuple[Job, NextStep]
 Wake = Callable[[], object]

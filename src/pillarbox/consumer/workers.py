@@ -23,12 +23,12 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from pillarbox.brokers.loop_thread import LoopThread
-from pillarbox.consumer.handler_timeout import HandlerWatchdog
-from pillarbox.consumer.inbox_connection import AsyncInboxConnection, InboxConnection
+from pillarbox.consumer.handling.handler_timeout import HandlerWatchdog
+from pillarbox.consumer.handling.inbox_connection import AsyncInboxConnection, InboxConnection
 from pillarbox.consumer.scheduler import Job
 from pillarbox.consumer.work_queue import WorkQueue
-from pillarbox.db.network_timeouts import copy_engine_with_timeouts
-from pillarbox.logs import get_logger
+from pillarbox.db.connections.network_timeouts import copy_engine_with_timeouts
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 

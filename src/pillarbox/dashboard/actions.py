@@ -20,7 +20,7 @@ from sqlalchemy import Connection
 
 from pillarbox.dashboard.http import NOT_FOUND, Fields, HttpError
 from pillarbox.dashboard.sources import Sources
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import PillarboxError
 from pillarbox.ops import dead_letters, effects, holds, previews, requeue
 from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES

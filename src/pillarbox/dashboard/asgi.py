@@ -19,7 +19,7 @@ from pillarbox.dashboard.http import MAX_FORM_BYTES, Request, Response, redirect
 from pillarbox.dashboard.options import DashboardOptions, User
 from pillarbox.dashboard.outbox_list import OutboxList, build_site
 from pillarbox.dashboard.site import Site
-from pillarbox.db.credentials import Database
+from pillarbox.db.connections.credentials import Database
 from pillarbox.errors import AuthenticationRequiredError, ConfigError
 
 Login = Callable[[requests.Request], User | Awaitable[User | None] | None]

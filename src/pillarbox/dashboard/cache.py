@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from pillarbox.errors import PillarboxError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.dashboard")
 T = TypeVar("T")

@@ -14,7 +14,7 @@ import msgspec
 
 from pillarbox.dashboard.options import User
 from pillarbox.errors import ConfigError
-from pillarbox.i18n import gettext
+from pillarbox.text.i18n import gettext
 
 MAX_FORM_BYTES: Final = 512 * 1024  # large, because a form's `Ticket` lists every event that the action affects
 FORM_TOKEN_SECONDS: Final = 1_800

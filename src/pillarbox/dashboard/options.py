@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal, get_args
 
-from pillarbox.db.credentials import Database
+from pillarbox.db.connections.credentials import Database
 from pillarbox.errors import ConfigError
 
 PayloadAudience = Literal["nobody", "operators", "everybody"]

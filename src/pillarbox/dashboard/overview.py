@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from pillarbox.db.backlog import MinuteStats
+from pillarbox.db.queries.backlog import MinuteStats
 from pillarbox.ops.consumer_health import ConsumerFacts, ParkedFacts
 from pillarbox.ops.consumers import InboxFacts
 from pillarbox.ops.facts import Facts, Finding

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.i18n import gettext, ngettext
 from pillarbox.ops.facts import LATE_SECONDS
 from pillarbox.ops.status import Status
+from pillarbox.text.i18n import gettext, ngettext
 
 # The stage that each cause stops. Any other cause, such as a dead letter, belongs to the outbox.
 _CAUSES_BY_STAGE: Final = {

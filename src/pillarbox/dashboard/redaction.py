@@ -15,7 +15,6 @@ from typing import Any, Final
 from pydantic_core import from_json
 
 from pillarbox.dashboard.options import DashboardOptions, User
-from pillarbox.masking import MASK, mask_text
 from pillarbox.ops.audit import AuditEntry
 from pillarbox.ops.consumer_health import ParkedFacts
 from pillarbox.ops.dead_letters import DeadLetter, DeadLetterGroup
@@ -28,6 +27,7 @@ from pillarbox.ops.sql.events import EventContent
 from pillarbox.ops.sql.holds import HeldKey
 from pillarbox.ops.sql.inbox import EffectRow
 from pillarbox.ops.trace import Trace
+from pillarbox.text.masking import MASK, mask_text
 
 SENSITIVE_NAMES: Final = (
     *("passw", "passphrase", "pwd", "secret", "token", "apikey", "accesskey", "privatekey", "credential"),

@@ -23,7 +23,7 @@ from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
 from pillarbox.ops.diagnose.relays import format_ranges, is_unresponsive
 from pillarbox.ops.facts import LATE_SECONDS
 from pillarbox.ops.find import parse_event_id
-from pillarbox.wording import adapt_commands
+from pillarbox.text.wording import adapt_commands
 
 _CONTENT_TYPES: Final = {
     "css": "text/css; charset=utf-8",

@@ -14,13 +14,13 @@ from pillarbox.dashboard.http import BAD_REQUEST, NOT_FOUND, Fields, HttpError
 from pillarbox.dashboard.pipeline import build_pipeline
 from pillarbox.dashboard.sources import Sources
 from pillarbox.errors import InvalidEventIdError
-from pillarbox.i18n import gettext
 from pillarbox.ops import audit, coverage, dead_letters, holds, previews
 from pillarbox.ops.diagnose import runbooks
 from pillarbox.ops.diagnose.database import count_rewound_minutes, diagnose_database_error
 from pillarbox.ops.find import parse_event_id
 from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.ops.sql.events import EventFilter
+from pillarbox.text.i18n import gettext
 
 T = TypeVar("T")
 Context = dict[str, Any]

@@ -31,13 +31,13 @@ from pillarbox.dashboard.rendering import static_files
 from pillarbox.dashboard.screens import SCREENS
 from pillarbox.dashboard.sources import Sources
 from pillarbox.dashboard.translation import preferred_language
-from pillarbox.db import audit_log
+from pillarbox.db.queries import audit_log
 from pillarbox.errors import BrokerError, DatabaseError, InvalidEventIdError, PillarboxError
-from pillarbox.i18n import gettext
-from pillarbox.logs import get_logger
 from pillarbox.ops import audit
 from pillarbox.ops.find import parse_event_id
 from pillarbox.ops.sql.events import EventFilter
+from pillarbox.text.i18n import gettext
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.dashboard")
 

@@ -18,7 +18,6 @@ from pillarbox.dashboard.cache import WAIT_SECONDS, CachedQuery, QueryCache
 from pillarbox.dashboard.options import DashboardOptions
 from pillarbox.db.inspection import check_schema
 from pillarbox.errors import DeadlineExceededError
-from pillarbox.i18n import gettext
 from pillarbox.ops import audit, consumers
 from pillarbox.ops.find import SearchResult, find
 from pillarbox.ops.reconcile import Report, Scope, reconcile
@@ -26,6 +25,7 @@ from pillarbox.ops.sql.events import EventFilter
 from pillarbox.ops.status import Status
 from pillarbox.ops.systems import InboxAccess, Systems
 from pillarbox.ops.trace import Trace, trace
+from pillarbox.text.i18n import gettext
 from pillarbox.wiring.monitoring import open_monitor
 from pillarbox.wiring.systems import open_systems
 

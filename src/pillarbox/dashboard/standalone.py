@@ -23,8 +23,8 @@ from pillarbox.dashboard.options import DashboardOptions, User
 from pillarbox.dashboard.outbox_list import OutboxList, build_site
 from pillarbox.dashboard.site import Site
 from pillarbox.errors import AuthenticationRequiredError, ListenError
-from pillarbox.i18n import gettext
 from pillarbox.telemetry.server import ListenAddress
+from pillarbox.text.i18n import gettext
 
 SESSION_SECONDS: Final = 8 * 3600
 _MAX_SESSIONS: Final = 50

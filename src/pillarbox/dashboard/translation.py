@@ -10,7 +10,7 @@ from typing import Final
 from markupsafe import Markup, escape
 
 from pillarbox.dashboard.redaction import make_printable
-from pillarbox.i18n import TranslatableText, load_catalog, translate
+from pillarbox.text.i18n import TranslatableText, load_catalog, translate
 
 _ACCEPTED_LANGUAGE: Final = re.compile(r"(?:^|,)\s*(en|zh)\b[\w-]*\s*(?:;\s*q=([01](?:\.[0-9]*)?))?", re.I)
 _PLACEHOLDER: Final = re.compile(r"\{(\w++)\}")

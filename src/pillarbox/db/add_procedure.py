@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox.db.dialects import MYSQL
 from pillarbox.db.errors import server_message
 from pillarbox.db.naming import naming_of
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.db")
 

@@ -16,7 +16,7 @@ from pillarbox.errors import (
     PillarboxError,
     SourceMismatchError,
 )
-from pillarbox.masking import mask_text
+from pillarbox.text.masking import mask_text
 
 REMINDER_INTERVAL: Final = 300.0
 """The time between log messages during a long outage, in seconds."""

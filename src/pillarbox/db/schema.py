@@ -37,7 +37,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.types import TypeEngine
 
-from pillarbox.masking import mask_text
+from pillarbox.text.masking import mask_text
 
 SCHEMA_VERSION: Final = 5
 """The value of ``outbox_meta.schema_version`` that this release works with. Only incompatible migrations change it."""

@@ -18,8 +18,8 @@ from sqlalchemy import URL, Connection, Engine, exc
 from pillarbox.brokers.registry import load_component, scheme_of
 from pillarbox.config import Config
 from pillarbox.db import modes
-from pillarbox.db.credentials import Database as DatabaseArgument
-from pillarbox.db.engines import BEGIN_OPTION
+from pillarbox.db.connections.credentials import Database as DatabaseArgument
+from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.db.errors import require_sqlite_file, translate_error
 from pillarbox.db.inspection import Capabilities, check_schema, detect_capabilities
 from pillarbox.db.naming import naming_of
@@ -36,7 +36,7 @@ from pillarbox.errors import (
     TablesMissingError,
 )
 from pillarbox.events.destination import Destination, Topic
-from pillarbox.events.webhooks import is_webhook
+from pillarbox.events.webhook_signing import is_webhook
 from pillarbox.ops.sql.facts import read_mode
 from pillarbox.ops.status import Monitor, Status, name_inbox_part
 from pillarbox.wiring.brokers import resolve_consumer_broker

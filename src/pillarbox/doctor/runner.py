@@ -8,7 +8,7 @@ from typing import Final
 
 from pillarbox.config import Config
 from pillarbox.config.locations import describe_location
-from pillarbox.db.engines import Timeouts
+from pillarbox.db.connections.engines import Timeouts
 from pillarbox.db.errors import mask_database_url
 from pillarbox.doctor.checks import (
     Check,
@@ -32,7 +32,7 @@ from pillarbox.doctor.context import (
 )
 from pillarbox.doctor.report import Evidence, Report, Result, Skipped, Verdict
 from pillarbox.errors import CheckCrashedError, ConfigError, InvalidUrlError, MissingDependencyError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 from pillarbox.wiring.databases import open_engine
 
 log = get_logger("pillarbox.doctor")

@@ -9,9 +9,8 @@ from uuid import UUID
 from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from pillarbox.db.dialects import dialect_of
-from pillarbox.db.multi_engine import track_multi_engine_sessions
-from pillarbox.db.sessions import (
+from pillarbox.db.application.multi_engine import track_multi_engine_sessions
+from pillarbox.db.application.sessions import (
     ApiClass,
     AsyncTarget,
     Target,
@@ -20,7 +19,8 @@ from pillarbox.db.sessions import (
     run_when_awaited,
     sync_engine,
 )
-from pillarbox.db.transaction_state import begins_implicitly, is_autocommit
+from pillarbox.db.application.transaction_state import begins_implicitly, is_autocommit
+from pillarbox.db.dialects import dialect_of
 from pillarbox.errors import InvalidEventError, NoTransactionError, UnsafeSavepointError
 from pillarbox.events.ids import MAX_EVENT_ID
 from pillarbox.events.limits import check_name

@@ -23,8 +23,8 @@ from sqlalchemy import Connection, CursorResult
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, Dialect, dialect_of, is_mariadb
+from pillarbox.db.drivers.private_sqlalchemy import get_engine_isolation_level
 from pillarbox.db.errors import ErrorKind, classify_error, sqlstate_of
-from pillarbox.db.private_sqlalchemy import get_engine_isolation_level
 from pillarbox.db.raw_sql import array_literal, chunked, fetch, with_paramstyle
 from pillarbox.errors import InvalidEventError
 

@@ -23,10 +23,10 @@ from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
 from pillarbox.db import clock
-from pillarbox.db.credentials import Database
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.engines import relay_engine
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import (
     ConfigError,
     DatabaseBusyError,
@@ -41,8 +41,8 @@ from pillarbox.events.codec import encode, error_text
 from pillarbox.events.limits import check_name
 from pillarbox.inbox import effects_sql
 from pillarbox.inbox.effects_sql import EffectKey, EffectRecord, EffectState
-from pillarbox.logs import get_logger
-from pillarbox.signatures import signature_of
+from pillarbox.introspection import signature_of
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.inbox")
 

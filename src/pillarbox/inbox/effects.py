@@ -10,7 +10,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Final, NamedTuple
 
-from pillarbox.db.credentials import Database
+from pillarbox.db.connections.credentials import Database
 from pillarbox.errors import EffectRefusedError
 from pillarbox.inbox.effect_calls import (
     INTERNAL_PREFIX,
@@ -22,7 +22,7 @@ from pillarbox.inbox.effect_calls import (
     make_effect_key,
 )
 from pillarbox.inbox.effects_sql import EffectKey
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.inbox")
 

@@ -26,10 +26,10 @@ from sqlalchemy import Connection, Row, delete, func, insert, select, text, upda
 from sqlalchemy.exc import IntegrityError
 
 from pillarbox.db import clock
-from pillarbox.db.audit_log import Action
 from pillarbox.db.dialects import dialect_of
+from pillarbox.db.queries.audit_log import Action
 from pillarbox.db.schema import inbox_audit, inbox_effect, inbox_parked
-from pillarbox.masking import mask_text
+from pillarbox.text.masking import mask_text
 
 EffectState = Literal["started", "done", "unknown", "not_done"]
 

@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from pillarbox.db.sessions import AsyncTarget, Target
+from pillarbox.db.application.sessions import AsyncTarget, Target
 from pillarbox.errors import InvalidWebhookError
 from pillarbox.events.ids import storable_id
-from pillarbox.events.webhooks import decode_secrets, sign
+from pillarbox.events.webhook_signing import decode_secrets, sign
 from pillarbox.inbox.deduplication import AsyncInbox, Inbox
 
 _TOLERANCE_SECONDS: Final = 300

@@ -21,10 +21,10 @@ from sqlalchemy import Connection, Row, func, select, update
 from sqlalchemy.exc import IntegrityError
 
 from pillarbox.db import clock
-from pillarbox.db.audit_log import Action
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.inspection import has_table
+from pillarbox.db.queries.audit_log import Action
 from pillarbox.db.schema import inbox_audit, inbox_repair, outbox_audit, outbox_repair, sanitize_text
-from pillarbox.db.transactions import Transactions
 
 MAX_ENTRIES: Final = 100
 _MAX_REPLAY_ROWS: Final = 5_000

@@ -27,12 +27,11 @@ from typing import Any, Final, Literal, NamedTuple
 
 from sqlalchemy import Connection, select
 
-from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.clock import aware
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.inspection import has_table
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import inbox_parked, outbox_event
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DeadLetterNotFoundError
 from pillarbox.events.message import Message
 from pillarbox.inbox import parking
@@ -50,6 +49,7 @@ from pillarbox.ops.sql.dead_letters import (
 )
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import RepairRecord, get_by_event_ids, get_by_row_ids, read_repairs
+from pillarbox.process.clock import Clock, SystemClock
 
 BATCH_SIZE: Final = 200
 """The maximum number of deliveries changed in one transaction."""

@@ -15,11 +15,12 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, Table, case, select, update
 
 from pillarbox.db import modes
-from pillarbox.db.audit_log import Action
-from pillarbox.db.backlog import PARKED_STATES
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.event_rows import ERASED_CONTENT_TYPE, read_partition_count
 from pillarbox.db.inspection import has_table
+from pillarbox.db.queries.audit_log import Action
+from pillarbox.db.queries.backlog import PARKED_STATES
+from pillarbox.db.queries.event_rows import ERASED_CONTENT_TYPE, read_partition_count
 from pillarbox.db.raw_sql import chunked, execute
 from pillarbox.db.schema import (
     inbox_audit,
@@ -36,7 +37,6 @@ from pillarbox.db.schema import (
     outbox_parked,
     outbox_repair,
 )
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import UnsentEventsError
 from pillarbox.inbox import parking
 from pillarbox.ops.sql import events, repair
@@ -44,7 +44,7 @@ from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.ops.sql.events import EventFilter, EventRow, in_list
 from pillarbox.ops.sql.facts import read_mode
 from pillarbox.ops.sql.unsent import read_queued, remove_queued
-from pillarbox.wording import counted
+from pillarbox.text.wording import counted
 
 ERASED: Final = "(erased)"
 """The text that replaces an error message or an operator's reason."""

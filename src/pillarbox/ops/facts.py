@@ -11,11 +11,11 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from pillarbox.cdc.sources import LogFacts
-from pillarbox.db.audit_log import Response
-from pillarbox.db.backlog import DestinationBacklog, MinuteStats
-from pillarbox.db.incidents import Incident
-from pillarbox.db.orphans import Orphans
-from pillarbox.db.outbox_state import ScheduledRun
+from pillarbox.db.queries.audit_log import Response
+from pillarbox.db.queries.backlog import DestinationBacklog, MinuteStats
+from pillarbox.db.queries.incidents import Incident
+from pillarbox.db.queries.orphans import Orphans
+from pillarbox.db.queries.outbox_state import ScheduledRun
 from pillarbox.errors import PillarboxError
 from pillarbox.ops.consumer_health import ConsumerFacts, ParkedFacts, is_overdue
 

@@ -11,7 +11,7 @@ from uuid import UUID
 from sqlalchemy import Connection
 
 from pillarbox.db import clock
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseError, InvalidEventIdError
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries

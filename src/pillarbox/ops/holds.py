@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.db.audit_log import Action
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries.audit_log import Action
 from pillarbox.db.raw_sql import chunked
-from pillarbox.db.transactions import Transactions
 from pillarbox.inbox import parking
 from pillarbox.ops.sql import consumer_dead_letters, holds
 from pillarbox.ops.sql.holds import HeldKey

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from pillarbox.db.event_rows import read_highest_id
+from pillarbox.db.queries.event_rows import read_highest_id
 from pillarbox.events.destination import Destination
 from pillarbox.ops.consumer_health import GRACE_SECONDS, ConsumerFacts
 from pillarbox.ops.facts import Facts, MissedEvents

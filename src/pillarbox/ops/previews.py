@@ -10,10 +10,10 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.inspection import has_table
-from pillarbox.db.orphans import find_known_orphans
+from pillarbox.db.queries.orphans import find_known_orphans
 from pillarbox.db.schema import inbox_hold
-from pillarbox.db.transactions import Transactions
 from pillarbox.ops.dead_letters import (
     ConsumerSnapshot,
     DeadLetter,

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.db import clock
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.raw_sql import fetch
-from pillarbox.db.transactions import Transactions
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.selection import (

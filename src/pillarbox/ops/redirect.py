@@ -15,11 +15,11 @@ from typing import Any, Final
 from sqlalchemy import Connection, bindparam, literal, null, or_, select, text, update
 
 from pillarbox.db import clock, modes
-from pillarbox.db.audit_log import Action
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of, with_index
-from pillarbox.db.event_rows import WAITING_STATES, destination_of, read_highest_id, read_partition_count
+from pillarbox.db.queries.audit_log import Action
+from pillarbox.db.queries.event_rows import WAITING_STATES, destination_of, read_highest_id, read_partition_count
 from pillarbox.db.schema import outbox_event, outbox_hold, outbox_parked, outbox_ready
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, UnsupportedWithDebeziumError
 from pillarbox.events.destination import Topic
 from pillarbox.events.partitions import hash_of

@@ -10,8 +10,8 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.raw_sql import chunked
-from pillarbox.db.transactions import Transactions
 from pillarbox.ops.reconcile.discrepancies import Discrepancy, DiscrepancyKind
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql.deliveries import DeliveryState, find_orphans_in_window, read_deliveries

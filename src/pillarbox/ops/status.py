@@ -17,16 +17,17 @@ from typing import Final, NamedTuple, TypeVar
 from sqlalchemy import Connection, Engine
 
 from pillarbox.cdc.sources import add_server_facts, read_log_facts
-from pillarbox.db import audit_log, clock, incidents
-from pillarbox.db.backlog import read_known_destinations, read_stats
-from pillarbox.db.engines import Timeouts
+from pillarbox.db import clock
+from pillarbox.db.connections.engines import Timeouts
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.errors import mask_database_url
-from pillarbox.db.incidents import Incident
 from pillarbox.db.inspection import check_schema
-from pillarbox.db.orphans import find_known_orphans
-from pillarbox.db.outbox_state import read_scheduled_run
+from pillarbox.db.queries import audit_log, incidents
+from pillarbox.db.queries.backlog import read_known_destinations, read_stats
+from pillarbox.db.queries.incidents import Incident
+from pillarbox.db.queries.orphans import find_known_orphans
+from pillarbox.db.queries.outbox_state import read_scheduled_run
 from pillarbox.db.raw_sql import chunked
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseError, PillarboxError
 from pillarbox.inbox import heartbeats, parking
 from pillarbox.ops.consumer_health import is_running

@@ -16,15 +16,15 @@ from typing import Final
 from pillarbox.brokers.database.connection import location_key
 from pillarbox.brokers.registry import get_adapter, is_registered, load_component, scheme_of
 from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, SubscriptionReport
-from pillarbox.db.backlog import OTHER_DESTINATIONS
+from pillarbox.db.queries.backlog import OTHER_DESTINATIONS
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination
-from pillarbox.events.webhooks import is_webhook
-from pillarbox.i18n import gettext
+from pillarbox.events.webhook_signing import is_webhook
 from pillarbox.inbox.heartbeats import Heartbeat
-from pillarbox.logs import get_logger
 from pillarbox.ops.consumer_health import ConsumerFacts, combine, group_by_source
 from pillarbox.ops.facts import Facts
+from pillarbox.text.i18n import gettext
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.ops")
 

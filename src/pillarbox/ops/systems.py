@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from pillarbox.brokers.consuming import TopicReader
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import InvalidFileError, PillarboxError
-from pillarbox.i18n import gettext
-from pillarbox.masking import MASK
+from pillarbox.text.i18n import gettext
+from pillarbox.text.masking import MASK
 
 BROKER: Final = gettext("broker")
 

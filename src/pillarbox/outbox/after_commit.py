@@ -14,9 +14,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.util import await_only
 
-from pillarbox.db.private_sqlalchemy import get_session_binds
+from pillarbox.db.drivers.private_sqlalchemy import get_session_binds
 from pillarbox.errors import ConfigError, SessionTypeError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.outbox")
 

@@ -13,7 +13,7 @@ from uuid import UUID
 
 from pillarbox.db import modes
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.event_rows import count_destinations
+from pillarbox.db.queries.event_rows import count_destinations
 from pillarbox.errors import InvalidEventIdError, UnsupportedWithDebeziumError
 from pillarbox.outbox.sql.insert import Executor
 

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from pillarbox import tracing
-from pillarbox.clock import Clock
 from pillarbox.errors import InvalidEventError, NoDestinationError
 from pillarbox.events.destination import Destination, To, destinations
 from pillarbox.events.event import Event, get_event_type, to_message
@@ -17,6 +16,7 @@ from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.message import Message
 from pillarbox.events.types import declared_type
 from pillarbox.outbox.sql.insert import Row, build_row
+from pillarbox.process.clock import Clock
 
 Routes = Mapping[str | type, To]
 

@@ -11,12 +11,12 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from pillarbox import faultpoints
 from pillarbox.db import modes
+from pillarbox.db.application.plain_connection import ConnectionState
+from pillarbox.db.application.transaction_state import Driver, begins_implicitly, driver_of, is_autocommit
 from pillarbox.db.dialects import MYSQL, dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error, server_message, translate_error
 from pillarbox.db.inspection import check_id_allocation, check_schema
 from pillarbox.db.naming import Naming
-from pillarbox.db.plain_connection import ConnectionState
-from pillarbox.db.transaction_state import Driver, begins_implicitly, driver_of, is_autocommit
 from pillarbox.errors import (
     InvalidEventError,
     NoTransactionError,

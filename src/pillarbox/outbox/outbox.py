@@ -14,12 +14,9 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.engine import Dialect
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from pillarbox.clock import Clock, SystemClock
-from pillarbox.db.borrowing import is_borrowing
-from pillarbox.db.multi_engine import track_multi_engine_sessions
-from pillarbox.db.naming import Naming
-from pillarbox.db.notify import disable_notify_if_two_phase
-from pillarbox.db.sessions import (
+from pillarbox.db.application.borrowing import is_borrowing
+from pillarbox.db.application.multi_engine import track_multi_engine_sessions
+from pillarbox.db.application.sessions import (
     ApiClass,
     AsyncTarget,
     Target,
@@ -29,7 +26,9 @@ from pillarbox.db.sessions import (
     run_when_awaited,
     sync_engine,
 )
-from pillarbox.db.transaction_state import DRIVERS, is_autocommit
+from pillarbox.db.application.transaction_state import DRIVERS, is_autocommit
+from pillarbox.db.naming import Naming
+from pillarbox.db.notify import disable_notify_if_two_phase
 from pillarbox.errors import NoTransactionError, PillarboxWarning
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event, to_utc
@@ -39,6 +38,7 @@ from pillarbox.outbox.cancel import HAS_CANCELED_KEY, CancelResult, cancel_sched
 from pillarbox.outbox.drafts import Drafter, Routes
 from pillarbox.outbox.sql.insert import ConnectionExecutor
 from pillarbox.outbox.tracking import check_process, install_listeners, track_connection
+from pillarbox.process.clock import Clock, SystemClock
 
 MAX_EVENTS: Final = 1_000
 MAX_BYTES: Final = 16 * 1024 * 1024

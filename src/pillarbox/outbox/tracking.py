@@ -22,15 +22,21 @@ from sqlalchemy.engine.interfaces import ConnectionEventsTarget
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox import faultpoints
-from pillarbox.db import modes, sessions
+from pillarbox.db import modes
+from pillarbox.db.application import sessions
+from pillarbox.db.application.transaction_state import DRIVERS, driver_of
 from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.drivers.private_sqlalchemy import (
+    get_pool_entry,
+    get_root_engine,
+    listen_while_in_use,
+    share_listeners,
+)
 from pillarbox.db.errors import ErrorKind, classify_error, is_mysql_rollback_error, sqlstate_of
 from pillarbox.db.naming import PLAIN, Naming
-from pillarbox.db.private_sqlalchemy import get_pool_entry, get_root_engine, listen_while_in_use, share_listeners
-from pillarbox.db.transaction_state import DRIVERS, driver_of
 from pillarbox.errors import ImplicitCommitError, PillarboxError, TransactionAbortedError, UsedAfterForkError
-from pillarbox.logs import get_logger
 from pillarbox.outbox.sql.insert import ConnectionExecutor, find_stored_ids
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.outbox")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pillarbox.brokers.publishing import BrokerIdentity, BrokerRegistry, Publisher
 from pillarbox.errors import BrokerMismatchError, BrokerUnavailableError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.relay")
 

@@ -10,9 +10,9 @@ from typing import Final
 
 from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker
-from pillarbox.logs import get_logger
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.retries import Decision
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.relay")
 

@@ -7,7 +7,8 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from typing import Final, NamedTuple
 
-from pillarbox.clock import Clock
+from pillarbox.process.clock import Clock
+from pillarbox.process.health import Health
 
 NOT_READY_AFTER: Final = 5.0
 """Seconds without a loop iteration after which the relay is not ready. The usual cause is a slow server."""
@@ -17,22 +18,6 @@ NOT_LIVE_AFTER: Final = 60.0
 
 Every call to a server has a shorter timeout, so a slow server alone cannot fail the liveness check.
 """
-
-
-class Health(NamedTuple):
-    """The result of a health check of a relay or consumer.
-
-    Attributes:
-        live: False if the process needs a restart.
-        ready: True if the process can deliver events right now.
-        problems: The reasons why it is not ready.
-        details: Additional values for operators.
-    """
-
-    live: bool
-    ready: bool
-    problems: tuple[str, ...] = ()
-    details: Mapping[str, object] = {}
 
 
 class HealthInputs(NamedTuple):

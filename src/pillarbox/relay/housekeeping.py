@@ -15,11 +15,11 @@ from typing import Final
 
 from pillarbox.config.relay import RelaySettings
 from pillarbox.errors import DatabaseError
-from pillarbox.logs import get_logger
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.partitions import OwnedPartitions
 from pillarbox.relay.store import Lease, PendingWork, Span, Store, TransactionLog
 from pillarbox.relay.watermark import WatermarkTracker
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.relay")
 

@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Final, Literal, NamedTuple, Protocol
 
-from pillarbox.db.backlog import MAX_DESTINATIONS, OTHER_DESTINATIONS
-from pillarbox.logs import get_logger
+from pillarbox.db.queries.backlog import MAX_DESTINATIONS, OTHER_DESTINATIONS
 from pillarbox.relay.batch import Batch, get_messages
 from pillarbox.relay.retries import Decision
 from pillarbox.relay.store import Attempt
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.relay")
 

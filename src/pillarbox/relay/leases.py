@@ -2,7 +2,7 @@
 
 Correctness does not depend on timely renewals. If a lease expires, another relay takes over the partition and increases
 its fencing token. The database then rejects writes from the previous owner, because they carry the old token.
-The leases of a crashed relay usually expire early, because another relay revokes them (``polling/crash_detector.py``).
+The leases of a crashed relay usually expire early, because another relay revokes them (``sql/crash_detector.py``).
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from typing import Final, Literal, NamedTuple
 from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import DatabaseError, DuplicateRelayIdError
-from pillarbox.logs import get_logger
 from pillarbox.relay import crash_recovery
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.partitions import OwnedPartitions
 from pillarbox.relay.store import Lease, Members, PendingWork, Store
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.relay")
 crash_log = get_logger("pillarbox.relay.crashes")

@@ -10,16 +10,17 @@ from functools import partial
 from typing import Final, Self
 
 from pillarbox.brokers.publishing import BrokerRegistry, Publisher
-from pillarbox.clock import Clock, SystemClock
 from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker, is_transient
-from pillarbox.logs import get_logger
-from pillarbox.relay.health import Health, RelayStats
+from pillarbox.process.clock import Clock, SystemClock
+from pillarbox.process.health import Health
+from pillarbox.relay.health import RelayStats
 from pillarbox.relay.journal import Journal, JournalBuffer
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.run_state import FAST_STOP_TIMEOUT, RunState
 from pillarbox.relay.store import CrashDetector, NoTransactionLog, Store, TransactionLog, Watcher
 from pillarbox.schemas.registry import SchemaRegistry
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.relay")
 

@@ -7,13 +7,13 @@ import threading
 from contextlib import suppress
 from typing import Final
 
-from pillarbox.clock import Clock
 from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import UsedAfterForkError
-from pillarbox.logs import get_logger
+from pillarbox.process.clock import Clock
 from pillarbox.relay.broker_outage import BrokerOutage
 from pillarbox.relay.health import NOT_LIVE_AFTER, LivenessTracker, RelayStats
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.relay")
 

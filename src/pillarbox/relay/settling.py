@@ -9,13 +9,13 @@ from typing import Final
 
 from pillarbox.errors import DatabaseError
 from pillarbox.events.message import Message
-from pillarbox.logs import get_logger
 from pillarbox.relay.batch import Batch, group_ids_by_partition
 from pillarbox.relay.crash_recovery import IN_FLIGHT_MARGIN
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.leases import Rebalancer
 from pillarbox.relay.retries import Decision
 from pillarbox.relay.store import Hold, Parked, Progress, Sent, SentParked, Settlement, SettleResult, Store
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.relay")
 

@@ -1,6 +1,6 @@
 """The `Store` protocol, through which a relay leases partitions, reads deliveries and records their outcomes.
 
-``polling/`` implements it by querying the outbox tables, and ``pillarbox.cdc`` by reading the transaction log.
+``sql/`` implements it by querying the outbox tables, and ``pillarbox.cdc`` by reading the transaction log.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.relay")
 

@@ -17,8 +17,8 @@ from sqlalchemy import Connection, select
 
 from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.event_rows import DEAD_STATES, IDS_PER_STATEMENT, quote_states
 from pillarbox.db.inspection import has_table
+from pillarbox.db.queries.event_rows import DEAD_STATES, IDS_PER_STATEMENT, quote_states
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import archive_metadata, outbox_archive, outbox_event, outbox_parked, outbox_receipt
 from pillarbox.events.message import Message

@@ -12,20 +12,20 @@ from typing import Final
 from sqlalchemy import Connection, Engine
 
 from pillarbox.db import clock
-from pillarbox.db.audit_log import Action
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries.audit_log import Action
 from pillarbox.db.raw_sql import fetch
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import (
     AccessDeniedError,
     ArchiveFailedError,
     DatabaseError,
     PillarboxError,
 )
-from pillarbox.logs import get_logger
-from pillarbox.masking import mask_text
 from pillarbox.relay.health import RelayStats
 from pillarbox.retention.pruner import PruneBroker, Pruner, PruneSettings, prune_messages, record_retention
-from pillarbox.wording import age
+from pillarbox.text.logs import get_logger
+from pillarbox.text.masking import mask_text
+from pillarbox.text.wording import age
 
 log = get_logger("pillarbox.retention")
 

@@ -18,16 +18,16 @@ from typing import Final
 from sqlalchemy import Connection, Engine, delete, select, text
 
 from pillarbox.brokers.consuming import TopicReader
-from pillarbox.db.audit_log import Action
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
+from pillarbox.db.queries.audit_log import Action
 from pillarbox.db.schema import inbox_erasure, inbox_parked, inbox_repair
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, SourceMissingError
 from pillarbox.inbox.effects_sql import count_expired_effects, delete_expired_effects
-from pillarbox.logs import get_logger
 from pillarbox.retention.policy import Throttle
 from pillarbox.retention.pruner import StepResult
-from pillarbox.wording import age
+from pillarbox.text.logs import get_logger
+from pillarbox.text.wording import age
 
 log = get_logger("pillarbox.retention")
 

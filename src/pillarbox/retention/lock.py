@@ -11,11 +11,11 @@ from typing import Final, Protocol
 
 from sqlalchemy import Connection, Engine, exc
 
+from pillarbox.db.connections.pooler import transaction_setup_sql
 from pillarbox.db.dialects import AdvisoryLock, dialect_of
 from pillarbox.db.naming import naming_of
-from pillarbox.db.pooler import transaction_setup_sql
 from pillarbox.db.raw_sql import fetch
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.retention")
 

@@ -15,14 +15,14 @@ from typing import Final
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.db.audit_log import Action
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.dialects.base import TablePartition
-from pillarbox.db.event_rows import count_destinations, has_queued_ids
-from pillarbox.db.ranges import delete_stale_ranges
+from pillarbox.db.queries.audit_log import Action
+from pillarbox.db.queries.event_rows import count_destinations, has_queued_ids
+from pillarbox.db.queries.ranges import delete_stale_ranges
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.status_view import range_column
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import PruneLockedError, UnsupportedPartitioningError
 from pillarbox.retention.lock import create_prune_lock
 from pillarbox.retention.policy import RetentionPeriods

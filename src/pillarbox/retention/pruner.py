@@ -21,15 +21,14 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
-from pillarbox.db.audit_log import Action
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.event_rows import EventRow, count_within_bytes, delete_events, delete_receipts
-from pillarbox.db.outbox_state import write_state
-from pillarbox.db.ranges import expand_ranges
+from pillarbox.db.queries.audit_log import Action
+from pillarbox.db.queries.event_rows import EventRow, count_within_bytes, delete_events, delete_receipts
+from pillarbox.db.queries.outbox_state import write_state
+from pillarbox.db.queries.ranges import expand_ranges
 from pillarbox.db.schema import sanitize_text
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailedError, DatabaseBusyError
-from pillarbox.logs import get_logger
 from pillarbox.retention.archive import ArchivedEvent, copy_to_archive, create_archive, load_for_archive
 from pillarbox.retention.lock import create_prune_lock
 from pillarbox.retention.policy import RetentionPeriods, Throttle
@@ -44,6 +43,7 @@ from pillarbox.retention.selection import (
     scan_dead_letters,
     scan_receipts,
 )
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.retention")
 

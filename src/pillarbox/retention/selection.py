@@ -17,7 +17,7 @@ from sqlalchemy import Connection, bindparam, text, update
 
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.dialects.base import KeyIndex
-from pillarbox.db.event_rows import (
+from pillarbox.db.queries.event_rows import (
     DEAD_STATES,
     IDS_PER_STATEMENT,
     WAITING_STATES,

@@ -16,7 +16,7 @@ from sqlalchemy.util.concurrency import await_only, in_greenlet
 
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import PillarboxError, SchemaRegistryUnavailableError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.schemas")
 

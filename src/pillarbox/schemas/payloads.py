@@ -11,9 +11,9 @@ from pillarbox.events.codec import error_text
 from pillarbox.events.message import Message
 from pillarbox.events.types import Codec, find_codec
 from pillarbox.events.upcasting import needs_upcast
-from pillarbox.logs import get_logger
 from pillarbox.schemas import avro, protobuf, stored
 from pillarbox.schemas.registry import SchemaRegistry
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.schemas")
 

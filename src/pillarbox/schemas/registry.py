@@ -14,11 +14,11 @@ from pillarbox.errors import (
     SchemaRegistryUnavailableError,
     SchemaRejectedError,
 )
-from pillarbox.masking import mask_whole_url
 from pillarbox.schemas import stored
 from pillarbox.schemas.avro import AvroSchema
 from pillarbox.schemas.lookups import Lookups
 from pillarbox.schemas.protobuf import RegisteredProtobufSchema
+from pillarbox.text.masking import mask_whole_url
 
 T = TypeVar("T")
 

@@ -6,10 +6,10 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.outages import MAX_RETRY_DELAY, OutageTracker
 from pillarbox.errors import PillarboxError
-from pillarbox.logs import get_logger
+from pillarbox.process.clock import Clock, SystemClock
+from pillarbox.text.logs import get_logger
 
 if TYPE_CHECKING:
     from pillarbox.ops.facts import Backlog, Finding

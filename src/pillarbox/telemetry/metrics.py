@@ -11,7 +11,7 @@ from importlib.metadata import version
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from pillarbox.errors import MissingDependencyError
-from pillarbox.relay.health import Health
+from pillarbox.process.health import Health
 from pillarbox.telemetry.backlog import BacklogReading
 
 if TYPE_CHECKING:

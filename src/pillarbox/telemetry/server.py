@@ -14,7 +14,6 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any, Final, NamedTuple
 
 from pillarbox.errors import ConfigError, ListenError
-from pillarbox.logs import get_logger
 from pillarbox.telemetry.metrics import (
     ConsumerCollector,
     MergedCollector,
@@ -23,6 +22,7 @@ from pillarbox.telemetry.metrics import (
     Renderer,
     make_renderer,
 )
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.telemetry")
 

@@ -55,8 +55,8 @@ def pillarbox_outbox() -> Iterator[OutboxRecorder]:
     """
     from pillarbox.testing.recorder import OutboxRecorder
 
-    in_django = "pillarbox.django.models" in sys.modules
-    recorder = import_module("pillarbox.django.testing").DjangoRecorder() if in_django else OutboxRecorder()
+    in_django = "pillarbox.frameworks.django.models" in sys.modules
+    recorder = import_module("pillarbox.frameworks.django.testing").DjangoRecorder() if in_django else OutboxRecorder()
     with recorder.listening():
         yield recorder
 

@@ -20,9 +20,9 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox.consumer import Consumer, ConsumerStats
 from pillarbox.consumer.consumer import runtime_of
-from pillarbox.consumer.decoding import decode_payload
-from pillarbox.consumer.handlers import event_type_name
-from pillarbox.db import sessions
+from pillarbox.consumer.handling.decoding import decode_payload
+from pillarbox.consumer.handling.handlers import event_type_name
+from pillarbox.db.application import sessions
 from pillarbox.db.schema import outbox_event, outbox_parked
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import to_utc

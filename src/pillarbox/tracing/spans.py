@@ -34,7 +34,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from pillarbox.brokers.publishing import Confirmed, Outcome, Withheld
 from pillarbox.events.limits import MAX_HEADERS_BYTES
 from pillarbox.events.message import Message
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.tracing")
 

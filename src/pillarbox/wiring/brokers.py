@@ -11,8 +11,8 @@ from pillarbox.brokers.publishing import Publisher
 from pillarbox.config.import_path import is_import_path
 from pillarbox.config.locations import BrokerWithOptions
 from pillarbox.errors import ConfigError
-from pillarbox.masking import mask_whole_url
-from pillarbox.signatures import signature_of
+from pillarbox.introspection import signature_of
+from pillarbox.text.masking import mask_whole_url
 from pillarbox.wiring.databases import open_tables, resolve_database
 from pillarbox.wiring.settings import import_setting, require_setting
 
@@ -102,7 +102,7 @@ def list_database_brokers(config: Config) -> list[str]:
     Raises:
         ConfigError: No broker is configured, but the outbox may publish to a separate database (PB-001).
     """
-    from pillarbox.relay.polling.broker_registry import read_broker
+    from pillarbox.relay.sql.broker_registry import read_broker
 
     if not config.broker:
         with open_tables(config) as transactions:

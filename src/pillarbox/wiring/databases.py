@@ -13,11 +13,11 @@ from sqlalchemy.exc import SQLAlchemyError
 from pillarbox.config import Config
 from pillarbox.config.import_path import is_import_path
 from pillarbox.config.locations import is_database
-from pillarbox.db.credentials import Database, url_of
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.connections.credentials import Database, url_of
+from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.errors import parse_url, require_sqlite_file, translate_error
 from pillarbox.db.inspection import check_schema
-from pillarbox.db.transactions import Transactions
 from pillarbox.wiring.settings import import_setting, require_setting
 
 

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Final
 
-from pillarbox.db.credentials import Database, url_of
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.credentials import Database, url_of
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.drivers.private_sqlalchemy import SharedCompiledCache
 from pillarbox.db.errors import require_sqlite_file
-from pillarbox.db.private_sqlalchemy import SharedCompiledCache
 from pillarbox.errors import DatabaseError
 from pillarbox.wiring.brokers import resolve_consumer_broker
 from pillarbox.wiring.databases import open_engine, resolve_database

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 
 from sqlalchemy import Engine
 
-from pillarbox.db.engines import Timeouts
+from pillarbox.db.connections.engines import Timeouts
 from pillarbox.errors import ObjectImportError
 from pillarbox.wiring.databases import open_checked_engine
 

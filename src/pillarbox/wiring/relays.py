@@ -16,11 +16,11 @@ from sqlalchemy import Engine, event
 from pillarbox import __version__
 from pillarbox.brokers.database.connection import bind
 from pillarbox.config import Config, load_in_application
-from pillarbox.db.credentials import Database
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.errors import require_sqlite_file
 from pillarbox.db.naming import naming_of
-from pillarbox.memory_limit import cap_to_memory_limit
+from pillarbox.process.memory_limit import cap_to_memory_limit
 from pillarbox.wiring.brokers import create_publisher
 from pillarbox.wiring.databases import open_checked_engine, open_engine, resolve_database
 from pillarbox.wiring.pruning import load_archive_function, prune_settings
@@ -122,7 +122,7 @@ def _create_relay(config: Config, engine: Engine, publisher: Publisher, relay_id
     from pillarbox.brokers.webhooks.routing import route_webhooks
     from pillarbox.cdc.store import ModeSwitchingStore
     from pillarbox.relay import Relay
-    from pillarbox.relay.polling.watcher import CommitWatcher
+    from pillarbox.relay.wakeup.watcher import CommitWatcher
     from pillarbox.retention.background import BackgroundPruner
     from pillarbox.schemas.registry import SchemaRegistry
 

@@ -6,14 +6,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 
 from pillarbox.brokers.registry import load_topic_reader_factory
-from pillarbox.concurrency import map_concurrently
 from pillarbox.config import Config
-from pillarbox.db.credentials import Database
-from pillarbox.db.engines import Timeouts
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.connections.engines import Timeouts
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.errors import mask_database_url, require_sqlite_file
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseError
 from pillarbox.ops.systems import BrokerAccess, Gap, InboxAccess, OutboxAccess, Systems
+from pillarbox.process.concurrency import map_concurrently
 from pillarbox.wiring.brokers import resolve_consumer_broker
 from pillarbox.wiring.databases import check_database_responds, open_engine, open_tables
 

@@ -23,7 +23,7 @@ from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Withheld
 from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
-from pillarbox.masking import mask_text, mask_whole_url
+from pillarbox.text.masking import mask_text, mask_whole_url
 from pillarbox_lab.conformance.publisher_harness import message
 from pillarbox_lab.conformance.source_harness import fetch, ids
 from tests.deadlines import FOREVER

@@ -12,7 +12,7 @@ from pillarbox import Event, Outbox, RelaySettings, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.cdc.switching import use_log
 from pillarbox.config.retry import RetryPolicy
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.ops.status import Monitor
 from pillarbox.relay import Relay

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from pillarbox import Event
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import UnsentEventsError
 from pillarbox.ops.erase import Erasure
 from pillarbox.ops.redirect import Redirect

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from pillarbox.db import persistent_connection as connection
+from pillarbox.db.connections import persistent_connection as connection
 from tests.integration.cdc.harness import CdcHarness, findings
 from tests.waiting import wait_until
 

@@ -10,7 +10,7 @@ from pillarbox import Event, RelaySettings, relay_for
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.cdc import buffer
 from pillarbox.cdc.switching import use_log, use_polling
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import SourceMismatchError
 from pillarbox.ops.prune_preview import preview
 from pillarbox.ops.sql.dead_letters import DeadLetterFilter

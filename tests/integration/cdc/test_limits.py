@@ -7,7 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
-from pillarbox import Event, memory_limit
+from pillarbox import Event
+from pillarbox.process import memory_limit
 from pillarbox.relay import sender
 from tests.integration.cdc.harness import CdcHarness
 from tests.integration.frameworks.test_django import Project
@@ -60,7 +61,7 @@ def test_django_adds_an_event_once_in_pipeline_mode(harness: CdcHarness, tmp_pat
 import django; django.setup()
 from django.db import connection, transaction
 from pillarbox import Event
-from pillarbox.django import outbox
+from pillarbox.frameworks.django import outbox
 with transaction.atomic():
     outbox.add(Event(b"1", type="t", content_type="text/plain", key="k"), "orders")
     with connection.connection.pipeline():
@@ -74,7 +75,7 @@ with transaction.atomic():
 def test_relay_process_frees_reference_cycles_despite_reduced_garbage_collection() -> None:
     script = """
 import threading, weakref
-from pillarbox.memory_limit import reduced_garbage_collection
+from pillarbox.process.memory_limit import reduced_garbage_collection
 class Lost: pass
 with reduced_garbage_collection():
     freed, lost = threading.Event(), Lost()

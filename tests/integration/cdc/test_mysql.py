@@ -8,7 +8,7 @@ from sqlalchemy import Engine, create_engine, exc
 from pillarbox import relay_for
 from pillarbox.cdc.mysql.source import as_pymysql_engine
 from pillarbox.cdc.switching import use_log
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.status_view import STATUS_WITHOUT_ROWS
 from pillarbox.errors import LogMisconfiguredError
 from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness

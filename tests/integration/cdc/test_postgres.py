@@ -13,7 +13,7 @@ from pillarbox.cdc.postgres import source
 from pillarbox.cdc.sources import drop_slot_over
 from pillarbox.cdc.switching import use_log
 from pillarbox.db import status_view as view
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import LogMisconfiguredError, LogPositionLostError
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, metric

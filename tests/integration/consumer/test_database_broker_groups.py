@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Received
 from pillarbox.brokers.database.source import DatabaseSource
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect

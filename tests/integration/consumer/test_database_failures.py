@@ -17,9 +17,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers.memory.source import MemoryBroker
-from pillarbox.consumer import inbox_connection
-from pillarbox.consumer.inbox_connection import InboxConnection
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.consumer.handling import inbox_connection
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, InvalidConsumerError, TablesMissingError
 from pillarbox.inbox.deduplication_sql import insert_record, insert_records_nowait

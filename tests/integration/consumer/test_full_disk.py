@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from pillarbox import Received, RetryPolicy, install
-from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.own_postgres import own_postgres

@@ -12,8 +12,9 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 
 from pillarbox import Event, FailurePolicy, Pillarbox, Received, RetryPolicy
-from pillarbox.consumer import claiming, workers
-from pillarbox.db import sharing
+from pillarbox.consumer import workers
+from pillarbox.consumer.parking import claiming
+from pillarbox.db.connections import sharing
 from pillarbox.inbox import parking
 from tests.waiting import wait_until
 

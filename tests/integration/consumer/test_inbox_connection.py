@@ -7,8 +7,8 @@ import pytest
 from sqlalchemy import Connection, Engine, create_engine
 from sqlalchemy.exc import DBAPIError
 
-from pillarbox.consumer import inbox_connection
-from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.handling import inbox_connection
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.inbox.deduplication_sql import insert_record
 from tests.conformance.shared_database import shared_database

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers import IncomingMessage
 from pillarbox.brokers.kafka.source import KafkaSource
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect

@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from pillarbox import Received
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing
 from tests.conformance.test_consumer_kafka import Kafka
@@ -36,10 +36,12 @@ async def handle(event):
     "django": """
 import django, django.conf, django.core.management
 databases = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "django.db"}}
-django.conf.settings.configure(INSTALLED_APPS=["pillarbox.django"], DATABASES=databases, PILLARBOX={"BROKER": broker})
+django.conf.settings.configure(
+    INSTALLED_APPS=["pillarbox.frameworks.django"], DATABASES=databases, PILLARBOX={"BROKER": broker}
+)
 django.setup()
 django.core.management.call_command("migrate", verbosity=0)
-from pillarbox.django import Consumer
+from pillarbox.frameworks.django import Consumer
 consumer = Consumer(name, **options)
 
 @consumer.on("thing.happened")

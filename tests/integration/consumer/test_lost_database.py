@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox import Received, RetryPolicy, install
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from pillarbox_lab.proxy import FaultProxy
 from tests.any_broker import open_broker

@@ -10,15 +10,15 @@ from sqlalchemy.orm import Session
 from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.memory.source import MemorySource
-from pillarbox.clock import FakeClock
 from pillarbox.consumer import Received
-from pillarbox.consumer.failure_handling import NotAttempted
+from pillarbox.consumer.handling.failure_handling import NotAttempted
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.limits import Limits
 from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.consumer.scheduler import Claim, Scheduler
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.events.types import event_type
+from pillarbox.process.clock import FakeClock
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from pillarbox_lab.conformance.consumer_parking import failing_consumer
 from tests.conformance.shared_database import shared_database

@@ -11,7 +11,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from pillarbox import Consumer, ConsumerSettings, FailurePolicy, Received
-from pillarbox.db.consumer_engine import consumer_async_engine
+from pillarbox.db.connections.consumer_engine import consumer_async_engine
 from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, WAIT, Thing, effect
 from tests.conformance.async_harness import AsyncConsumerHarness
 from tests.conformance.shared_database import shared_database

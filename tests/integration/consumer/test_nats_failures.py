@@ -20,7 +20,7 @@ from pillarbox.brokers.nats.durables import JetStreamApi
 from pillarbox.brokers.nats.url import durable_name
 from pillarbox.brokers.registry import make_source
 from pillarbox.consumer.consumer import runtime_of
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, make_message, write_effect

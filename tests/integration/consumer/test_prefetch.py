@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from pillarbox import Received
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids

@@ -12,7 +12,7 @@ from sqlalchemy import Engine, make_url
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect

@@ -12,7 +12,7 @@ import pika
 import pytest
 
 from pillarbox import Consumer, Received
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing
 from tests.conformance.test_consumer_rabbitmq import Rabbit

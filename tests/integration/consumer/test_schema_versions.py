@@ -14,8 +14,8 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Destination, Event, Exchange, Outbox, Received, event_type, install, relay_for, upcaster
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.consumer.settings import MessageAction
-from pillarbox.db.consumer_engine import consumer_engine
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import NewerSchemaVersionError
 from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, to_consumer_arguments
 from tests.services_fixtures import MakeTopic

@@ -13,8 +13,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Received
-from pillarbox.consumer.inbox_connection import InboxConnection
-from pillarbox.db import network_timeouts
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.db.connections import network_timeouts
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.inbox.deduplication_sql import insert_record
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, write_effect

@@ -13,7 +13,7 @@ from pillarbox import Consumer, install
 from pillarbox.brokers import HistorySource
 from pillarbox.brokers.database import maintenance
 from pillarbox.brokers.registry import make_source
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.errors import InvalidConsumerError
 from pillarbox.inbox import heartbeats
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness

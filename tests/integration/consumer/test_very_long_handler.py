@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from pillarbox import Consumer, Received, install
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing
 from tests.any_broker import open_broker
 from tests.conformance.test_consumer_rabbitmq import Rabbit

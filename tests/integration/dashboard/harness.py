@@ -16,7 +16,7 @@ from starlette.testclient import TestClient
 
 from pillarbox import Consumer, Event, FailurePolicy, Outbox, Received, Relay, RetryPolicy, relay_for
 from pillarbox.dashboard import Dashboard, DashboardOptions, User
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.inbox import Effects
 from tests.acceptance.shop import Shop
 

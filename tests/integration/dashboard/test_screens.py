@@ -14,7 +14,7 @@ from sqlalchemy import Engine, event
 from pillarbox.dashboard import Dashboard, User, overview
 from pillarbox.dashboard.cache import QueryCache
 from pillarbox.dashboard.translation import Translator
-from pillarbox.db.backlog import MinuteStats
+from pillarbox.db.queries.backlog import MinuteStats
 from pillarbox.ops.facts import Backlog, Facts, Finding
 from pillarbox.ops.status import Status
 from tests.acceptance.incidents import APPLICATION, until

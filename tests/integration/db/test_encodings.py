@@ -3,8 +3,8 @@
 import pytest
 from sqlalchemy import create_engine, make_url
 
-from pillarbox.db.consumer_engine import consumer_engine
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.consumer_engine import consumer_engine
+from pillarbox.db.connections.engines import relay_engine
 
 
 @pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1"])

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.exc import DBAPIError, OperationalError
 
-from pillarbox.db.engines import Timeouts, relay_engine, sqlite_engine, use_explicit_begin
+from pillarbox.db.connections.engines import Timeouts, relay_engine, sqlite_engine, use_explicit_begin
 from pillarbox.db.errors import translate_error
 from pillarbox.db.inspection import check_schema
 from pillarbox.errors import (
@@ -21,7 +21,7 @@ from pillarbox.errors import (
     TablesMissingError,
     UsedAfterForkError,
 )
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql.store import PollingStore
 from pillarbox_lab.conformance.store_harness import event, park
 from tests.deadlines import FOREVER
 from tests.sql_outbox import SqlOutbox

@@ -9,9 +9,9 @@ import pytest
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.errors import DatabaseBusyError
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql.store import PollingStore
 from pillarbox.relay.store import Delivery, Settlement, SettleResult, Span
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, park
 from pillarbox_lab.conformance.store_harness import event as message

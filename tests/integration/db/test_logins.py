@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import AccessDeniedError, ConfigError
 from tests.own_postgres import own_postgres
 from tests.waiting import wait_until

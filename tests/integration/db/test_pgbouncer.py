@@ -12,9 +12,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, ConsumerSettings, Event, Inbox, Outbox, Received, install, relay_for
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import StatementRejectedError
-from pillarbox.relay.polling.detectors import create_detector
+from pillarbox.relay.wakeup.detectors import create_detector
 from pillarbox.retention.lock import create_prune_lock
 from tests.own_pgbouncer import IGNORES_OPTIONS, REFUSES_OPTIONS, pooled_url
 from tests.waiting import wait_until

@@ -17,8 +17,8 @@ from pillarbox.cdc.debezium.manager import identify_connector
 from pillarbox.cdc.debezium.settings import ConnectorOptions, connector_settings
 from pillarbox.cdc.mysql.source import as_pymysql_engine
 from pillarbox.cdc.switching import use_log
-from pillarbox.db.consumer_engine import consumer_async_engine, consumer_engine
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import ConfigError
 from services.layout import user_for
 from tests.certificates import Authority

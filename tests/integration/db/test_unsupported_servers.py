@@ -13,9 +13,9 @@ from sqlalchemy import Engine, create_engine, event, make_url, text
 from pillarbox import Event, Outbox, install
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.config import Config
-from pillarbox.db import persistent_connection as relay_connection
-from pillarbox.db.engines import relay_engine
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections import persistent_connection as relay_connection
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.doctor import Options, Verdict, examine
 from pillarbox.errors import (
     AccessDeniedError,

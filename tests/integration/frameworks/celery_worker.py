@@ -8,7 +8,7 @@ from celery import Celery
 from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import sessionmaker
 
-from pillarbox.celery import configure, once
+from pillarbox.frameworks.celery import configure, once
 from tests.integration.frameworks.workers import die_once_at, log_work
 
 

@@ -8,7 +8,7 @@ from dramatiq.brokers.rabbitmq import RabbitmqBroker
 from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import sessionmaker
 
-from pillarbox.dramatiq import configure, once
+from pillarbox.frameworks.dramatiq import configure, once
 from tests.integration.frameworks.workers import die_once_at, first_time, log_work
 
 

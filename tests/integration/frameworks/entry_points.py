@@ -19,7 +19,7 @@ from django.core.management import call_command
 from pillarbox import Consumer, Pillarbox, Relay, RelaySettings, RetryPolicy, relay_for, sqlite_engine
 from pillarbox.cli import main
 from pillarbox.config import Config
-from pillarbox.consumer.handlers import HandlerRegistry
+from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.wiring import relays
 
 URL = "sqlite:///shop.db"
@@ -27,7 +27,7 @@ KEEP = 7 * 86_400  # This equals the default, and must still override the enviro
 RELAY = RelaySettings(batch=3, retry=RetryPolicy(max_attempts=10))
 
 settings.configure(
-    INSTALLED_APPS=["pillarbox.django"],
+    INSTALLED_APPS=["pillarbox.frameworks.django"],
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}},
     PILLARBOX={
         "BROKER": "database",
@@ -38,8 +38,8 @@ settings.configure(
 )
 django.setup()
 
-from pillarbox.django import Consumer as DjangoConsumer  # noqa: E402 - needs Django's settings
-from pillarbox.django import relays as django_relays  # noqa: E402
+from pillarbox.frameworks.django import Consumer as DjangoConsumer  # noqa: E402 - needs Django's settings
+from pillarbox.frameworks.django import relays as django_relays  # noqa: E402
 
 engine = sqlite_engine(URL)
 app = Pillarbox(engine, broker="database", relay_settings=RELAY, retention=KEEP, run_relay=True)

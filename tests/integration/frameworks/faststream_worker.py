@@ -8,7 +8,7 @@ from pathlib import Path
 from faststream import AckPolicy, BaseMiddleware, Context, FastStream
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
-from pillarbox.faststream import once
+from pillarbox.frameworks.faststream import once
 from tests.integration.frameworks.workers import die_once_at, first_time, log_work
 
 

@@ -63,7 +63,7 @@ class Project:
         return self.run(MANAGE, *arguments, status=status)
 
     def migrate(self, *arguments: str) -> None:
-        self.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.django"], "MIDDLEWARE": []}
+        self.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
         self.manage("migrate", *arguments)
 
     def killed_at(self, point: str, *arguments: str) -> None:
@@ -122,7 +122,7 @@ def test_manage_py_test_starts_no_relay(parallel: str, tmp_path: Path) -> None:
     (tmp_path / "test_no_relay.py").write_text(
         "from django.core.handlers.wsgi import WSGIHandler\n"
         "from django.test import SimpleTestCase\n"
-        "from pillarbox.django import relays\n"
+        "from pillarbox.frameworks.django import relays\n"
         "class First(SimpleTestCase):\n"
         "    def test_it(self):\n"
         "        relays.start_on_request(WSGIHandler)\n"
@@ -136,7 +136,7 @@ def test_manage_py_test_starts_no_relay(parallel: str, tmp_path: Path) -> None:
 def test_the_fixture_works_with_pytest_django_and_without_migrations(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
         "from shop.consumers import stock\n"
-        "from pillarbox.django import relays\n"
+        "from pillarbox.frameworks.django import relays\n"
         "def test_it(db, client, pillarbox_outbox):\n"
         "    client.post('/orders', {'total': 1})\n"
         "    assert pillarbox_outbox.deliver_to(stock).applied == 1\n"
@@ -256,6 +256,6 @@ def test_check_reports_a_storage_engine_without_transactions(mariadb_url: str, t
 
 
 def test_each_revision_of_the_tables_has_a_django_migration() -> None:
-    newest = max((ROOT / "src/pillarbox/django/migrations").glob("0*.py")).stem
-    revisions = import_module(f"pillarbox.django.migrations.{newest}").REVISIONS
+    newest = max((ROOT / "src/pillarbox/frameworks/django/migrations").glob("0*.py")).stem
+    revisions = import_module(f"pillarbox.frameworks.django.migrations.{newest}").REVISIONS
     assert revisions == {part: load_scripts(part).get_current_head() for part in PARTS}

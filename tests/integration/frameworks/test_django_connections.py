@@ -11,8 +11,8 @@ from tests.paths import ROOT
 
 PRINT_ISOLATION_LEVELS = """
 from django.db import connection
-from pillarbox.django.consumer import _DjangoConnection
-from pillarbox.django.transactions import atomic_engine
+from pillarbox.frameworks.django.consumer import _DjangoConnection
+from pillarbox.frameworks.django.transactions import atomic_engine
 
 def sees_new_commits(transaction):
     before = transaction.exec_driver_sql("SELECT count(*) FROM inbox_event").scalar()
@@ -46,8 +46,8 @@ def test_only_handlers_use_the_isolation_level_of_the_project(
 
 SURVIVE_A_SILENT_SERVER = """
 from django.db import connection
-from pillarbox.db import network_timeouts
-from pillarbox.django import Consumer
+from pillarbox.db.connections import network_timeouts
+from pillarbox.frameworks.django import Consumer
 from shop.models import Reservation
 from shop.orders import place_order
 from tests.silent_sockets import CLIENT_PORT_SQL, silence_server
@@ -98,6 +98,6 @@ def test_a_consumer_reconnects_when_the_server_goes_silent(
     if driver == "mysqldb":
         request.getfixturevalue("mysqldb")
     project = Project(tmp_path, database_url, driver)
-    project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.django"], "MIDDLEWARE": []}
+    project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
     project.settings["DATABASES"]["default"]["OPTIONS"] |= options
     run_script(project, f"import sys; sys.path.append({str(ROOT)!r})" + SURVIVE_A_SILENT_SERVER)

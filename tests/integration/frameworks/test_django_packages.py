@@ -27,7 +27,10 @@ def test_events_of_all_tenants_are_published_with_the_app_in_tenant_apps(postgre
     """
     write_app(tmp_path, "customers", models=models)
     project = Project(tmp_path, postgres_url)
-    shared, tenant = ["django_tenants", "customers", "django.contrib.contenttypes"], ["shop", "pillarbox.django"]
+    shared, tenant = (
+        ["django_tenants", "customers", "django.contrib.contenttypes"],
+        ["shop", "pillarbox.frameworks.django"],
+    )
     project.settings |= {
         "DATABASES": {"default": database(postgres_url, ENGINE="django_tenants.postgresql_backend")},
         "DATABASE_ROUTERS": ["django_tenants.routers.TenantSyncRouter"],
@@ -60,10 +63,10 @@ def test_events_of_all_tenants_are_published_with_the_app_in_tenant_apps(postgre
 def test_a_broken_consumers_module_stops_only_consumers_that_may_need_it(sqlite_url: str, tmp_path: Path) -> None:
     write_app(tmp_path, "chat", consumers="from channels_is_not_installed.generic import WebsocketConsumer")
     project = Project(tmp_path, sqlite_url)
-    project.settings |= {"INSTALLED_APPS": ["shop", "chat", "pillarbox.django"], "MIDDLEWARE": []}
+    project.settings |= {"INSTALLED_APPS": ["shop", "chat", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
     script = """
         from pathlib import Path
-        from pillarbox.django.consumer import discover
+        from pillarbox.frameworks.django.consumer import discover
         from pillarbox.errors import ObjectImportError
 
         call_command("migrate", skip_checks=False)
@@ -88,7 +91,7 @@ def test_workers_never_wait_for_a_pooled_connection_that_is_idle(postgres_url: s
         import threading
         from django.db import connections
         from pillarbox import ConsumerSettings
-        from pillarbox.django import Consumer
+        from pillarbox.frameworks.django import Consumer
 
         report = Consumer("report", sources=["orders"], settings=ConsumerSettings(workers=2))
         both_workers = threading.Barrier(2)
@@ -100,7 +103,7 @@ def test_workers_never_wait_for_a_pooled_connection_that_is_idle(postgres_url: s
     """
     write_app(tmp_path, "reports", consumers=consumers)
     project = Project(tmp_path, postgres_url, "psycopg")
-    project.settings |= {"INSTALLED_APPS": ["shop", "reports", "pillarbox.django"], "MIDDLEWARE": []}
+    project.settings |= {"INSTALLED_APPS": ["shop", "reports", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
     project.settings["DATABASES"] = {
         "default": database(postgres_url, OPTIONS={"pool": {"min_size": 1, "max_size": 1}}),
         "other": database(postgres_url, OPTIONS={"pool": {"min_size": 1, "max_size": 1}}),

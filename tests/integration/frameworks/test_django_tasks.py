@@ -44,7 +44,7 @@ POOLED_TASK = """
 import threading
 from django.db import connection
 from cases.case_running_tasks import actions, call
-from pillarbox.django import TaskConsumer
+from pillarbox.frameworks.django import TaskConsumer
 from shop.models import Order
 
 started, finish = threading.Semaphore(0), threading.Event()
@@ -64,6 +64,6 @@ with TaskConsumer().start():
 
 def test_slow_tasks_hold_neither_locks_nor_connections_of_the_pool(postgres_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, postgres_url)
-    project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.django"], "MIDDLEWARE": []}
+    project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
     project.settings["DATABASES"]["default"]["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1, "timeout": 10}
     run_script(project, POOLED_TASK)

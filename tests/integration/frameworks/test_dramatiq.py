@@ -11,7 +11,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, errors, relay_for
-from pillarbox.dramatiq import DramatiqPublisher, once, send
+from pillarbox.frameworks.dramatiq import DramatiqPublisher, once, send
 from tests.integration.frameworks.dramatiq_worker import actor_on
 from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
 from tests.waiting import wait_until

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox import Event, Exchange, Outbox, Topic, errors, event_type, relay_for
-from pillarbox.faststream import BrokerOutbox, once
+from pillarbox.frameworks.faststream import BrokerOutbox, once
 from tests.integration.frameworks.faststream_worker import create_subscriber
 from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
 from tests.nats_server import Streams

@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 from sqlalchemy import Connection, Engine, event, select, text, update
 
-from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.db.schema import inbox_hold, inbox_parked
 from pillarbox.inbox import parking
 from pillarbox.inbox.claims import Claimant, ClaimedHold, Release

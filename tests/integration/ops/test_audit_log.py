@@ -6,8 +6,8 @@ from pillarbox import install
 from pillarbox.brokers import Rejected
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import BrokerIdentity
-from pillarbox.db.audit_log import Action
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries.audit_log import Action
 from pillarbox.ops import audit
 from pillarbox.ops.sql import repair
 from pillarbox.ops.sql.dead_letters import iter_dead_rows
@@ -15,7 +15,7 @@ from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import get_by_event_ids
 from pillarbox.ops.sql.retention import has_forced_prune
 from pillarbox.ops.status import Monitor
-from pillarbox.relay.polling.broker_registry import read_broker, switch_broker
+from pillarbox.relay.sql.broker_registry import read_broker, switch_broker
 from tests.integration.ops.events import add, relay
 from tests.sql_outbox import SqlOutbox
 

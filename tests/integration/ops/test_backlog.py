@@ -1,6 +1,6 @@
 """The backlog statistics behind the metrics, on every database."""
 
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.sql.facts import read_backlog
 from pillarbox_lab.conformance.store_harness import event, park
 from tests.sql_outbox import SqlOutbox

@@ -10,19 +10,19 @@ from sqlalchemy import NullPool, create_engine, exc
 
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.config.retry import RetryPolicy
-from pillarbox.db import backlog, incidents, orphans
-from pillarbox.db.backlog import OTHER_DESTINATIONS
-from pillarbox.db.engines import relay_engine
-from pillarbox.db.event_rows import delete_events
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries import backlog, incidents, orphans
+from pillarbox.db.queries.backlog import OTHER_DESTINATIONS
+from pillarbox.db.queries.event_rows import delete_events
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
 from pillarbox.ops.facts import Finding
 from pillarbox.ops.sql import locks
 from pillarbox.ops.status import MONITOR_TIMEOUTS, Monitor, acknowledge
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.journal import RelayState
-from pillarbox.relay.polling import journal
 from pillarbox.relay.retries import FailureRules, decide
+from pillarbox.relay.sql import journal
 from pillarbox.relay.store import Attempt, DeliveryKey
 from pillarbox_lab.conformance.store_harness import event, park
 from tests.sql_outbox import SqlOutbox

@@ -9,8 +9,8 @@ from sqlalchemy import inspect
 from pillarbox import install
 from pillarbox.brokers import Rejected
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.db.audit_log import Action
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries.audit_log import Action
 from pillarbox.errors import UnsentEventsError
 from pillarbox.events.message import Message
 from pillarbox.inbox import Effects
@@ -20,7 +20,7 @@ from pillarbox.ops.sql import repair
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import get_by_event_ids
 from pillarbox.ops.status import Monitor
-from pillarbox.relay.polling.store import statements_for
+from pillarbox.relay.sql.store import statements_for
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings
 from tests.integration.ops.events import TOMORROW, add, arrived, relay, statuses

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 from sqlalchemy import text
 
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import ConfigError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message

@@ -10,8 +10,8 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.dashboard.options import DashboardOptions
 from pillarbox.dashboard.overview import build_consumer_rows, build_history
 from pillarbox.dashboard.redaction import redact_for
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.schema import inbox_metadata
-from pillarbox.db.transactions import Transactions
 from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, TYPE
 from pillarbox.inbox import Effects, heartbeats, parking
 from pillarbox.inbox.parking import Failure, NewEvent, Operator, Schedule

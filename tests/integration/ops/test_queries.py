@@ -9,7 +9,7 @@ from sqlalchemy import text
 
 from pillarbox import install
 from pillarbox.db import clock
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.destination import Destination
 from pillarbox.ops import dead_letters, holds, requeue
 from pillarbox.ops.find import find

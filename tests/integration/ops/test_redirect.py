@@ -3,7 +3,7 @@
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops import audit, redirect
 from pillarbox.ops.redirect import Redirect
 from pillarbox.ops.status import Monitor

@@ -15,7 +15,7 @@ from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Inbox, Outbox, PillarboxWarning
-from pillarbox.db import multi_engine
+from pillarbox.db.application import multi_engine
 from pillarbox.errors import EngineMismatchError
 from tests.integration.shop import (
     Order,

@@ -28,7 +28,7 @@ from sqlalchemy import Engine, create_engine, make_url
 
 from pillarbox import AsyncInbox, AsyncOutbox, Event, Outbox, Pillarbox, errors, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.db.plain_drivers import find_adapter
+from pillarbox.db.application.plain_drivers import find_adapter
 from pillarbox.outbox import CancelResult
 from tests.docs.guides import write_files
 from tests.integration.outbox.test_notify import Channel
@@ -436,7 +436,7 @@ def test_concurrent_tasks_apply_each_event_once(database: Engine) -> None:
 
 @only(ASYNCPG[1])
 def test_a_pooled_connection_is_recognized_when_it_is_acquired_again(client: Client) -> None:
-    """If this test fails after an upgrade of asyncpg, adapt ``pillarbox.db.private_asyncpg``."""
+    """If this test fails after an upgrade of asyncpg, adapt ``pillarbox.db.drivers.private_asyncpg``."""
     first_proxy, adapter = client.connection, find_adapter(client.connection)
     state = adapter(first_proxy).state
     client.call(client.pool.release, first_proxy)

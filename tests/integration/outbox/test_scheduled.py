@@ -12,12 +12,12 @@ from sqlalchemy.event import listens_for
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox.clock import FakeClock
 from pillarbox.db.clock import aware
 from pillarbox.errors import InvalidEventError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox import AsyncOutbox, Outbox
+from pillarbox.process.clock import FakeClock
 from tests.integration.shop import (
     count_events,
     count_orders,

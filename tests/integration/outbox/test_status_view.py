@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, text
 
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.outbox import Outbox
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql.store import PollingStore
 from pillarbox.relay.store import Settlement
 from pillarbox_lab.conformance.store_harness import ManualRelay
 from tests.integration.shop import installed

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import ddl
 from pillarbox.db.migrations.lock import MigrationTarget, migration_lock
 from pillarbox.db.migrations.metadata import include_object
@@ -29,7 +29,7 @@ from pillarbox.errors import (
     TransactionAbortedError,
 )
 from pillarbox.ops.sql.facts import count_deliveries
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql.store import PollingStore
 from pillarbox.retention.lock import create_prune_lock
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import ARCHIVE_TO_TABLE, Pruner, PruneSettings

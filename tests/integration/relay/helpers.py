@@ -12,11 +12,11 @@ from typing import Any
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.config.retry import RetryPolicy
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.polling.store import PollingStore
-from pillarbox.relay.polling.watcher import CommitWatcher
+from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.wakeup.watcher import CommitWatcher
 from tests.crash.relay_harness import RelayHarness
 
 RETRY = RetryPolicy(base=0.05, cap=0.2, max_attempts=50)

@@ -18,8 +18,8 @@ from pillarbox.config import Config
 from pillarbox.doctor import Options, examine
 from pillarbox.errors import LogMisconfiguredError
 from pillarbox.relay import housekeeping
-from pillarbox.relay.polling import crash_detector
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql import crash_detector
+from pillarbox.relay.sql.store import PollingStore
 from tests.integration.cdc.harness import CdcHarness, open_cdc_harness
 from tests.mysql_clusters import galera, group_replication
 from tests.own_mysql import OwnMySQL

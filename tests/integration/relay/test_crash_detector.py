@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from pillarbox.db.engines import relay_engine
-from pillarbox.relay.polling.crash_detector import CHECK_INTERVAL, CHECKS_BEFORE_REVOKING, LockSession
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.relay.sql.crash_detector import CHECK_INTERVAL, CHECKS_BEFORE_REVOKING, LockSession
+from pillarbox.relay.sql.store import PollingStore
 from pillarbox_lab.proxy import FaultProxy
 from tests.crash.relay_harness import RelayHarness
 from tests.deadlines import FOREVER

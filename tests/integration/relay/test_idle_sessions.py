@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import create_engine
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_harness import event

@@ -91,7 +91,7 @@ def test_sequence_that_caches_fifty_ids_loses_no_events(
     """Until a running relay notices the altered sequence and stops, order may be lost, but no event is."""
     monkeypatch.setattr(housekeeping, "SWEEP_INTERVAL", 2.0)  # the sweep finds events below the watermark
     # Prevent the relay from reconnecting and checking the sequence again.
-    monkeypatch.setattr("pillarbox.db.persistent_connection.MAX_CONNECTION_AGE", 3600.0)
+    monkeypatch.setattr("pillarbox.db.connections.persistent_connection.MAX_CONNECTION_AGE", 3600.0)
     with running_relay(harness.url, broker) as active_relay:
         wait_until(lambda: active_relay.stats.acquired)
         harness.execute("ALTER SEQUENCE outbox_event_id_seq CACHE 50")

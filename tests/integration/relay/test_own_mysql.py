@@ -14,7 +14,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox import Event, Outbox
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.inbox import deduplication_sql as inbox
 from pillarbox.retention.policy import RetentionPeriods

@@ -15,8 +15,8 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install, relay_for
-from pillarbox.db.engines import relay_engine
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.ops.sql.facts import read_backlog
 from pillarbox_lab.ports import free_port

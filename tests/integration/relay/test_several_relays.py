@@ -6,11 +6,11 @@ import time
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.events.partitions import PARTITIONS
 from pillarbox.relay import Relay
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql.store import PollingStore
 from pillarbox_lab.conformance.store_harness import ManualRelay
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.relay.helpers import running_relay, settings

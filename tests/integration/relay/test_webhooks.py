@@ -19,7 +19,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.cdc.switching import use_log
 from pillarbox.config import Config
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.doctor import Options, examine
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import outages

@@ -16,8 +16,8 @@ from celery import Celery
 from pillarbox import RelaySettings, install, relay_for
 from pillarbox.brokers.database.topics import Topics
 from pillarbox.brokers.publishing import Publisher
-from pillarbox.celery import CeleryPublisher
 from pillarbox.errors import BrokerMismatchError
+from pillarbox.frameworks.celery import CeleryPublisher
 from pillarbox.ops import audit
 from pillarbox.ops.status import Monitor, acknowledge
 from pillarbox.relay import Relay

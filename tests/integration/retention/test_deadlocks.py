@@ -13,11 +13,11 @@ import pytest
 from sqlalchemy import Engine, create_engine
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.events.destination import Topic
 from pillarbox.outbox.sql import insert
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql.store import PollingStore
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings
 from pillarbox_lab.conformance.store_harness import event

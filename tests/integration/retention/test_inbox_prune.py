@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import Engine, bindparam, text
 
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import ConfigError
 from pillarbox.inbox import Effects

@@ -19,7 +19,7 @@ import sys, threading
 from pillarbox import faultpoints
 from pillarbox.retention.pruner import Pruner, PruneSettings
 from pillarbox.retention.policy import RetentionPeriods
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 
 url, point, times = sys.argv[1], sys.argv[2], int(sys.argv[3])
 

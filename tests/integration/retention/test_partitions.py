@@ -5,7 +5,7 @@ import re
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import DatabaseBusyError, UnsupportedPartitioningError
 from pillarbox.retention.partitions import drop_partitions

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, event
 
-from pillarbox.db.event_rows import delete_events, delete_receipts
+from pillarbox.db.queries.event_rows import delete_events, delete_receipts
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.selection import (
     PruneScope,
@@ -17,7 +17,7 @@ from pillarbox.retention.selection import (
     scan_dead_letters,
     scan_receipts,
 )
-from tests.integration.relay.polling.test_plans import rows_in_plan
+from tests.integration.relay.sql.test_plans import rows_in_plan
 from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import require_server
 from tests.sql_outbox import SqlOutbox

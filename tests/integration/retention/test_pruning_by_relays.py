@@ -7,7 +7,7 @@ import pytest
 
 from pillarbox import Pillarbox, Relay, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops import audit
 from pillarbox.ops.status import Monitor
 from tests.integration.ops.events import TOMORROW, add, statuses

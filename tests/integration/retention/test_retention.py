@@ -7,11 +7,11 @@ from sqlalchemy import Engine
 from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox import faultpoints
-from pillarbox.clock import SystemClock
-from pillarbox.db.engines import Timeouts, relay_engine
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import ArchiveFailedError
 from pillarbox.ops.prune_preview import preview
+from pillarbox.process.clock import SystemClock
 from pillarbox.retention.archive import ArchivedEvent
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import ARCHIVE_TO_TABLE, Pruner, PruneSettings

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from pillarbox.errors import ConfigError, ListenError
-from pillarbox.relay.health import Health
+from pillarbox.process.health import Health
 from pillarbox.telemetry import server
 from pillarbox.telemetry.backlog import BacklogReading
 from pillarbox.telemetry.metrics import RelaySnapshot

@@ -13,8 +13,8 @@ from pillarbox.brokers.sqs.encoding import decode, encode
 from pillarbox.brokers.sqs.queues import owner_queue_name
 from pillarbox.errors import BrokerMismatchError, InvalidUrlError
 from pillarbox.events.message import RESERVED_HEADERS
-from pillarbox.masking import mask_whole_url
-from pillarbox.relay.polling.broker_registry import BrokerRecord, check_broker
+from pillarbox.relay.sql.broker_registry import BrokerRecord, check_broker
+from pillarbox.text.masking import mask_whole_url
 
 
 @pytest.mark.parametrize(

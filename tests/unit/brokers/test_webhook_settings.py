@@ -8,7 +8,7 @@ from pillarbox import Pillarbox, relay_for
 from pillarbox.brokers.webhooks.health import MAX_RETRY_AFTER, parse_retry_after
 from pillarbox.config import load
 from pillarbox.errors import ConfigError
-from pillarbox.logs import safe_traceback
+from pillarbox.text.logs import safe_traceback
 from tests.webhook_server import SECRET, TOKEN
 
 URL = f"https://user:{TOKEN}@example.com/{TOKEN}?key={TOKEN}"

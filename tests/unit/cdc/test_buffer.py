@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.cdc.buffer import EventBuffer, Prefetcher
 from pillarbox.cdc.interface import Checkpoint, Chunk, LoggedEvent
-from pillarbox.db.ranges import Range, merge_ranges
+from pillarbox.db.queries.ranges import Range, merge_ranges
 from pillarbox.db.schema import MAX_RANGE_LENGTH
 from pillarbox.errors import LogPositionLostError
 from pillarbox.events.message import Message

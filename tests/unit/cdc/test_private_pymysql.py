@@ -8,4 +8,6 @@ import pytest
 def test_a_pymysql_connection_still_has_the_private_attribute(name: str) -> None:
     connection = pymysql.Connection(defer_connect=True)
 
-    assert hasattr(connection, name), f"PyMySQL no longer has Connection.{name}. Update pillarbox.db.private_pymysql."
+    assert hasattr(connection, name), (
+        f"PyMySQL no longer has Connection.{name}. Update pillarbox.db.drivers.private_pymysql."
+    )

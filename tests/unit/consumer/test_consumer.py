@@ -10,8 +10,8 @@ import pytest
 from sqlalchemy.orm import Session
 
 from pillarbox import FailurePolicy, Received, RetryPolicy
-from pillarbox.consumer.handlers import HandlerRegistry
-from pillarbox.db.consumer_engine import consumer_engine
+from pillarbox.consumer.handling.handlers import HandlerRegistry
+from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, MissingDependencyError
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from pillarbox import Consumer, FailurePolicy, RetryPolicy
-from pillarbox.consumer.failure_handling import (
+from pillarbox.consumer.handling.failure_handling import (
     choose_error_action,
     decide_after_failure,
 )

@@ -8,9 +8,10 @@ import pytest
 from celery import Celery
 from sqlalchemy.orm import sessionmaker
 
-from pillarbox import Consumer, Received, celery, dramatiq, faststream, install, relay_for, sqlite_engine
+from pillarbox import Consumer, Received, install, relay_for, sqlite_engine
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.errors import InvalidHandlerError
+from pillarbox.frameworks import celery, dramatiq, faststream
 from pillarbox.inbox import Effects
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ def test_undefined_payload_type_is_rejected_with_advice() -> None:
 
 
 def test_once_accepts_parameter_types_that_do_not_exist() -> None:
-    from pillarbox.django.celery import once as django_once
+    from pillarbox.frameworks.django.celery import once as django_once
 
     def bill(total: Decimal, session) -> None: ...
 

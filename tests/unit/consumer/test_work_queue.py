@@ -6,8 +6,7 @@ import pytest
 from sqlalchemy import create_engine
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.clock import FakeClock
-from pillarbox.consumer.failure_handling import (
+from pillarbox.consumer.handling.failure_handling import (
     Finished,
     NextStep,
     NotAttempted,
@@ -23,6 +22,7 @@ from pillarbox.consumer.scheduler import Claim, Job, Mode, Scheduler
 from pillarbox.consumer.work_queue import MAX_CLAIMS_AHEAD, STALL_SECONDS, WorkQueue
 from pillarbox.inbox.claims import ClaimedHold, ParkedEvent
 from pillarbox.inbox.parking import Failure
+from pillarbox.process.clock import FakeClock
 
 DEAD_LETTER = Park(Failure("bad", 3, None))
 

@@ -4,7 +4,7 @@ import pytest
 from sqlalchemy import Table, UniqueConstraint
 
 from pillarbox.db.add_procedure import PROCEDURE
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import VERSION_TABLES, ddl
 from pillarbox.db.naming import MAX_PREFIX_LENGTH, NAMES, PLAIN, Naming, naming_of, with_table_prefix
 from pillarbox.db.schema import archive_metadata, outbox_metadata

@@ -1,7 +1,7 @@
 """The private attributes of SQLAlchemy and PyMySQL that Pillarbox uses still exist and still mean the same.
 
-If one of these tests fails after a library upgrade, adapt ``pillarbox.db.private_sqlalchemy`` or
-``pillarbox.db.private_pymysql`` before you raise the version bound in ``pyproject.toml``.
+If one of these tests fails after a library upgrade, adapt ``pillarbox.db.drivers.private_sqlalchemy`` or
+``pillarbox.db.drivers.private_pymysql`` before you raise the version bound in ``pyproject.toml``.
 """
 
 import sqlite3
@@ -14,7 +14,7 @@ from sqlalchemy import Connection, Engine, create_engine, event, insert, literal
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
-from pillarbox.db import private_pymysql, private_sqlalchemy
+from pillarbox.db.drivers import private_pymysql, private_sqlalchemy
 from pillarbox.db.schema import outbox_event
 
 

@@ -4,8 +4,8 @@ import pymysql
 import pytest
 from sqlalchemy import create_engine
 
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.errors import ErrorKind, classify_error
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseUnavailableError
 
 

@@ -22,7 +22,7 @@ from pydantic import BaseModel, ConfigDict, Field, SecretStr
 from sqlalchemy.orm import registry
 
 from pillarbox import Event, Topic
-from pillarbox.consumer.decoding import decode_payload
+from pillarbox.consumer.handling.decoding import decode_payload
 from pillarbox.errors import InvalidEventError, SerializationError
 from pillarbox.events.event import to_message
 

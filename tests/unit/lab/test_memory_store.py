@@ -5,11 +5,11 @@ from typing import Literal
 
 import pytest
 
-from pillarbox.clock import FakeClock
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of
+from pillarbox.process.clock import FakeClock
 from pillarbox.relay.store import (
     EVERY_KEY,
     Delivery,

@@ -5,12 +5,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from pillarbox.db.audit_log import Response
-from pillarbox.db.backlog import MinuteStats
+from pillarbox.db.queries.audit_log import Response
+from pillarbox.db.queries.backlog import MinuteStats
 from pillarbox.errors import DatabaseBusyError
-from pillarbox.masking import printable
 from pillarbox.ops.diagnose import diagnose
 from pillarbox.ops.facts import Backlog, BlockingSession, Facts, HoldFacts, PartitionFacts, RelayFacts
+from pillarbox.text.masking import printable
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 

@@ -8,11 +8,11 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install
-from pillarbox.db.engines import relay_engine
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.dead_letters import BATCH_SIZE, replay, take_snapshot
 from pillarbox.ops.sql.dead_letters import DeadLetterFilter
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql.store import PollingStore
 from pillarbox_lab.conformance.store_harness import ManualRelay, park
 
 

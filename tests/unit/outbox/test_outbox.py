@@ -16,7 +16,7 @@ from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
-from pillarbox.db.engines import sqlite_engine
+from pillarbox.db.connections.engines import sqlite_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import EngineMismatchError, InvalidEventError, NoDestinationError, UndeclaredEventTypeError
 from pillarbox.events.destination import Exchange
@@ -164,7 +164,7 @@ def test_a_crash_before_the_commit_stores_nothing_and_a_crash_after_it_stores_th
     for point, written in (("outbox.before-commit", 0), ("outbox.after-commit", 1)):
         code = (
             "import os, sys; from pillarbox import faultpoints; from pillarbox.outbox import Outbox\n"
-            "from pillarbox.events.event import Event; from pillarbox.db.engines import sqlite_engine\n"
+            "from pillarbox.events.event import Event; from pillarbox.db.connections.engines import sqlite_engine\n"
             "faultpoints.attach(lambda name: os._exit(9) if name == sys.argv[2] else None)\n"
             "engine = sqlite_engine(sys.argv[1])\n"
             "with engine.begin() as connection:\n"

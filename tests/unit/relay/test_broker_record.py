@@ -4,7 +4,7 @@ import pytest
 
 from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.errors import BrokerMismatchError
-from pillarbox.relay.polling.broker_registry import BrokerRecord, check_broker
+from pillarbox.relay.sql.broker_registry import BrokerRecord, check_broker
 
 KNOWN = BrokerIdentity("amqp", ("a:1", "b:1"), "virtual host shop", "prod", "4.2")
 RECORD = BrokerRecord(KNOWN)

@@ -3,7 +3,7 @@
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.clock import FakeClock
+from pillarbox.process.clock import FakeClock
 from pillarbox.relay import Relay
 from pillarbox.relay.health import HealthInputs, LivenessTracker, evaluate_health
 from pillarbox_lab.memory_store.outbox import MemoryOutbox

@@ -7,12 +7,12 @@ from typing import Protocol
 
 import pytest
 
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox.ops.sql.repair import replay
 from pillarbox.outbox.sql import insert
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql.store import PollingStore
 from pillarbox.relay.store import Store
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, ordering_key_of, park
 from pillarbox_lab.memory_store.outbox import MemoryOutbox

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import Connection, create_engine
 
 from pillarbox import Event, Outbox, install
-from pillarbox.relay.polling.lost_commits import RewindDetector, SeenEvent
+from pillarbox.relay.sql.lost_commits import RewindDetector, SeenEvent
 
 
 @pytest.mark.parametrize("was_published", [False, True])

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.consumer.handler_timeout import ThreadInterrupter
+from pillarbox.consumer.handling.handler_timeout import ThreadInterrupter
 from pillarbox.relay import Relay
 from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
 

@@ -10,7 +10,7 @@ import pytest
 from pillarbox.db.outages import OutageTracker
 from pillarbox.relay import RelaySettings, RelayStats, leases
 from pillarbox.relay.partitions import OwnedPartitions
-from pillarbox.relay.polling.crash_detector import CHECKS_BEFORE_REVOKING, LockObserver, RelayRow
+from pillarbox.relay.sql.crash_detector import CHECKS_BEFORE_REVOKING, LockObserver, RelayRow
 from pillarbox_lab.memory_store.outbox import NEVER, MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.deadlines import FOREVER

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.db.event_rows import count_within_bytes, group_ids
+from pillarbox.db.queries.event_rows import count_within_bytes, group_ids
 from pillarbox.errors import ConfigError
 from pillarbox.retention.policy import RetentionPeriods, Throttle
 

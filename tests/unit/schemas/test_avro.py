@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from pillarbox import AvroCodec, event_type
-from pillarbox.consumer.decoding import decode_payload
+from pillarbox.consumer.handling.decoding import decode_payload
 from pillarbox.errors import DeserializationError, InvalidEventError, SerializationError
 from tests.schemas import record
 from tests.unit.schemas.test_codecs import NOW, encode

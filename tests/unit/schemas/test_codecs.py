@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from pillarbox import AvroCodec, Consumer, Event, Outbox, Received, Topic, event_type, install, sqlite_engine, upcaster
-from pillarbox.consumer.decoding import decode_payload
+from pillarbox.consumer.handling.decoding import decode_payload
 from pillarbox.errors import (
     DeserializationError,
     InvalidConsumerError,

@@ -8,7 +8,7 @@ import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, struct_pb2, text_format
 
 from pillarbox import ProtobufCodec, event_type
-from pillarbox.consumer.decoding import decode_payload
+from pillarbox.consumer.handling.decoding import decode_payload
 from pillarbox.errors import DeserializationError, InvalidEventError
 from tests.unit.schemas.test_codecs import encode
 

@@ -7,11 +7,11 @@ from dataclasses import fields
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from pillarbox.clock import FakeClock
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.ops.facts import Backlog
+from pillarbox.process.clock import FakeClock
+from pillarbox.process.health import Health
 from pillarbox.relay import RelayStats
-from pillarbox.relay.health import Health
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import (
     NON_COUNTER_STATS,

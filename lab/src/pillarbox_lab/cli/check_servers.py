@@ -7,7 +7,7 @@ def check_database(url: str) -> str:
     """Connect to the database once, and return its URL with the driver filled in. Raises if the connection fails."""
     from sqlalchemy.exc import SQLAlchemyError
 
-    from pillarbox.db.engines import relay_engine
+    from pillarbox.db.connections.engines import relay_engine
     from pillarbox.db.errors import translate_error
 
     engine = relay_engine(url)

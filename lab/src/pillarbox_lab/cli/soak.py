@@ -20,7 +20,7 @@ from pillarbox.cli.commands.setup import Source
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option
 from pillarbox.cli.output import console
-from pillarbox.masking import mask_text, mask_whole_url
+from pillarbox.text.masking import mask_text, mask_whole_url
 from pillarbox_lab.cli.options import KafkaVia, LabDatabase
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from pillarbox import faultpoints
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy, Received
-from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.lifecycle import RunningConsumer
 from pillarbox.db.schema import inbox_event, inbox_hold, inbox_parked
 from pillarbox.events.codec import JSON

@@ -1,9 +1,4 @@
-"""The interface that the store suite requires, and helpers that drive a store without running a relay.
-
-A *delivery* is one event for one destination. It is *ready* to publish, *parked* (scheduled, failed or blocked), or
-sent, which a *receipt* records. A *hold* blocks the later events of a key after a failure. To *settle* deliveries is to
-record the results of publishing them.
-"""
+"""The interface that the store suite requires, and helpers that drive a store without running a relay."""
 
 from __future__ import annotations
 

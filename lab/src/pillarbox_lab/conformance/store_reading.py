@@ -1,13 +1,4 @@
-"""Conformance tests for the store methods that read deliveries and that check for new work.
-
-* A *delivery* is one event for one destination. Its row is either *ready* to publish or *parked*, which means
-  scheduled, waiting for a RETRY, DEAD or HELD. A parked row is *due* once its scheduled or retry time has come.
-* A *hold* blocks the later events of a key after a failure. While the hold's mode is `drain`, the relay publishes
-  the events that the hold has blocked.
-* A `Span` selects a partition's rows above a row ID. The *low watermark* is the row ID above which a relay reads, and a
-  *straggler* is a ready row at or below it.
-* `relay.settle()` records the results of publishing a batch.
-"""
+"""Conformance tests for the store methods that read deliveries and that check for new work."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """Conformance tests for *settling*, which records the outcomes of a published batch.
 
-A *delivery* is one event for one destination, and the tests identify it by `(row ID, destination number)`. It starts as
-a *ready row* (PENDING). Settling replaces that row with a *receipt* (SENT), or *parks* it as RETRY, DEAD or HELD.
-A *hold* blocks the later deliveries of an ordering key after a failure, and these deliveries are HELD.
+The tests identify a delivery by `(row ID, destination number)`.
 
 `SettleResult(1, 3)` means one sent and three parked deliveries. Fields 3 and 4 list lost leases and vanished rows.
 `StoredReceipt` has the relay, its fencing token, and the broker's partition and offset (here 1 and the row ID).

@@ -21,7 +21,7 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.registry import make_source
 from pillarbox.consumer import Received
 from pillarbox.faultpoints import reach
-from pillarbox.i18n import gettext
+from pillarbox.text.i18n import gettext
 from pillarbox_lab.alarms import AlarmRaised, create_plain_engine, lab_notification
 from pillarbox_lab.consumers.strategy import ConsumerConfig, ConsumerStrategy
 from pillarbox_lab.model import Freeze, Impossible, Kill, Outcome

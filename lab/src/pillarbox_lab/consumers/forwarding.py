@@ -17,8 +17,8 @@ from pillarbox.consumer import Received
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event
 from pillarbox.faultpoints import reach
-from pillarbox.i18n import gettext
 from pillarbox.outbox import Outbox
+from pillarbox.text.i18n import gettext
 from pillarbox_lab.alarms import CLIENT_TIMEOUT, AlarmRaised, create_plain_engine, lab_notification
 from pillarbox_lab.consumers.applying import insert_notification
 from pillarbox_lab.consumers.strategy import ConsumerConfig, ConsumerStrategy

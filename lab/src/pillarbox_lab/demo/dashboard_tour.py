@@ -22,11 +22,11 @@ from pillarbox.dashboard.standalone import serving
 from pillarbox.db.migrations.install import install
 from pillarbox.events.event import Event
 from pillarbox.inbox import Effects
-from pillarbox.logs import get_logger
 from pillarbox.ops.status import acknowledge
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.drafts import Routes
 from pillarbox.telemetry.server import ListenAddress
+from pillarbox.text.logs import get_logger
 from pillarbox_lab.demo.comparison import Environment, demo_environment
 from pillarbox_lab.demo.options import DemoOptions
 from pillarbox_lab.demo.servers import create_demo_engine

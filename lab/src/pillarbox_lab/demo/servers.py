@@ -11,8 +11,8 @@ from typing import Any
 
 from sqlalchemy import Engine, create_engine
 
-from pillarbox.db.engines import sqlite_engine
-from pillarbox.db.tls import enforce_tls
+from pillarbox.db.connections.engines import sqlite_engine
+from pillarbox.db.connections.tls import enforce_tls
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination, Topic
 from pillarbox_lab.sandboxes import broker_sandbox

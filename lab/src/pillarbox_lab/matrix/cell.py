@@ -15,7 +15,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from pillarbox.cdc.switching import use_log
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import LogMisconfiguredError, PillarboxError
 from pillarbox_lab.clients import sender_settings
 from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID

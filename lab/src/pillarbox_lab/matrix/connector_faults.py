@@ -22,10 +22,10 @@ from pillarbox.cdc.debezium.connect import PLUGIN_CLASS, ConnectClient, Connecto
 from pillarbox.cdc.debezium.manager import ConnectorManager
 from pillarbox.cdc.debezium.receipts import write_receipts
 from pillarbox.cdc.debezium.settings import NO_LOCK, NO_LOSS, ConnectorOptions, bootstrap_servers
-from pillarbox.db.engines import relay_engine
-from pillarbox.db.event_rows import read_highest_id
-from pillarbox.db.transactions import Transactions
-from pillarbox.i18n import gettext
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries.event_rows import read_highest_id
+from pillarbox.text.i18n import gettext
 from pillarbox_lab.connect_worker import LocalWorker
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.links import Link

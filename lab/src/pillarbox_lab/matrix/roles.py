@@ -19,14 +19,14 @@ from pillarbox.brokers.publishing import Outcome, Publisher, Unknown
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.retry import RetryPolicy
-from pillarbox.db.engines import relay_engine, sqlite_engine
+from pillarbox.db.connections.engines import relay_engine, sqlite_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.faultpoints import reach
 from pillarbox.outbox import Outbox
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.polling.watcher import CommitWatcher
 from pillarbox.relay.store import ReadResult
+from pillarbox.relay.wakeup.watcher import CommitWatcher
 from pillarbox.wiring.relays import new_relay_id
 from pillarbox_lab.alarms import Alarm, create_plain_engine
 from pillarbox_lab.clients import open_sender

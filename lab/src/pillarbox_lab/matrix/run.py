@@ -17,8 +17,8 @@ from importlib.util import find_spec
 from typing import Final
 
 from pillarbox.errors import MissingDependencyError
-from pillarbox.i18n import gettext
-from pillarbox.masking import mask_whole_url
+from pillarbox.text.i18n import gettext
+from pillarbox.text.masking import mask_whole_url
 from pillarbox.wiring.databases import dialect_name
 from pillarbox_lab.clients import broker_name, client_module
 from pillarbox_lab.consumers import CONSUMER_STRATEGIES

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, NamedTuple
 
-from pillarbox.clock import Clock, SystemClock
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
+from pillarbox.process.clock import Clock, SystemClock
 from pillarbox.relay.store import EVERY_KEY, DeliveryKey, OrderingKey, OutageCause
 
 NEVER: Final = datetime(1970, 1, 1, tzinfo=UTC)

@@ -1,11 +1,6 @@
 """An in-memory `pillarbox.relay.store.Store`. That protocol documents the public methods.
 
 Each method runs under the tables' lock, so it acts as one transaction.
-
-A *delivery* is one event for one destination. An unpublished delivery is either *ready* to publish, or *parked* because
-it is scheduled for later, has failed, or is blocked by a hold. A *hold* blocks the later events of a key after a
-failure. The hold is *draining* while the relay publishes the events that it blocked. A partition's *low watermark* is
-the row ID after which reads start. A `Span` is a range of row IDs in one partition.
 """
 
 from __future__ import annotations

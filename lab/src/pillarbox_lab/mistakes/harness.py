@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from pillarbox.config import Config
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import Consumer, FailurePolicy, Received
-from pillarbox.db.engines import sqlite_engine
+from pillarbox.db.connections.engines import sqlite_engine
 from pillarbox.db.schema import inbox_parked
 from pillarbox.relay import RelaySettings
 from pillarbox.wiring.relays import create_embedded_relay

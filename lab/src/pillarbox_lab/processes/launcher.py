@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from pillarbox.brokers.registry import get_adapter, is_registered
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.processes.child import Task
 from pillarbox_lab.processes.process import Process

@@ -17,11 +17,11 @@ from typing import Any, Final, TypeVar
 from sqlalchemy import Connection, Engine, exc, func, make_url, select
 from sqlalchemy.engine import URL
 
-from pillarbox.db.engines import BEGIN_OPTION, relay_engine
+from pillarbox.db.application.transaction_state import is_autocommit
+from pillarbox.db.connections.engines import BEGIN_OPTION, relay_engine
 from pillarbox.db.errors import ErrorKind, classify_error, parse_url, translate_error
 from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.migrations.install import install
-from pillarbox.db.transaction_state import is_autocommit
 from pillarbox.errors import InvalidUrlError
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox_lab.alarms import (

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Final
 
 from pillarbox.errors import PillarboxError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 from pillarbox_lab.errors import LabError
 
 log = get_logger("pillarbox_lab")

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.db.engines import relay_engine
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.destination import Destination
 from pillarbox.ops.dead_letters import list_dead_letters
 from pillarbox.ops.sql.repair import replay

@@ -15,9 +15,9 @@ from typing import Any
 from sqlalchemy import Connection, Engine, inspect, text
 from sqlalchemy.exc import SQLAlchemyError
 
-from pillarbox.db.engines import BEGIN_OPTION, Timeouts, relay_engine
+from pillarbox.db.connections.engines import BEGIN_OPTION, Timeouts, relay_engine
 from pillarbox.db.errors import translate_error
-from pillarbox.db.ranges import estimate_log_backlog
+from pillarbox.db.queries.ranges import estimate_log_backlog
 from pillarbox.db.status_view import range_column
 from pillarbox_lab.model import Model, NotVisible, Record
 from pillarbox_lab.soak.roles import KEY_HEADER, SEQUENCE_NUMBER_HEADER

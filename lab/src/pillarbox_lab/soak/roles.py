@@ -21,15 +21,15 @@ from pillarbox.config import Config
 from pillarbox.config.models import WebhookConfig
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import Consumer, ConsumerSettings, FailurePolicy
-from pillarbox.db.engines import Timeouts, relay_engine, sqlite_engine
+from pillarbox.db.connections.engines import Timeouts, relay_engine, sqlite_engine
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event
 from pillarbox.events.ids import EventIdGenerator
-from pillarbox.events.webhooks import DESTINATION_PREFIX, is_webhook
-from pillarbox.logs import get_logger
+from pillarbox.events.webhook_signing import DESTINATION_PREFIX, is_webhook
 from pillarbox.outbox import Outbox
 from pillarbox.relay import RelaySettings
+from pillarbox.text.logs import get_logger
 from pillarbox.wiring.relays import create_embedded_relay
 from pillarbox_lab.alarms import lab_alarm
 from pillarbox_lab.processes.child import LabConnection, Role, Task

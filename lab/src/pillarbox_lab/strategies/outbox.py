@@ -13,7 +13,7 @@ from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
 from pillarbox.faultpoints import reach
-from pillarbox.i18n import gettext
+from pillarbox.text.i18n import gettext
 from pillarbox_lab.alarms import Alarm, lab_alarm
 from pillarbox_lab.model import Fail, Freeze, Kill, LoseResponse, Outcome, Plan
 from pillarbox_lab.plans import planned

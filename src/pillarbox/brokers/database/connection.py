@@ -17,15 +17,15 @@ from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.schema import CreateIndex, CreateTable
 
-from pillarbox.db.credentials import Database, url_of
+from pillarbox.db.connections.credentials import Database, url_of
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.sharing import SharedPool, shared_pool, timeouts_within
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.engines import relay_engine
 from pillarbox.db.errors import parse_url, require_sqlite_file
 from pillarbox.db.naming import naming_of, temporary_naming
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.schema import BROKER_TABLES
-from pillarbox.db.sharing import SharedPool, shared_pool, timeouts_within
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import (
     BrokerError,
     BrokerUnavailableError,

@@ -32,7 +32,7 @@ from pillarbox.brokers.database.topics import (
 )
 from pillarbox.db.dialects import POSTGRES
 from pillarbox.errors import BrokerError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.database")
 

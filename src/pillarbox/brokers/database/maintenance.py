@@ -14,9 +14,9 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.database.connection import BrokerDatabase, execute, query
 from pillarbox.brokers.database.topics import lease_expired_sql, list_subscriptions
+from pillarbox.db.connections.sharing import POOL_TIMEOUT
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.event_rows import count_within_bytes
-from pillarbox.db.sharing import POOL_TIMEOUT
+from pillarbox.db.queries.event_rows import count_within_bytes
 from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, ID
 
 _MAX_DELETED_BYTES: Final = 16 * 1_048_576

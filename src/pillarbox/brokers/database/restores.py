@@ -13,11 +13,11 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.brokers.database.connection import BrokerDatabase
-from pillarbox.db import incidents
-from pillarbox.db.outbox_state import read_state, write_state
+from pillarbox.db.queries import incidents
+from pillarbox.db.queries.outbox_state import read_state, write_state
 from pillarbox.errors import BrokerError
-from pillarbox.logs import get_logger
-from pillarbox.wording import counted
+from pillarbox.text.logs import get_logger
+from pillarbox.text.wording import counted
 
 _log = get_logger("pillarbox.brokers.database")
 

@@ -12,13 +12,13 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.database.connection import BrokerDatabase, is_lock_conflict
 from pillarbox.brokers.database.group import Assignment, GroupMember
 from pillarbox.brokers.database.waking import GroupMonitor, monitor_member
+from pillarbox.db.connections.sharing import POOL_TIMEOUT
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.raw_sql import decode_json
-from pillarbox.db.sharing import POOL_TIMEOUT
 from pillarbox.errors import BrokerError, BrokerUnavailableError, InvalidConsumerError, TablesMissingError
-from pillarbox.logs import get_logger
-from pillarbox.wording import counted
+from pillarbox.text.logs import get_logger
+from pillarbox.text.wording import counted
 
 _log = get_logger("pillarbox.brokers.database")
 

@@ -20,12 +20,12 @@ from typing import Any, Final
 from pillarbox.brokers.database.connection import BrokerDatabase, locate
 from pillarbox.brokers.database.group import GroupMember
 from pillarbox.brokers.database.topics import CHANNEL_SQL, NEW_MEMBER, lease_expired_sql
-from pillarbox.db import listener
-from pillarbox.db.credentials import Database
+from pillarbox.db.connections import listener
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.connections.sharing import Registry, database_key
 from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.naming import Naming
 from pillarbox.db.raw_sql import placeholders
-from pillarbox.db.sharing import Registry, database_key
 
 _CHECK_INTERVAL: Final = 1.0
 _CHECK_INTERVAL_ALONE: Final = 2.5  # There is no process to take over from, and a new one sends a notification.

@@ -33,7 +33,7 @@ from pillarbox.errors import (
     PillarboxError,
     SourceMissingError,
 )
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.kafka")
 

@@ -30,7 +30,7 @@ from pillarbox.brokers.kafka.reader import text_headers, text_key
 from pillarbox.brokers.kafka.topics import TopicIdMonitor
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError, InvalidUrlError
 from pillarbox.events.message import OCCURRED_AT
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.kafka")
 

@@ -17,7 +17,7 @@ from pillarbox.brokers.kafka.errors import CAUSES_BY_CODE
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Cause, Rejected
 from pillarbox.errors import BrokerUnavailableError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.kafka")
 

@@ -17,7 +17,7 @@ from pillarbox.brokers.nats.headers import parse_header_block
 from pillarbox.brokers.nats.private_nats import PatchedClient
 from pillarbox.brokers.nats.url import NatsUrl, parse_nats_url
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")
 

@@ -12,7 +12,7 @@ import nats.errors
 from nats.aio.client import Client
 
 from pillarbox.brokers.nats.headers import parse_header_block
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")
 

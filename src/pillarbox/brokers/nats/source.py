@@ -36,7 +36,7 @@ from pillarbox.brokers.nats.url import (
 )
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, PillarboxError
 from pillarbox.events.message import KEY
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")
 

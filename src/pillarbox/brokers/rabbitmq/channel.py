@@ -31,7 +31,7 @@ from pillarbox.brokers.rabbitmq.errors import (
 )
 from pillarbox.brokers.rabbitmq.inspection import with_unlimited_deliveries
 from pillarbox.brokers.rabbitmq.private_pika import CorkedConnection
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.rabbitmq")
 

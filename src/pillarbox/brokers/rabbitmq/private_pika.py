@@ -20,7 +20,7 @@ from pika.adapters.asyncio_connection import AsyncioConnection
 from pika.exceptions import AMQPError
 
 from pillarbox.brokers.rabbitmq.encoding import LosslessProperties
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.rabbitmq")
 _FRAME_START: Final = struct.Struct(">BHI")  # type, channel, size

@@ -21,7 +21,7 @@ from pillarbox.brokers.rabbitmq.pika_logs import silence_pika_in_this_thread
 from pillarbox.brokers.rabbitmq.private_pika import CorkedConnection, abort_connection
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.events.message import Message
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.rabbitmq")
 

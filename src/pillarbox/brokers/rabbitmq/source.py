@@ -26,7 +26,7 @@ from pillarbox.errors import (
     SourceMissingError,
 )
 from pillarbox.events.message import KEY
-from pillarbox.memory_limit import cap_to_memory_limit
+from pillarbox.process.memory_limit import cap_to_memory_limit
 
 DEFAULT_PREFETCH = 100
 MAX_PREFETCH = 65_535

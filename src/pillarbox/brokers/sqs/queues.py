@@ -18,7 +18,7 @@ from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 from pillarbox.brokers.sqs.client import MAX_ENTRIES, Client, RequestError, call_all
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.sqs")
 

@@ -27,7 +27,7 @@ from pillarbox.brokers.sqs.queues import (
 from pillarbox.config import retry
 from pillarbox.errors import DeliveryLimitError, InvalidConsumerError
 from pillarbox.events.message import ID, KEY
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.sqs")
 

@@ -25,8 +25,8 @@ from pillarbox.config.models import WebhookConfig
 from pillarbox.errors import ConfigError
 from pillarbox.events.codec import JSON
 from pillarbox.events.message import KEY, OCCURRED_AT, Message, to_headers
-from pillarbox.events.webhooks import LOCAL_HOSTS, decode_secrets, sign
-from pillarbox.logs import get_logger
+from pillarbox.events.webhook_signing import LOCAL_HOSTS, decode_secrets, sign
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers")
 

@@ -16,8 +16,8 @@ from pillarbox.brokers.webhooks.http import Connection, Endpoint, parse_endpoint
 from pillarbox.brokers.webhooks.queue import EndpointQueue, IdleTimeSelector
 from pillarbox.config.models import WebhookConfig
 from pillarbox.events.message import Message
-from pillarbox.events.webhooks import DESTINATION_PREFIX
-from pillarbox.logs import get_logger
+from pillarbox.events.webhook_signing import DESTINATION_PREFIX
+from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers")
 

@@ -11,7 +11,7 @@ from pillarbox.brokers.registry import explain_missing_module
 from pillarbox.brokers.router import Router
 from pillarbox.brokers.webhooks import NOT_CONFIGURED
 from pillarbox.events.message import Message
-from pillarbox.events.webhooks import is_webhook
+from pillarbox.events.webhook_signing import is_webhook
 
 if TYPE_CHECKING:
     from pillarbox.brokers.webhooks.publisher import WebhookPublisher

@@ -14,7 +14,7 @@ from pillarbox.cdc.debezium.connect import ConnectorState
 from pillarbox.cdc.debezium.databases import ConnectorLog, Offset
 from pillarbox.cdc.debezium.receipts import SkippedEvents
 from pillarbox.db import modes
-from pillarbox.wording import counted
+from pillarbox.text.wording import counted
 
 _FAR_BEHIND_BYTES: Final = 2**30
 

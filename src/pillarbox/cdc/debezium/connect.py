@@ -27,7 +27,7 @@ from pillarbox.brokers.url import (
     refuse_unknown_options,
 )
 from pillarbox.errors import ConfigError, ConnectorFailedError, InvalidUrlError, KafkaConnectUnavailableError
-from pillarbox.masking import mask_text, mask_whole_url
+from pillarbox.text.masking import mask_text, mask_whole_url
 
 TIMEOUT: Final = 90.0
 """Seconds to wait for a response, and for a connector to start or stop."""

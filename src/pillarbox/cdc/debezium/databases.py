@@ -14,10 +14,10 @@ from sqlalchemy import URL, Connection
 from pillarbox.brokers.url import parse_broker_url
 from pillarbox.cdc.debezium.receipts import IS_UNCONFIRMED
 from pillarbox.cdc.mysql.position import count_bytes_after, read_file_sizes, to_offset
+from pillarbox.db.connections.tls import MYSQL_MODES, Tls, read_connection_tls
 from pillarbox.db.inspection import can_be_synchronous, detect_capabilities
 from pillarbox.db.naming import add_prefix, naming_of
 from pillarbox.db.raw_sql import fetch
-from pillarbox.db.tls import MYSQL_MODES, Tls, read_connection_tls
 from pillarbox.errors import ConfigError, InvalidUrlError
 
 Offset = Mapping[str, Any]

@@ -22,9 +22,9 @@ from pillarbox.cdc.sources import get_log_source
 from pillarbox.cdc.state import read_log_state, read_mode, write_heartbeat
 from pillarbox.cdc.switching import use_connector, use_polling
 from pillarbox.db import modes
-from pillarbox.db.event_rows import read_highest_id
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries.event_rows import read_highest_id
 from pillarbox.db.raw_sql import fetch
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import (
     ConfigError,
     ConnectorFailedError,
@@ -34,7 +34,7 @@ from pillarbox.errors import (
     SourceMismatchError,
     UnsupportedWithDebeziumError,
 )
-from pillarbox.events.webhooks import DESTINATION_PREFIX
+from pillarbox.events.webhook_signing import DESTINATION_PREFIX
 from pillarbox.schemas.stored import STORED_AVRO, STORED_PROTOBUF
 
 
@@ -54,7 +54,7 @@ class ConnectorManager:
     The methods raise KafkaConnectUnavailableError (PB-112), ConnectorFailedError (PB-113) and database errors.
 
     Args:
-        engine: An engine from `pillarbox.db.engines.relay_engine`.
+        engine: An engine from `pillarbox.db.connections.engines.relay_engine`.
         connect: The Kafka Connect cluster.
         name: The connector's name. Defaults to the registered name, or to a name derived from the table.
     """

@@ -20,10 +20,11 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import StoredRecord, TopicReader
 from pillarbox.cdc.state import read_log_state, read_mode
-from pillarbox.db import clock, incidents, modes
+from pillarbox.db import clock, modes
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries import incidents
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.status_view import range_column
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import SourceMismatchError, SourceMissingError
 
 IS_UNCONFIRMED: Final = (

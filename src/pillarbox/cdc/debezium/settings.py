@@ -14,7 +14,7 @@ from pillarbox.cdc.debezium.connect import PLUGIN_CLASS
 from pillarbox.cdc.debezium.databases import CapturedTable
 from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.events import message
-from pillarbox.masking import MASK, mask_whole_url
+from pillarbox.text.masking import MASK, mask_whole_url
 
 _HEADERS: Final = {
     "event_type": message.TYPE,

@@ -23,15 +23,15 @@ from pillarbox.cdc.mysql.position import (
 )
 from pillarbox.cdc.mysql.stream import MysqlStream
 from pillarbox.cdc.state import write_heartbeat
-from pillarbox.db.credentials import resolve_credentials
+from pillarbox.db.connections.credentials import resolve_credentials
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.tls import MYSQL_MODES, read_mysql_tls
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import is_mariadb
-from pillarbox.db.engines import relay_engine
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.inspection import is_multi_primary
 from pillarbox.db.naming import naming_of
 from pillarbox.db.raw_sql import chunked, fetch
-from pillarbox.db.tls import MYSQL_MODES, read_mysql_tls
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusyError, LogMisconfiguredError, MigrationLockedError
 
 # The required value of each variable, and how to set it.

@@ -15,7 +15,7 @@ from sqlalchemy import Connection
 from pillarbox.cdc.interface import Chunk, LoggedEvent
 from pillarbox.cdc.mysql.binlog import PREFIX_BYTES, Decoder
 from pillarbox.cdc.mysql.position import Position, encode_gtids, read_end_position, to_offset
-from pillarbox.db import private_pymysql
+from pillarbox.db.drivers import private_pymysql
 from pillarbox.errors import LogPositionLostError
 
 _SILENCE_TIMEOUT: Final = 20.0  # Seconds. The server sends a heartbeat every second.

@@ -13,12 +13,12 @@ from sqlalchemy import Connection, exc
 from pillarbox.cdc.interface import COLUMNS, LoggedEvent, LogRetention
 from pillarbox.cdc.postgres.pgoutput import Decoder
 from pillarbox.cdc.postgres.stream import APPLICATION_NAME, PostgresStream, parse_lsn
+from pillarbox.db.connections.pooler import transaction_setup_sql
 from pillarbox.db.errors import ErrorKind, classify_error, sqlstate_of
 from pillarbox.db.naming import naming_of
-from pillarbox.db.pooler import transaction_setup_sql
 from pillarbox.db.raw_sql import array_literal, fetch
 from pillarbox.errors import DatabaseBusyError, LogMisconfiguredError, MigrationLockedError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.cdc")
 

@@ -25,11 +25,11 @@ from sqlalchemy import Connection
 
 from pillarbox.cdc.interface import Chunk, LoggedEvent
 from pillarbox.cdc.postgres.pgoutput import Decoder
-from pillarbox.db import psycopg_connection
+from pillarbox.db.drivers import psycopg_connection
 from pillarbox.db.inspection import can_be_synchronous
 from pillarbox.db.raw_sql import fetch
 from pillarbox.errors import LogPositionLostError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.cdc")
 

@@ -20,8 +20,8 @@ from pillarbox.cli.options import LOG_OPTIONS, option
 from pillarbox.cli.output import print_json
 from pillarbox.cli.until_empty import Drain, Interval, Timeout, check_options
 from pillarbox.errors import ObjectImportError
-from pillarbox.logs import get_logger
-from pillarbox.memory_limit import reduced_garbage_collection
+from pillarbox.process.memory_limit import reduced_garbage_collection
+from pillarbox.text.logs import get_logger
 
 if TYPE_CHECKING:
     from pillarbox.consumer import Consumer
@@ -57,7 +57,7 @@ def consume(
     the consumer finishes the running handlers, acknowledges the processed events and exits.
     """
     from pillarbox.consumer.consumer import runtime_of
-    from pillarbox.consumer.handler_timeout import ShutdownInterrupted
+    from pillarbox.consumer.handling.handler_timeout import ShutdownInterrupted
     from pillarbox.consumer.monitoring import serve_endpoints
     from pillarbox.telemetry.server import ListenAddress
 

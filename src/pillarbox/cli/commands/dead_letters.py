@@ -48,15 +48,15 @@ from pillarbox.cli.outboxes import (
     without_errors,
 )
 from pillarbox.cli.output import progress, table
-from pillarbox.concurrency import MAX_THREADS
 from pillarbox.errors import DeadLetterNotFoundError, PillarboxError
-from pillarbox.wording import adapt_commands, counted
+from pillarbox.process.concurrency import MAX_THREADS
+from pillarbox.text.wording import adapt_commands, counted
 
 if TYPE_CHECKING:
     from rich.table import Table
 
     from pillarbox.config import Config
-    from pillarbox.db.transactions import Transactions
+    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.dead_letters import (
         DeadLetter,
         DeadLetterDetails,

@@ -19,7 +19,7 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option, positive_seconds
 from pillarbox.cli.output import table
-from pillarbox.wording import counted
+from pillarbox.text.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.brokers.consuming import TopicReader
@@ -174,7 +174,7 @@ def remove(context: CommandContext, connect: ConnectUrl, name: Name = None) -> R
 def _open_manager(context: CommandContext, url: str, name: str | None = None) -> Iterator[ConnectorManager]:
     from pillarbox.cdc.debezium.connect import ConnectClient
     from pillarbox.cdc.debezium.manager import ConnectorManager
-    from pillarbox.db.engines import Timeouts
+    from pillarbox.db.connections.engines import Timeouts
     from pillarbox.wiring.databases import open_checked_engine
 
     connect = ConnectClient(url)

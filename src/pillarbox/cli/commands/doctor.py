@@ -16,8 +16,8 @@ from pillarbox.cli.options import option, positive_seconds
 from pillarbox.cli.outboxes import combine, map_outboxes, without_errors
 from pillarbox.cli.output import console
 from pillarbox.errors import PillarboxError
-from pillarbox.masking import printable
-from pillarbox.wording import adapt_commands
+from pillarbox.text.masking import printable
+from pillarbox.text.wording import adapt_commands
 
 if TYPE_CHECKING:
     from rich.text import Text

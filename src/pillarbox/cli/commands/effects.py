@@ -14,7 +14,7 @@ import typer
 from pillarbox.cli.command import CommandContext, Result, command, group
 from pillarbox.cli.options import By, Limit, Reason, option
 from pillarbox.cli.output import table
-from pillarbox.wording import adapt_commands
+from pillarbox.text.wording import adapt_commands
 
 if TYPE_CHECKING:
     from pillarbox.ops.effects import EffectDetails
@@ -38,7 +38,7 @@ def list_effects(
 
     Responses and error messages are omitted, because they may contain personal data.
     """
-    from pillarbox.db.transactions import Transactions
+    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.effects import in_doubt
 
     with context.open_inbox() as engine:
@@ -58,7 +58,7 @@ def list_effects(
 @command("database")
 def show_effect(context: CommandContext, effect_id: EffectId) -> Result:
     """Show an effect's last error, response and resolutions."""
-    from pillarbox.db.transactions import Transactions
+    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.effects import read_details
 
     with context.open_inbox() as engine:
@@ -99,7 +99,7 @@ def resolve_effect(
     """
     if (done is not None) + not_done + refused != 1:
         raise typer.BadParameter("specify exactly one of --done JSON, --not-done and --refused")
-    from pillarbox.db.transactions import Transactions
+    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.effects import Decision, resolve
 
     decision = Decision("done" if done is not None else "refused" if refused else "not_done", by, reason, answer=done)

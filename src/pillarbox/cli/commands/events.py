@@ -14,7 +14,7 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, DryRun, Inboxes, Reason, Yes, option
 from pillarbox.cli.outboxes import apply_plans, confirm_once, map_outboxes, run_on_outboxes, without_errors
 from pillarbox.errors import PillarboxError
-from pillarbox.wording import counted
+from pillarbox.text.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
@@ -130,9 +130,9 @@ def erase(
     """
     from pillarbox.brokers.database import maintenance
     from pillarbox.config import Config
+    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.db.errors import require_sqlite_file
     from pillarbox.db.inspection import check_schema
-    from pillarbox.db.transactions import Transactions
     from pillarbox.ops.erase import Erasure
     from pillarbox.wiring.brokers import list_database_brokers
     from pillarbox.wiring.databases import open_engine, open_tables

@@ -16,11 +16,11 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, ConsumerName, DestinationOrSource, Key, Limit, Reason, option
 from pillarbox.cli.outboxes import combine, map_outboxes, open_database, select_databases
 from pillarbox.cli.output import table
-from pillarbox.wording import counted
+from pillarbox.text.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
-    from pillarbox.db.transactions import Transactions
+    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.holds import HeldPage
 
 app = group("List, retry or release blocked events.")

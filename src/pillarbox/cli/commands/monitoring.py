@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, command
 from pillarbox.cli.options import LOG_OPTIONS, By, Inboxes, option, positive_seconds
-from pillarbox.concurrency import map_concurrently
 from pillarbox.errors import PillarboxError
-from pillarbox.logs import get_logger
+from pillarbox.process.concurrency import map_concurrently
+from pillarbox.text.logs import get_logger
 
 if TYPE_CHECKING:
     from pillarbox.telemetry.backlog import BacklogCache, BacklogReading

@@ -15,7 +15,7 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.options import LOG_OPTIONS, RETENTION_OPTIONS, By, DryRun, option
 from pillarbox.cli.outboxes import combine, map_outboxes
 from pillarbox.errors import PillarboxError
-from pillarbox.wording import age, counted
+from pillarbox.text.wording import age, counted
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
@@ -132,7 +132,7 @@ def _prune_broker(config: Config, stopping: threading.Event, *, once: bool = Fal
 
 
 def _preview(config: Config) -> Result:
-    from pillarbox.db.transactions import Transactions
+    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.prune_preview import preview
     from pillarbox.wiring.brokers import resolve_database_broker
     from pillarbox.wiring.pruning import open_pruning_engine, prune_settings

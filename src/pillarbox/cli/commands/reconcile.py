@@ -27,7 +27,7 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, DryRun, Inboxes, Reason, ReconcileFile, Since, option, parse_time
 from pillarbox.cli.outboxes import apply_plans, run_on_outboxes
 from pillarbox.cli.output import progress
-from pillarbox.wording import adapt_commands, counted
+from pillarbox.text.wording import adapt_commands, counted
 
 if TYPE_CHECKING:
     from pillarbox.config import Config

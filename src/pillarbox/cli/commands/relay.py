@@ -11,7 +11,7 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import LOG_OPTIONS, RELAY_OPTIONS, option
 from pillarbox.cli.until_empty import OUTAGE_TIMEOUT, Interval, Timeout, check_options, stop_after
-from pillarbox.wording import counted
+from pillarbox.text.wording import counted
 
 
 @command(*OUTBOX_OPTIONS, "broker", *RELAY_OPTIONS, *LOG_OPTIONS)

@@ -15,7 +15,7 @@ from pillarbox.cli.options import LOG_OPTIONS, RELAY_OPTIONS, option
 from pillarbox.cli.output import print_json
 from pillarbox.cli.until_empty import Drain, Interval, Timeout, check_options
 from pillarbox.errors import ObjectImportError
-from pillarbox.logs import get_logger
+from pillarbox.text.logs import get_logger
 
 if TYPE_CHECKING:
     from pillarbox.consumer import Consumer

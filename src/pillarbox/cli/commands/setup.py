@@ -67,7 +67,7 @@ def init(
     """
     from pillarbox.cdc.switching import use_log, use_polling
     from pillarbox.config.locations import describe_location
-    from pillarbox.db.engines import Timeouts
+    from pillarbox.db.connections.engines import Timeouts
     from pillarbox.db.migrations.install import MIGRATION_TIMEOUTS, PARTS, ddl, install
     from pillarbox.wiring.brokers import install_broker
     from pillarbox.wiring.databases import dialect_name, open_engine, resolve_database
@@ -123,7 +123,7 @@ def switch_broker(context: CommandContext, reason: Reason, by: By = "") -> Resul
     Relays that use the previous broker stop publishing. The new broker must be reachable. Events that were already
     published are not copied to it.
     """
-    from pillarbox.relay.polling import broker_registry
+    from pillarbox.relay.sql import broker_registry
     from pillarbox.wiring.brokers import create_publisher
     from pillarbox.wiring.databases import open_tables
 

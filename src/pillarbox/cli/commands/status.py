@@ -17,10 +17,10 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, Inboxes, Reason, Yes, option
 from pillarbox.cli.outboxes import combine
 from pillarbox.cli.output import Styled, print_json, print_lines
-from pillarbox.concurrency import map_concurrently
 from pillarbox.errors import ConfigError, DatabaseError, PillarboxError
-from pillarbox.masking import printable
-from pillarbox.wording import PROGRAM, adapt_commands, age, counted
+from pillarbox.process.concurrency import map_concurrently
+from pillarbox.text.masking import printable
+from pillarbox.text.wording import PROGRAM, adapt_commands, age, counted
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
@@ -147,7 +147,7 @@ def retire(
     """
     from pillarbox.brokers.database import maintenance
     from pillarbox.brokers.database.connection import location_key
-    from pillarbox.db.audit_log import Action, record_retirement
+    from pillarbox.db.queries.audit_log import Action, record_retirement
     from pillarbox.inbox import heartbeats
     from pillarbox.inbox.parking import Operator
     from pillarbox.ops.status import discard_parked

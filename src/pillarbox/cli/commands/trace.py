@@ -14,7 +14,7 @@ from pillarbox.cli.options import ErrorText, EventType, Inboxes, Key, Limit, Sin
 from pillarbox.cli.outboxes import map_outboxes
 from pillarbox.cli.output import table
 from pillarbox.errors import DatabaseError, PillarboxError
-from pillarbox.wording import adapt_commands
+from pillarbox.text.wording import adapt_commands
 
 if TYPE_CHECKING:
     from rich.table import Table

@@ -23,8 +23,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.util.concurrency import in_greenlet
 
 from pillarbox.db import add_procedure, modes, status_view
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
-from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.errors import translate_error
 from pillarbox.db.inspection import DRAIN_OLD_OUTBOX, check_id_allocation, check_schema, columns, has_table, has_view
 from pillarbox.db.migrations.lock import MigrationTarget, change_tables, migration_lock

@@ -13,11 +13,11 @@ from typing import Final
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import DBAPIError
 
+from pillarbox.db.application.transaction_state import driver_of, is_autocommit
+from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of
-from pillarbox.db.engines import BEGIN_OPTION
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.naming import Naming, naming_of, temporary_naming, with_table_prefix
-from pillarbox.db.transaction_state import driver_of, is_autocommit
 from pillarbox.errors import ConfigError, MigrationLockedError
 
 _ADVISORY_LOCK_NUMBER: Final = 0x70696C6C617262  # "pillarb" in ASCII

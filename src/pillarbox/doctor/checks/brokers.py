@@ -16,9 +16,9 @@ from pillarbox.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckCon
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import tables
 from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
-from pillarbox.i18n import gettext
 from pillarbox.ops.sql.facts import read_mode
-from pillarbox.wording import age, counted
+from pillarbox.text.i18n import gettext
+from pillarbox.text.wording import age, counted
 
 if TYPE_CHECKING:
     from pillarbox.brokers.kafka.topics import TopicReplication

@@ -9,8 +9,8 @@ from pillarbox.doctor.checks import built_in, check, failed, list_findings, pass
 from pillarbox.doctor.context import CheckContext
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import tables
-from pillarbox.i18n import gettext
-from pillarbox.wording import age
+from pillarbox.text.i18n import gettext
+from pillarbox.text.wording import age
 
 _INBOX_KEY: Final = ("consumer", "event_id")
 _MAX_IDLE_SECONDS: Final = 86_400

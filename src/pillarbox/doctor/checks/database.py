@@ -17,9 +17,9 @@ from pillarbox.doctor.context import CannotCheckError, CheckContext, Database, N
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import server, tables
 from pillarbox.errors import UnorderedIdsError
-from pillarbox.i18n import gettext
 from pillarbox.ops.sql.facts import read_mode
-from pillarbox.wording import age, counted
+from pillarbox.text.i18n import gettext
+from pillarbox.text.wording import age, counted
 
 _MAX_CONNECTION_USAGE: Final = 0.8
 _MAX_CLOCK_SKEW: Final = 1.0  # seconds

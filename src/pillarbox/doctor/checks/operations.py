@@ -20,10 +20,10 @@ from pillarbox.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckCon
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import tables
 from pillarbox.errors import ConfigError, PrometheusUnavailableError
-from pillarbox.i18n import gettext
 from pillarbox.ops.diagnose import CAUSES_THAT_STOP_RELAYS
 from pillarbox.relay.store import OutageCause
-from pillarbox.wording import age, counted
+from pillarbox.text.i18n import gettext
+from pillarbox.text.wording import age, counted
 
 T = TypeVar("T")
 

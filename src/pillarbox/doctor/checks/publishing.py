@@ -11,9 +11,9 @@ from pillarbox.doctor.checks import built_in, check, failed, list_findings, pass
 from pillarbox.doctor.context import CannotCheckError, CheckContext, Database
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import server, tables
-from pillarbox.i18n import gettext
 from pillarbox.ops.status import Status
-from pillarbox.wording import age, counted
+from pillarbox.text.i18n import gettext
+from pillarbox.text.wording import age, counted
 
 _FENCED_TABLES: Final = ("outbox_partition", "outbox_ready", "outbox_parked", "outbox_hold", "outbox_receipt")
 _MAX_RETRY_SECONDS: Final = 86_400

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from pillarbox.doctor.checks import check, failed, passed, unknown, warned
 from pillarbox.doctor.context import REQUEST_TIMEOUT, CheckContext, NotApplicableError
 from pillarbox.doctor.report import Evidence
-from pillarbox.i18n import gettext
-from pillarbox.wording import age, counted
+from pillarbox.text.i18n import gettext
+from pillarbox.text.wording import age, counted
 
 if TYPE_CHECKING:
     from pillarbox.brokers.sqs.queues import Queue

@@ -15,9 +15,9 @@ from pillarbox.doctor.checks import built_in, check, failed, passed, unknown, wa
 from pillarbox.doctor.context import CannotCheckError, CheckContext, Database
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import commits, server, tables
-from pillarbox.i18n import gettext
 from pillarbox.outbox.outbox import MAX_EVENTS
-from pillarbox.wording import age, counted
+from pillarbox.text.i18n import gettext
+from pillarbox.text.wording import age, counted
 
 _NOT_ON_SQLITE: Final = "SQLite does not record which transaction wrote a row"
 

@@ -10,8 +10,8 @@ from pillarbox.doctor.checks import check, failed, passed, warned
 from pillarbox.doctor.context import REQUEST_TIMEOUT, CheckContext, NotApplicableError
 from pillarbox.doctor.report import Evidence
 from pillarbox.errors import ConfigError, MissingDependencyError
-from pillarbox.events.webhooks import DESTINATION_PREFIX, LOCAL_HOSTS, is_webhook
-from pillarbox.i18n import gettext
+from pillarbox.events.webhook_signing import DESTINATION_PREFIX, LOCAL_HOSTS, is_webhook
+from pillarbox.text.i18n import gettext
 
 
 @check(

@@ -10,13 +10,13 @@ from typing import Final, NamedTuple
 from sqlalchemy import BindParameter, Connection, bindparam, inspect, text
 
 from pillarbox.db import clock
-from pillarbox.db.event_rows import destination_of
 from pillarbox.db.naming import naming_of
+from pillarbox.db.queries.event_rows import destination_of
 from pillarbox.events.destination import Destination
-from pillarbox.events.webhooks import is_webhook
-from pillarbox.relay.polling.mysql import MysqlStatements
-from pillarbox.relay.polling.postgres import PostgresStatements
-from pillarbox.relay.polling.sqlite import SqliteStatements
+from pillarbox.events.webhook_signing import is_webhook
+from pillarbox.relay.sql.mysql import MysqlStatements
+from pillarbox.relay.sql.postgres import PostgresStatements
+from pillarbox.relay.sql.sqlite import SqliteStatements
 from pillarbox.relay.store import Span
 
 SAMPLE_SIZE: Final = 1_000

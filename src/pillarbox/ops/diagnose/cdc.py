@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Final
 
-from pillarbox.i18n import gettext
 from pillarbox.ops.facts import Facts, Finding
+from pillarbox.text.i18n import gettext
 
 WAL_WARNING_BYTES: Final = 1 << 30
 """Warn when a replication slot retains this much WAL. Ten times as much is critical."""

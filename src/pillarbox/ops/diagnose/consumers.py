@@ -11,10 +11,10 @@ from datetime import timedelta
 from shlex import join
 from typing import Final
 
-from pillarbox.i18n import gettext
 from pillarbox.ops.consumer_health import GRACE_SECONDS, ConsumerFacts, is_overdue, is_running
 from pillarbox.ops.facts import Facts, Finding, Severity
-from pillarbox.wording import age, counted
+from pillarbox.text.i18n import gettext
+from pillarbox.text.wording import age, counted
 
 CRITICAL_SECONDS: Final = 300.0
 """A consumer that is this far behind, or a handler that has run for this long, is critical instead of a warning."""

@@ -7,9 +7,9 @@ from difflib import SequenceMatcher
 from shlex import join
 from typing import Final
 
-from pillarbox.events.webhooks import is_webhook
-from pillarbox.i18n import gettext, ngettext
+from pillarbox.events.webhook_signing import is_webhook
 from pillarbox.ops.facts import LATE_SECONDS, Facts, Finding
+from pillarbox.text.i18n import gettext, ngettext
 
 MAX_FINDINGS_PER_CAUSE: Final = 5
 

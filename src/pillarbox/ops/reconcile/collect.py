@@ -21,10 +21,10 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db import clock
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
-from pillarbox.events.webhooks import is_webhook
+from pillarbox.events.webhook_signing import is_webhook
 from pillarbox.ops.find import TimeOrAge
 from pillarbox.ops.reconcile.classify import ConsumerState, Expectations, TopicState
 from pillarbox.ops.reconcile.scratch import Observation, ScratchStore

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
 
 from pillarbox.db.dialects import with_index
-from pillarbox.db.event_rows import destination_of
+from pillarbox.db.queries.event_rows import destination_of
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_repair
 from pillarbox.events.destination import Destination

@@ -16,10 +16,11 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, func, literal_column, null, or_, select, type_coerce, union_all
 
-from pillarbox.db import clock, ranges
-from pillarbox.db.backlog import PARKED_STATES
+from pillarbox.db import clock
 from pillarbox.db.dialects import with_index
-from pillarbox.db.event_rows import read_partition_count
+from pillarbox.db.queries import ranges
+from pillarbox.db.queries.backlog import PARKED_STATES
+from pillarbox.db.queries.event_rows import read_partition_count
 from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.schema import outbox_event, outbox_parked, outbox_ready, outbox_receipt, outbox_receipt_range
 from pillarbox.db.status_view import STATUS_WITHOUT_ROWS, range_column

@@ -17,13 +17,13 @@ from typing import Any, Final, NamedTuple, TypeVar
 from sqlalchemy import ColumnElement, Connection, Select, Table, func, or_, select, union_all
 
 from pillarbox.db import clock
-from pillarbox.db.backlog import PARKED_STATES
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import with_index
-from pillarbox.db.event_rows import ERASED_CONTENT_TYPE, destination_of
 from pillarbox.db.inspection import has_table
+from pillarbox.db.queries.backlog import PARKED_STATES
+from pillarbox.db.queries.event_rows import ERASED_CONTENT_TYPE, destination_of
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import outbox_archive, outbox_attempt, outbox_event, outbox_parked, outbox_repair
-from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
 from pillarbox.schemas.payloads import format_as_json
 from pillarbox.schemas.stored import STORED_TYPES

@@ -11,7 +11,10 @@ from typing import Any, Final, NamedTuple, get_args
 from sqlalchemy import Connection, DateTime, func, select, text
 
 from pillarbox.db import clock, modes
-from pillarbox.db.backlog import (
+from pillarbox.db.clock import aware
+from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.naming import naming_of
+from pillarbox.db.queries.backlog import (
     combine_selects,
     first_ready_ids_sql,
     index_ranges,
@@ -19,11 +22,8 @@ from pillarbox.db.backlog import (
     oldest_age,
     read_destination_backlogs,
 )
-from pillarbox.db.clock import aware
-from pillarbox.db.dialects import POSTGRES, dialect_of
-from pillarbox.db.event_rows import destination_of, read_partition_count
-from pillarbox.db.naming import naming_of
-from pillarbox.db.ranges import count_events_in_ranges, estimate_log_backlog
+from pillarbox.db.queries.event_rows import destination_of, read_partition_count
+from pillarbox.db.queries.ranges import count_events_in_ranges, estimate_log_backlog
 from pillarbox.db.schema import outbox_event, outbox_meta, outbox_partition, outbox_relay
 from pillarbox.events.destination import Destination
 from pillarbox.ops.facts import Backlog, FailureGroup, HoldFacts, PartitionFacts, RelayFacts

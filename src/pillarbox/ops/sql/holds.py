@@ -18,7 +18,7 @@ from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, text,
 
 from pillarbox.db import clock
 from pillarbox.db.dialects import with_index
-from pillarbox.db.event_rows import read_partition_count
+from pillarbox.db.queries.event_rows import read_partition_count
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import outbox_event, outbox_hold, outbox_parked
 from pillarbox.events.partitions import UNORDERED, hash_of, is_ordered, partition_of

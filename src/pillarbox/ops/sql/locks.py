@@ -11,8 +11,8 @@ from typing import Any, Final
 from sqlalchemy import Connection, exc, text
 
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
-from pillarbox.logs import get_logger
 from pillarbox.ops.facts import BlockingSession
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.db")
 

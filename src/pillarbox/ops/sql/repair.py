@@ -15,9 +15,10 @@ from typing import Any, Final, Literal
 
 from sqlalchemy import Connection, bindparam, delete, insert, or_, select, text, update
 
-from pillarbox.db import clock, ranges
+from pillarbox.db import clock
 from pillarbox.db.dialects import with_index
-from pillarbox.db.event_rows import group_ids, read_partition_count
+from pillarbox.db.queries import ranges
+from pillarbox.db.queries.event_rows import group_ids, read_partition_count
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import (
     MAX_RANGE_LENGTH,

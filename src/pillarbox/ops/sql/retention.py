@@ -8,7 +8,7 @@ from sqlalchemy import Connection, text
 
 from pillarbox.db import clock
 from pillarbox.db.inspection import has_table
-from pillarbox.db.outbox_state import read_state
+from pillarbox.db.queries.outbox_state import read_state
 from pillarbox.ops.facts import RetentionFacts
 from pillarbox.retention.inbox_pruner import DEFAULT_KEEP, REDELIVERY_WINDOW
 from pillarbox.retention.policy import RetentionPeriods

@@ -8,14 +8,14 @@ from typing import Any, Final
 from sqlalchemy import Connection, bindparam, delete, insert, select, text, update
 
 from pillarbox.db import clock, modes
-from pillarbox.db.event_rows import WAITING_STATES, read_partition_count
+from pillarbox.db.queries.event_rows import WAITING_STATES, read_partition_count
 from pillarbox.db.schema import outbox_parked, outbox_ready
 from pillarbox.events.partitions import hash_of
 from pillarbox.ops.sql import holds, repair
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import get_by_event_ids, get_by_row_ids, in_list
 from pillarbox.ops.sql.facts import read_mode
-from pillarbox.relay.polling.leases import NO_OWNER
+from pillarbox.relay.sql.leases import NO_OWNER
 from pillarbox.relay.store import OrderingKey
 
 WAITING_TO_SEND: Final = ("PENDING", "RETRY", "HELD")

@@ -18,8 +18,7 @@ from sqlalchemy import Connection
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db import clock, modes
 from pillarbox.db.inspection import check_schema
-from pillarbox.events.webhooks import is_webhook
-from pillarbox.i18n import gettext
+from pillarbox.events.webhook_signing import is_webhook
 from pillarbox.inbox import heartbeats
 from pillarbox.ops.consumer_health import group_by_source
 from pillarbox.ops.sql import events, inbox, parked_health
@@ -35,6 +34,7 @@ from pillarbox.ops.systems import (
     build_unreadable_broker_gap,
     record_failure,
 )
+from pillarbox.text.i18n import gettext
 
 NEIGHBOR_SEARCH_ROWS: Final = 20_000
 """The search for events with the same key covers this many rows before and after the traced event."""

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Literal
 
-from pillarbox.i18n import gettext
 from pillarbox.ops.sql.deliveries import DeliveryState
 from pillarbox.ops.sql.inbox import IN_DOUBT_STATES
 from pillarbox.ops.sql.parked_health import ParkedRow
 from pillarbox.ops.systems import format_consumer_options
 from pillarbox.ops.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
+from pillarbox.text.i18n import gettext
 
 StepOutcome = Literal["good", "bad", "open", "operator"]
 """The step succeeded ("good"), failed ("bad"), is unfinished ("open"), or was an operator's action ("operator")."""

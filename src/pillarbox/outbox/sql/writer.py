@@ -20,10 +20,10 @@ from typing import Final
 from pillarbox.db import add_procedure, modes
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.errors import UnsupportedWithDebeziumError
-from pillarbox.events.webhooks import is_webhook
-from pillarbox.logs import get_logger
+from pillarbox.events.webhook_signing import is_webhook
 from pillarbox.outbox.sql.insert import Executor, Row, add_ready_rows, call_add_procedure, insert_log_only, insert_with
 from pillarbox.schemas.stored import STORED_TYPES
+from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.outbox")
 

@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 from pillarbox import Event, Outbox
 from pillarbox.cdc.debezium.connect import ConnectClient, Connector
 from pillarbox.cdc.debezium.manager import ConnectorManager
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from tests.acceptance.processes import Finished, Inline
 from tests.kafka_connect import delete_topics_of

@@ -17,7 +17,7 @@ from pillarbox.cdc.debezium.settings import NO_LOCK, ConnectorOptions
 from pillarbox.cdc.state import read_mode
 from pillarbox.cdc.switching import use_log
 from pillarbox.db import modes
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql.insert import ConnectionExecutor, build_row, insert_log_only, insert_with

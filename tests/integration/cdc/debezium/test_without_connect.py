@@ -15,9 +15,9 @@ from pillarbox.brokers.kafka.reader import KafkaTopicReader
 from pillarbox.cdc.debezium.databases import locate_table
 from pillarbox.cdc.debezium.receipts import SkippedEvents, find_missing_in_kafka, sample_overdue_events, write_receipts
 from pillarbox.cdc.switching import use_connector, use_log
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.migrations.install import install
-from pillarbox.db.transactions import Transactions
 from pillarbox.errors import SourceMismatchError, UnsupportedWithDebeziumError
 from tests.acceptance.processes import Inline
 from tests.plain_drivers import open_client

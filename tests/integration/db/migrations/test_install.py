@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import Engine, MetaData, create_engine, inspect, text
 from sqlalchemy.event import listens_for
 
-from pillarbox.db.engines import sqlite_engine
+from pillarbox.db.connections.engines import sqlite_engine
 from pillarbox.db.migrations.install import ddl, install
 from pillarbox.db.migrations.metadata import include_object
 from pillarbox.db.schema import SCHEMA_VERSION, inbox_metadata, outbox_metadata

@@ -12,7 +12,7 @@ from sqlalchemy import Engine, event, inspect, text
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.migrations.install import PARTS, ddl, install
 from pillarbox.db.migrations.metadata import InstallOperation
@@ -24,7 +24,7 @@ from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.outbox import Outbox
 from pillarbox.relay import Relay
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.sql.store import PollingStore
 from tests.integration.db.migrations import comparison
 from tests.integration.db.migrations.revisions import (
     ADDED_COLUMNS,

@@ -16,7 +16,7 @@ if _case["driver"] == "pymysql":
 
 INSTALLED_APPS = [
     "shop",
-    "pillarbox.django",
+    "pillarbox.frameworks.django",
     *(f"django.contrib.{app}" for app in ("admin", "auth", "contenttypes", "sessions", "messages")),
 ]
 MIDDLEWARE = [
@@ -40,7 +40,7 @@ MIGRATION_MODULES = dict.fromkeys(("admin", "auth", "contenttypes", "sessions"))
 STATIC_URL = "/static/"
 USE_TZ = True
 TASKS = {
-    "default": {"BACKEND": "pillarbox.django.TaskBackend", "QUEUES": ["default", "emails"]},
-    "explicit": {"BACKEND": "pillarbox.django.TaskBackend", "OPTIONS": {"DATABASE": "default"}},
+    "default": {"BACKEND": "pillarbox.frameworks.django.TaskBackend", "QUEUES": ["default", "emails"]},
+    "explicit": {"BACKEND": "pillarbox.frameworks.django.TaskBackend", "OPTIONS": {"DATABASE": "default"}},
 }
 globals().update(_case["settings"])

@@ -8,8 +8,8 @@ from django.conf import settings
 from django.db.transaction import atomic
 
 from pillarbox import faultpoints
-from pillarbox.celery import CeleryPublisher
-from pillarbox.django.celery import delay, once
+from pillarbox.frameworks.celery import CeleryPublisher
+from pillarbox.frameworks.django.celery import delay, once
 
 app = Celery()
 app.config_from_object(settings, namespace="CELERY")

@@ -19,8 +19,8 @@ from shop.models import Order
 from shop.orders import OrderPlaced, place_order
 
 from pillarbox import Event, PillarboxError
-from pillarbox.django import captured_events, clear_tables, inbox, outbox
-from pillarbox.django.models import OutboxEvent
+from pillarbox.frameworks.django import captured_events, clear_tables, inbox, outbox
+from pillarbox.frameworks.django.models import OutboxEvent
 
 
 def order_placed(total=1, **options):
@@ -114,7 +114,7 @@ class CommonCases:
 
 
 class InTransactionTestCase(CommonCases, TransactionTestCase):
-    available_apps = ("shop", "pillarbox.django")
+    available_apps = ("shop", "pillarbox.frameworks.django")
 
     def setUp(self):
         self.addCleanup(clear_tables)

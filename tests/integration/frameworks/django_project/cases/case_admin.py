@@ -17,9 +17,9 @@ from pillarbox import Event, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected, Withheld
 from pillarbox.config import Config
-from pillarbox.django import clear_tables, conf, engines, outbox, register_admin
-from pillarbox.django.admin import get_site
-from pillarbox.django.models import DeadLetter, OutboxEvent
+from pillarbox.frameworks.django import clear_tables, conf, engines, outbox, register_admin
+from pillarbox.frameworks.django.admin import get_site
+from pillarbox.frameworks.django.models import DeadLetter, OutboxEvent
 from pillarbox.inbox import parking
 from pillarbox.wiring.databases import open_tables
 

@@ -10,8 +10,8 @@ from django.test import TestCase
 from shop.models import Reservation
 
 from pillarbox import PillarboxError
-from pillarbox.django import captured_events
-from pillarbox.django.celery import delay, delay_using, once
+from pillarbox.frameworks.django import captured_events
+from pillarbox.frameworks.django.celery import delay, delay_using, once
 
 
 @app.task

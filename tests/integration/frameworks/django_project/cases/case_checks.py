@@ -9,7 +9,7 @@ from django.test import TestCase, override_settings
 from shop import consumers
 
 import pillarbox
-from pillarbox.django import Consumer
+from pillarbox.frameworks.django import Consumer
 
 
 def check_output():
@@ -45,4 +45,4 @@ class Checks(TestCase):
     def test_a_consumer_that_would_commit_separately_from_the_orm_causes_a_warning(self):
         plain = pillarbox.Consumer("mail", database="sqlite://", broker="database", sources=["orders"])
         with mock.patch.object(consumers, "mail", plain, create=True):
-            assert "Import Consumer from pillarbox.django" in check_output()
+            assert "Import Consumer from pillarbox.frameworks.django" in check_output()

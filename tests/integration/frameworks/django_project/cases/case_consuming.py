@@ -15,7 +15,7 @@ from shop.models import Reservation
 from shop.orders import OrderPlaced, place_order
 
 from pillarbox import ConsumerSettings, Event, FailurePolicy, RetryPolicy
-from pillarbox.django import Consumer, clear_tables, outbox
+from pillarbox.frameworks.django import Consumer, clear_tables, outbox
 
 from .case_adding import column, refused, with_settings
 
@@ -31,7 +31,7 @@ def kill_session():
 
 
 class Consuming(TransactionTestCase):
-    available_apps = ("shop", "pillarbox.django")
+    available_apps = ("shop", "pillarbox.frameworks.django")
 
     def setUp(self):
         self.addCleanup(clear_tables)
@@ -193,7 +193,7 @@ def create_consumer(attempts=3, **arguments):
 
 
 class Parking(TransactionTestCase):
-    available_apps = ("shop", "pillarbox.django")
+    available_apps = ("shop", "pillarbox.frameworks.django")
 
     def setUp(self):
         self.addCleanup(clear_tables)

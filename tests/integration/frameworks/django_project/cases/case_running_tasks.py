@@ -11,7 +11,7 @@ from django.test import TransactionTestCase
 from shop.models import Reservation
 
 from pillarbox import FailurePolicy, RetryPolicy
-from pillarbox.django import TaskConsumer, clear_tables
+from pillarbox.frameworks.django import TaskConsumer, clear_tables
 
 from .case_adding import column
 from .case_task_backend import reserve, reserved, send_email, task
@@ -29,7 +29,7 @@ def publish():
 
 
 class RunningTasks(TransactionTestCase):
-    available_apps = ("shop", "pillarbox.django")
+    available_apps = ("shop", "pillarbox.frameworks.django")
 
     def setUp(self):
         self.addCleanup(clear_tables)

@@ -13,7 +13,7 @@ from django.utils import timezone
 from shop.models import Reservation
 
 from pillarbox import Event, PillarboxError
-from pillarbox.django import TaskBackend, TaskConsumer, captured_events, outbox
+from pillarbox.frameworks.django import TaskBackend, TaskConsumer, captured_events, outbox
 
 _PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 task, signals = import_module(_PACKAGE).task, import_module(f"{_PACKAGE}.signals")

@@ -1,0 +1,64 @@
+"""The application's callback for new dead letters, which runs in the transaction that stores the dead letter."""
+
+from __future__ import annotations
+
+from sqlalchemy.orm import Session
+
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.consumer.handling.decoding import FailedEvent
+from pillarbox.consumer.handling.handlers import Handler
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.raw_sql import execute
+from pillarbox.errors import HandlerEndedTransactionError
+from pillarbox.events.cloudevents import to_plain
+from pillarbox.events.message import DEAD_LETTER_OF, TYPE, dead_letter_being_reported, read_header
+from pillarbox.inbox.parking import Failure
+
+
+class CallbackError(Exception):
+    """The callback has failed, and the transaction must be rolled back. ``__cause__`` is its error."""
+
+    def __init__(self, *, may_be_outage: bool) -> None:
+        super().__init__()
+        self.may_be_outage = may_be_outage
+
+
+def run_callback(
+    callback: Handler,
+    inbox: InboxConnection,
+    session: Session,
+    consumer: str,
+    incoming: IncomingMessage,
+    event_id: str,
+    failure: Failure,
+) -> None:
+    """Call the callback, unless the event was itself added by such a callback. Raise CallbackError if it fails."""
+    if read_header(incoming.headers, DEAD_LETTER_OF) is not None:
+        return
+    event = FailedEvent(
+        id=event_id,
+        type=to_plain(incoming.headers).get(TYPE),
+        consumer=consumer,
+        source=incoming.source,
+        key=incoming.key,
+        headers=dict(incoming.headers),
+        payload=incoming.body,
+        error=failure.error,
+        attempts=failure.attempts,
+    )
+    token = dead_letter_being_reported.set(event_id)
+    try:
+        with inbox.guard.protect(session):
+            inbox.call(callback, (event,), session)
+            inbox.guard.check(callback.name)
+            session.flush()
+        # If the callback caught an error that aborted the transaction, COMMIT would roll back without an error.
+        sql = "SELECT 1 FROM inbox_parked WHERE event_id = ? AND consumer = ? AND state = 'DEAD' LIMIT 1"
+        if not execute(session.connection(), sql, event_id, consumer).first():
+            raise HandlerEndedTransactionError(f"The transaction of {callback.name!r} was rolled back.")
+    except Exception as error:
+        may_be_outage = inbox.is_outage(error) or classify_error(error) is ErrorKind.LOCK_CONFLICT
+        raise CallbackError(may_be_outage=may_be_outage) from error
+    finally:
+        dead_letter_being_reported.reset(token)

@@ -1,0 +1,273 @@
+"""The worker that keeps a consumer's parked events in its database up to date (see ``inbox/parking.py``).
+
+It parks the events that have failed or whose key has a hold, claims the holds that are due, and releases each claim
+after its events have run. It runs beside the handlers, on a connection of its own, and stores the results of many keys
+in one transaction.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from functools import partial
+from math import inf
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection
+from sqlalchemy.orm import Session
+
+from pillarbox import faultpoints
+from pillarbox.config import retry
+from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error
+from pillarbox.consumer.handling.failure_handling import Park, Succeeded
+from pillarbox.consumer.handling.handlers import HandlerRegistry
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.parking.claiming import HoldClaimer
+from pillarbox.consumer.parking.dead_letter_callback import CallbackError, run_callback
+from pillarbox.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER
+from pillarbox.consumer.scheduler import Claim, Job
+from pillarbox.consumer.settings import ConsumerSettings
+from pillarbox.consumer.work_queue import WorkQueue, Write
+from pillarbox.db.dialects import MYSQL
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.raw_sql import chunked, execute
+from pillarbox.inbox import parking
+from pillarbox.inbox.claims import Claimant, Release
+from pillarbox.inbox.parking import STATEMENT_BYTES, Failure, NewEvent, Operator, ParkResult
+from pillarbox.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+_CALLBACK_TRIES: Final = 3
+"""How many times to try storing a dead letter together with its callback, if the database keeps failing."""
+
+_ERASER: Final = Operator("pillarbox", "The event was erased while the consumer was handling it.")
+
+
+class _TooLargeError(Exception):
+    """The server's packet size is too small for an event."""
+
+
+class _Plan(NamedTuple):
+    """The changes for one transaction. ``claims`` has the writes whose first event is claimed, with that event."""
+
+    new_events: list[tuple[Job, NewEvent]]
+    claims: dict[Write, NewEvent]
+    releases: list[tuple[Job, Release]]
+
+    def list_failures(self) -> list[tuple[Job, str, Failure]]:
+        parked = [(job, event.event_id, event.failure) for job, event in self.new_events if event.failure]
+        return parked + [(job, *release.failed) for job, release in self.releases if release.failed]
+
+
+class ParkingWorker:
+    """Stores the writes of a `WorkQueue`, and fills it with due retries. One thread or task calls its methods."""
+
+    def __init__(
+        self,
+        claimant: Claimant,
+        claimer: HoldClaimer,
+        settings: ConsumerSettings,
+        handlers: HandlerRegistry,
+        queue: WorkQueue,
+        outage: DatabaseOutage,
+    ) -> None:
+        self._name = claimant.consumer
+        self._claimant = claimant
+        self._claimer = claimer
+        self._monotonic = settings.clock.monotonic
+        self._handlers = handlers
+        self._queue = queue
+        self._outage = outage
+
+    def work(self, inbox: InboxConnection) -> None:
+        """Do the work that `WorkQueue.begin_parking` has announced. Database errors only postpone it."""
+        try:
+            if (limit := self._queue.begin_claiming()) is not None:
+                self._claimer.claim_due_holds(inbox, limit)
+            self._store_all(self._queue.take_writes(), inbox)
+        finally:
+            if not inbox.dialect.has_server:
+                inbox.close()  # On SQLite, the connection belongs to the application's pool.
+            self._queue.end_parking()
+
+    def finish(self, inbox: InboxConnection) -> None:
+        """Store the remaining writes and return the open claims, so that a shutdown does not count as a crash."""
+        if self._queue.in_progress and not inbox.dialect.has_row_locks:
+            return  # A handler that could not be interrupted has SQLite's write lock.
+        self._store_all(self._queue.take_writes(), inbox)
+        # A handler that could not be interrupted runs until the process exits, so its key waits for one more lease.
+        releases = [
+            Release(claim.key_hash, claim.finished, delay=self._claimant.lease if is_running else 0.0)
+            for claim, is_running in self._queue.take_open_claims()
+        ]
+        try:
+            if releases:
+                inbox.write(partial(self._claimant.release, releases=releases))
+        except Exception as error:  # noqa: BLE001 - the consumer is stopping, and the claims expire by themselves
+            template = "consumer %s: could not release %d claims, so their events wait for the lease to expire: %s"
+            _log.warning(template, self._name, len(releases), describe_database_error(error))
+
+    def _store_all(self, writes: Sequence[Write], inbox: InboxConnection) -> None:
+        """Store the writes in one transaction, except those that could make the others fail."""
+        shared, separate = list[Write](), list[Write]()
+        for write in writes:
+            is_risky = write.problem or write.jobs[0].size > STATEMENT_BYTES or self._needs_callback(write)
+            (separate if is_risky else shared).append(write)
+        started_at = self._monotonic()
+        for group in (shared, *([write] for write in separate)):
+            if self._outage.last_failure_at > started_at:  # Do not wait for a timeout for each group.
+                self._queue.postpone_writes(group, 0.0)
+            elif group:
+                self._store(group, inbox)
+
+    def _needs_callback(self, write: Write) -> bool:
+        failure = write.step.failure if isinstance(write.step, Park) else None
+        return self._handlers.dead_letter_callback is not None and failure is not None and failure.delay is None
+
+    def _store(self, writes: Sequence[Write], inbox: InboxConnection, *, with_callback: bool = True) -> None:
+        plan, started_at, first = self._plan(writes), self._monotonic(), writes[0]
+        # If the callback itself crashes the process, the count of crashes exceeds the limit.
+        has_crashed = first.claim is not None and first.claim.crashes > CRASHES_BEFORE_DEAD_LETTER
+        callback = self._handlers.dead_letter_callback if with_callback and not has_crashed else None
+
+        def write_plan(session: Session) -> tuple[ParkResult, set[str]]:
+            result, failed_ids = self._write_plan(session.connection(), plan, ascii_only=bool(first.problem))
+            for job, event_id, failure in plan.list_failures() if callback else ():
+                if callback and failure.delay is None and event_id in failed_ids:
+                    run_callback(callback, inbox, session, self._name, job.incoming, event_id, failure)
+            faultpoints.reach("consumer.before-park-commit")
+            return result, failed_ids
+
+        try:
+            self._check_size(first.jobs[0], inbox)
+            result, failed_ids = inbox.write_in_session(write_plan, callback and callback.signature.session_class)
+            self._remove_erased(plan, inbox)
+        except CallbackError as error:
+            if error.may_be_outage and first.errors < _CALLBACK_TRIES - 1:
+                self._queue.postpone_writes(writes, retry.OUTAGE_RETRY.base * 2**first.errors)
+                return
+            template = "consumer %s: the dead-letter callback failed for %s; storing the dead letter without it"
+            _log.error(template, self._name, first.jobs[0].incoming, exc_info=error.__cause__)
+            self._store(writes, inbox, with_callback=False)
+        except Exception as error:  # noqa: BLE001 - drivers raise various errors for text that they cannot encode
+            self._postpone(writes, error, inbox, has_callback=callback is not None and self._needs_callback(first))
+        else:
+            faultpoints.reach("consumer.after-park")
+            self._outage.record_success()
+            self._count(plan, result, failed_ids)
+            claimed = {write: event for write, event in plan.claims.items() if event.event_id in result.first}
+            claims = {write: Claim(event.key_hash, started_at) for write, event in claimed.items()}
+            self._queue.complete_writes(writes, claims)
+
+    def _plan(self, writes: Sequence[Write]) -> _Plan:
+        plan, claimed_hashes = _Plan([], {}, []), set(self._queue.claims())
+        for write in writes:
+            first, failure = write.jobs[0], self._choose_failure(write)
+            if write.claim is not None:
+                event_id, finished = first.event_id, write.claim.finished
+                release = Release(write.claim.key_hash, finished, (event_id, failure) if failure else None)
+                if not isinstance(write.step, Park):
+                    unrecorded = [event_id] if isinstance(write.step, Succeeded) else []
+                    release = release._replace(finished=[*finished, event_id], unrecorded=unrecorded)
+                plan.releases.append((first, release))
+                continue
+            events = [(job, _to_new_event(job, failure if job is first else job.failure)) for job in write.jobs]
+            if write.running:
+                events.insert(0, (write.running, _to_new_event(write.running, None)))
+            plan.new_events.extend(events)
+            event = events[0][1]
+            if write.running or (write.wants_claim and event.key_hash not in claimed_hashes):
+                claimed_hashes.add(event.key_hash)
+                plan.claims[write] = event
+        return plan
+
+    def _choose_failure(self, write: Write) -> Failure | None:
+        """Return the failure to store. It counts no attempt if any connection has failed since the handler started."""
+        if not isinstance(step := write.step, Park):
+            return None
+        saw_outage = self._outage.last_failure_at >= write.jobs[0].started_at
+        failure = step.during_outage if saw_outage and step.during_outage else step.failure
+        return failure._replace(missing_handler=None) if failure and write.problem else failure
+
+    def _write_plan(self, connection: Connection, plan: _Plan, *, ascii_only: bool) -> tuple[ParkResult, set[str]]:
+        """Return the result of parking, and the IDs of all events whose failure was stored."""
+        result, failed_ids = ParkResult(set(), set()), set[str]()
+        if plan.releases:
+            releases = [release for _, release in plan.releases]
+            failed_ids, delay = self._claimant.release(connection, releases, ascii_only=ascii_only)
+            self._queue.claim_after(delay)
+        if plan.new_events:
+            events = [event for _, event in plan.new_events]
+            claims = {event.event_id: self._claimant.lease_schedule for event in plan.claims.values()}
+            result = parking.park(connection, self._name, events, claims, ascii_only=ascii_only)
+            failed_ids |= {event.event_id for event in events if event.failure} & result.stored
+        return result, failed_ids
+
+    def _check_size(self, job: Job, inbox: InboxConnection) -> None:
+        """MySQL closes the connection after an oversized statement, which would look like an outage."""
+        if job.size > STATEMENT_BYTES and job.claim is None and inbox.dialect is MYSQL:
+            limit = inbox.read(lambda connection: execute(connection, "SELECT @@max_allowed_packet").scalar_one())
+            if (needed := 2 * job.size + STATEMENT_BYTES // 2) > limit:  # Escaping can double the size.
+                inbox.close()  # Only a new session sees a new value.
+                raise _TooLargeError(f"max_allowed_packet is {limit}; increase it to at least {needed}")
+
+    def _remove_erased(self, plan: _Plan, inbox: InboxConnection) -> None:
+        """Remove the events that ``pillarbox erase`` could not see, because they were not committed yet."""
+        claimed_ids = {event.event_id for event in plan.claims.values()}
+        event_ids = [event.event_id for _, event in plan.new_events if event.event_id not in claimed_ids]
+        event_ids += [release.failed[0] for _, release in plan.releases if release.failed]
+        erased_ids = inbox.read(partial(parking.find_erased, event_ids=event_ids)) if event_ids else []
+        for ids in chunked(erased_ids, 100):
+            inbox.write(partial(parking.act, consumer=self._name, event_ids=ids, action="erase", by=_ERASER))
+
+    def _postpone(
+        self, writes: Sequence[Write], error: Exception, inbox: InboxConnection, *, has_callback: bool
+    ) -> None:
+        kind = classify_error(error)
+        is_row_lock = kind is ErrorKind.LOCK_CONFLICT and inbox.dialect.has_row_locks
+        if kind is not ErrorKind.UNKNOWN and not is_row_lock:
+            inbox.close()
+            self._queue.wait_for_database(self._outage.record_failure(error))
+            self._queue.postpone_writes(writes, 0.0)
+        elif len(writes) > 1:
+            for write in writes:
+                self._store([write], inbox)
+        elif has_callback and not is_row_lock:  # The callback's writes may have violated a deferred constraint.
+            _log.error("consumer %s: storing a dead letter with its callback failed", self._name, exc_info=error)
+            self._store(writes, inbox, with_callback=False)
+        else:
+            write = writes[0]
+            reason = str(error) if isinstance(error, _TooLargeError) else describe_database_error(error)
+            problem = f"{write.jobs[0].incoming} cannot be parked, so its key is blocked: {reason}"
+            if (write.errors + 1).bit_count() == 1:  # 1, 2, 4, 8, ...
+                _log.log(logging.WARNING if is_row_lock else logging.ERROR, "consumer %s: %s", self._name, problem)
+            delay = retry.OUTAGE_RETRY.delay(write.errors + 1, 1.0)
+            self._queue.postpone_writes(writes, delay, "" if is_row_lock else problem)
+
+    def _count(self, plan: _Plan, result: ParkResult, failed_ids: set[str]) -> None:
+        """Update the statistics, log the dead letters, and schedule the next look for due holds."""
+        for job, event_id, failure in plan.list_failures():
+            if event_id in failed_ids and failure.delay is not None:
+                self._queue.increment("retried", failure.attempts > job.attempts)  # A wait is not a failed attempt.
+            elif event_id in failed_ids:
+                self._queue.increment("dead")
+                _log.error("consumer %s: %s was dead-lettered: %s", self._name, job.incoming, failure.error)
+        self._queue.increment("applied", sum(len(release.unrecorded) for _, release in plan.releases))
+
+        claimed_ids = {event.event_id for event in plan.claims.values()} & result.first
+        events = [event for _, event in plan.new_events]
+        waiting = [event for event in events if event.event_id in result.stored and event.event_id not in claimed_ids]
+        self._queue.increment("duplicates", len(events) - len(result.stored))
+        self._queue.increment("held", sum(event.failure is None for event in waiting))
+        self._claimer.add_usage(len(waiting), sum(len(event.body) for event in waiting))
+        delays = (event.failure.delay if event.failure else 0.0 for event in waiting)
+        self._queue.claim_after(min((delay for delay in delays if delay is not None), default=inf))
+
+
+def _to_new_event(job: Job, failure: Failure | None) -> NewEvent:
+    incoming, event_id, ordering_key = job.incoming, job.event_id, job.queue.ordering_key
+    holds_key = failure is None or failure.holds_key
+    key_hash = parking.hash_key(*ordering_key) if ordering_key and holds_key else parking.hash_event_id(event_id)
+    message = (incoming.source, incoming.origin, incoming.key, incoming.headers, incoming.body)
+    return NewEvent(key_hash, event_id, *message, failure)

@@ -1,0 +1,1 @@
+"""The sessions and connections that an application passes in, on which events and inbox records are written."""

@@ -1,0 +1,377 @@
+"""Find the connection behind the session that an application passes to the outbox or the inbox.
+
+This module also detects calls to the async API that were never awaited.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Generator, MutableMapping, Sequence
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar
+
+from sqlalchemy import URL, Connection, Engine, event, insert, make_url
+from sqlalchemy.exc import (
+    DBAPIError,
+    InvalidRequestError,
+    PendingRollbackError,
+    ResourceClosedError,
+    UnboundExecutionError,
+)
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
+from sqlalchemy.ext.horizontal_shard import ShardedSession
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
+from sqlalchemy.util import greenlet_spawn
+
+from pillarbox.db.application.multi_engine import engines_written_to, overrides_get_bind, track_session
+from pillarbox.db.application.plain_connection import PlainConnection
+from pillarbox.db.application.plain_drivers import (
+    AsyncpgConnection,
+    AsyncpgPoolProxy,
+    AsyncPsycopgConnection,
+    DriverConnection,
+    find_adapter,
+)
+from pillarbox.db.connections.pooler import disable_prepare_behind_pooler
+from pillarbox.db.drivers.private_sqlalchemy import get_bind_during_flush, get_session_binds, get_shards
+from pillarbox.db.errors import ErrorKind, classify_error, mask_database_url, translate_error
+from pillarbox.db.schema import outbox_event
+from pillarbox.errors import (
+    DatabaseUnavailableError,
+    EngineMismatchError,
+    NotAwaitedError,
+    NoTransactionError,
+    SessionClosedError,
+    SessionTypeError,
+)
+
+T = TypeVar("T")
+
+Target = Session | scoped_session[Any] | Connection | DriverConnection
+"""The types that ``Outbox`` and ``Inbox`` accept as a session."""
+
+AsyncTarget = (
+    AsyncSession
+    | async_scoped_session[Any]
+    | AsyncConnection
+    | AsyncPsycopgConnection
+    | AsyncpgConnection
+    | AsyncpgPoolProxy
+)
+"""The types that ``AsyncOutbox`` and ``AsyncInbox`` accept as a session."""
+
+_CONCURRENT_USE_CODE: Final = "isce"
+"""SQLAlchemy's error code for a session that two threads or tasks use at once. Such errors propagate unchanged."""
+
+_UNTRANSLATED_ERRORS: Final = (ErrorKind.LOCK_CONFLICT, ErrorKind.UNKNOWN)
+"""The application receives these as SQLAlchemy's exceptions. All other kinds become Pillarbox's exceptions."""
+
+
+class ApiClass(NamedTuple):
+    """Class names for error messages, such as ``name="Outbox"`` and ``counterpart="AsyncOutbox"``, or the reverse."""
+
+    name: str
+    counterpart: str
+
+    @property
+    def feature(self) -> str:
+        """Either ``outbox`` or ``inbox``."""
+        return self.name.removeprefix("Async").lower()
+
+    @property
+    def record(self) -> str:
+        """What error messages call the row that the class writes."""
+        return "event" if self.feature == "outbox" else "inbox record"
+
+
+def sync_engine(bind: Engine | AsyncEngine | None) -> Engine | None:
+    """Return the synchronous engine for a ``bind`` argument."""
+    if bind is None or isinstance(bind, Engine):
+        return bind
+    if isinstance(bind, AsyncEngine):
+        return bind.sync_engine
+    raise EngineMismatchError(
+        f"bind takes an Engine, got {type(bind).__name__}.", fix="Pass the engine that your sessions use."
+    )
+
+
+def same_engine(first: Engine, second: Engine) -> bool:
+    """Return True if the engines are the same, or are copies that ``execution_options()`` made from the same engine."""
+    return first.dialect is second.dialect
+
+
+def is_async_target(target: object) -> bool:
+    """Return True for an async session or connection, whether it is SQLAlchemy's or a driver's."""
+    if (adapter := find_adapter(target)) is not None:
+        return adapter.is_async
+    return isinstance(target, (AsyncSession, async_scoped_session, AsyncConnection))
+
+
+def plain_connection_of(target: object, bind: Engine | None, api: ApiClass) -> PlainConnection | None:
+    """Return the adapter for a driver's own connection, or None for any other target. See `connection_of`."""
+    if type(target) is _AwaitedConnection:
+        plain = target.adapter(target.connection)
+    elif (adapter := find_adapter(target)) is None:
+        return None
+    elif adapter.is_async:
+        _raise_wrong_type(target, api, "a Session or Connection")
+    else:
+        plain = adapter(target)
+    if bind is not None:
+        raise EngineMismatchError(
+            f"The {api.feature} is bound to an engine ({mask_database_url(bind.url)}), but got a plain connection.",
+            fix="Omit bind if you use a driver directly.",
+        )
+    return plain
+
+
+class _AwaitedConnection(NamedTuple):
+    """An async driver's connection that `run_when_awaited` passes to synchronous code in a greenlet."""
+
+    adapter: type[PlainConnection]
+    connection: object
+
+
+def connection_of(target: Target, bind: Engine | None, api: ApiClass) -> Connection:
+    """Return the connection of the caller's transaction. If a session has no transaction yet, begin one.
+
+    ``bind`` is the engine that the outbox or inbox was configured with, if any.
+
+    Raises:
+        NoTransactionError: ``target`` is an engine (PB-020).
+        EngineMismatchError: The session does not write to ``bind``, or has several engines to choose from (PB-021).
+        SessionClosedError: The session or connection is closed (PB-022).
+        SessionTypeError: ``target`` is async, or is not a session or connection (PB-027).
+        DatabaseUnavailableError: Connecting failed, or the connection was lost during the transaction (PB-004).
+    """
+    if isinstance(target, scoped_session):
+        target = target()
+    if isinstance(target, Session):
+        connection = _get_session_connection(target, bind, api)
+    elif isinstance(target, Connection):
+        connection = target
+    else:
+        _raise_wrong_type(target, api, "a Session or Connection")
+    if connection.closed:
+        raise SessionClosedError("The connection is closed.")
+    if connection.invalidated:
+        raise DatabaseUnavailableError(
+            "The connection to the database was lost in this transaction, so its changes were rolled back.",
+            fix="Roll back and run the transaction again.",
+        )
+    if bind is not None and not same_engine(connection.engine, bind):
+        raise _engine_mismatch_error(api, bind, [connection])
+    try:
+        disable_prepare_behind_pooler(connection)
+    except DBAPIError as error:
+        if classify_error(error) in _UNTRANSLATED_ERRORS:
+            raise
+        raise translate_error(error, connection.engine.url) from error
+    return connection
+
+
+def _get_session_connection(session: Session, bind: Engine | None, api: ApiClass) -> Connection:
+    track_session(session)
+    try:
+        return session.connection(bind_arguments=_choose_bind(session, bind, api))
+    except (PendingRollbackError, UnboundExecutionError):
+        raise
+    except DBAPIError as error:
+        if classify_error(error) in _UNTRANSLATED_ERRORS:
+            raise
+        raise translate_error(error, _session_url(session, bind)) from error
+    except (InvalidRequestError, ResourceClosedError) as error:
+        if error.code == _CONCURRENT_USE_CODE:
+            raise
+        raise SessionClosedError(f"The session cannot run any more statements: {error}.") from error
+
+
+def _choose_bind(session: Session, bind: Engine | None, api: ApiClass) -> dict[str, Any]:
+    """Return the ``bind_arguments`` that select an engine. Prefer an engine that the session has already written to."""
+    written_to = engines_written_to(session)
+    candidates: Sequence[Engine | Connection]
+    if bind is not None:
+        for candidate in (candidates := [*written_to, *_list_write_engines(session)]):
+            if same_engine(candidate.engine, bind):
+                return {"bind": candidate}
+        raise _engine_mismatch_error(api, bind, candidates)
+    candidates = written_to if len(written_to) == 1 else _list_write_engines(session)
+    if candidates and not all(same_engine(candidate.engine, candidates[0].engine) for candidate in candidates):
+        raise EngineMismatchError(
+            f"The session has several engines ({_format_urls(candidates)}), and the {api.record} must be written with "
+            "the same one as your business data.",
+            fix=f"Choose it with {api.name}({'consumer, ' if api.feature == 'inbox' else ''}bind=engine).",
+        )
+    return {"bind": candidates[0]} if candidates else {}
+
+
+def _list_write_engines(session: Session) -> list[Engine | Connection]:
+    if isinstance(session, ShardedSession):  # Its get_bind() requires a mapped object.
+        return get_shards(session)
+    if overrides_get_bind(session):
+        return [get_bind_during_flush(session, insert(outbox_event))]
+    return [bind for bind in (session.bind, *get_session_binds(session)) if bind is not None]
+
+
+def _engine_mismatch_error(api: ApiClass, bind: Engine, actual: Sequence[Engine | Connection]) -> EngineMismatchError:
+    if any(other.engine.url == bind.url for other in actual):
+        fix = (
+            "These are two engines for the same URL, and each has its own transaction. Bind the engine that writes "
+            "your data, or omit bind."
+        )
+    else:
+        fix = f"Use a session of the engine in {api.name}(bind=...), so that the {api.record} commits with your data."
+    return EngineMismatchError(
+        f"The {api.feature} is bound to {mask_database_url(bind.url)}, but this transaction writes to "
+        f"{_format_urls(actual)}.",
+        fix=fix,
+    )
+
+
+def _session_url(session: Session, bind: Engine | None) -> URL:
+    engine = bind or next(iter(_list_write_engines(session)), None)
+    return engine.engine.url if engine is not None else make_url("sqlite://")
+
+
+def _format_urls(binds: Sequence[Engine | Connection]) -> str:
+    return ", ".join(sorted({mask_database_url(bind.engine.url) for bind in binds})) or "none"
+
+
+def _raise_wrong_type(target: object, api: ApiClass, expected: str) -> NoReturn:
+    type_name = type(target).__name__
+    if isinstance(target, (Engine, AsyncEngine)):
+        raise NoTransactionError(
+            f"{api.name} got an {type_name}, which has no transaction.", fix="Pass the session or connection."
+        )
+    if isinstance(target, (Session, scoped_session, Connection)) or is_async_target(target) or find_adapter(target):
+        raise SessionTypeError(
+            f"{api.name} takes {expected}, got {type_name}.", fix=f"Use {api.counterpart} with this {type_name}."
+        )
+    raise SessionTypeError(
+        f"The first argument of {api.name} must be {expected}, got {type(target).__module__}.{type_name}.",
+        fix="Pass the session, then the event. Without SQLAlchemy, pass a connection of psycopg 3, asyncpg or PyMySQL "
+        "(not a pool or a cursor).",
+    )
+
+
+# Async sessions
+
+
+def run_when_awaited(target: AsyncTarget, api: ApiClass, call_name: str, work: Callable[[Any], T]) -> PendingCall[T]:
+    """Return a coroutine that calls ``work`` with the synchronous form of an async session or connection.
+
+    If the coroutine is never awaited, the commit fails with an error that names ``call_name`` (PB-026). If ``target``
+    is not an async session or connection, raise NoTransactionError or SessionTypeError, as `connection_of` does.
+    """
+    if (adapter := find_adapter(target)) is not None and adapter.is_async:
+        return _PlainCall(call_name, greenlet_spawn(work, _AwaitedConnection(adapter, target)))
+    session = target() if isinstance(target, async_scoped_session) else target
+    if not isinstance(session, (AsyncSession, AsyncConnection)):
+        _raise_wrong_type(session, api, "an AsyncSession or AsyncConnection")
+    sync = session.sync_session if isinstance(session, AsyncSession) else session.sync_connection
+    if sync is None or (isinstance(sync, Connection) and sync.closed):
+        raise SessionClosedError("The connection is closed, or has not been opened yet.")
+    return PendingCall(_pending_calls_of(sync), call_name, lambda: session.run_sync(work))
+
+
+_PENDING_CALLS_KEY: Final = "pillarbox.pending"
+
+
+class PendingCall(Coroutine[Any, Any, T]):
+    """A coroutine that stays in its session's list of pending calls until it is awaited.
+
+    A call that is never awaited writes nothing, so a transaction with pending calls must not commit.
+
+    Args:
+        pending: The list from `_pending_calls_of`.
+        description: The call's name in the error message.
+        start: Creates the coroutine that does the work.
+    """
+
+    __slots__ = ("_coroutine", "_pending", "_start", "description")
+
+    def __init__(
+        self, pending: list[PendingCall[Any]], description: str, start: Callable[[], Coroutine[Any, Any, T]]
+    ) -> None:
+        self.description = description
+        self._pending = pending
+        self._start = start
+        self._coroutine: Coroutine[Any, Any, T] | None = None
+        pending.append(self)
+
+    def _ensure_started(self) -> Coroutine[Any, Any, T]:
+        if self._coroutine is None:
+            if self in self._pending:
+                self._pending.remove(self)
+            self._coroutine = self._start()
+        return self._coroutine
+
+    def __await__(self) -> Generator[Any, Any, T]:
+        return self._ensure_started().__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._ensure_started().send(value)
+
+    def throw(self, *exception: Any) -> Any:
+        return self._ensure_started().throw(*exception)
+
+    def close(self) -> None:
+        if self._coroutine is not None:
+            self._coroutine.close()
+
+
+class _PlainCall(PendingCall[T]):
+    """A call on a driver's own connection, whose commit Pillarbox cannot refuse.
+
+    If the call is never awaited, Python warns about the coroutine. Using the call as a condition raises an error,
+    because ``if inbox.once(...)`` would always be true.
+    """
+
+    __slots__ = ()
+
+    def __init__(self, description: str, coroutine: Any) -> None:
+        coroutine.__qualname__ = f"pillarbox {description}"  # for Python's warning
+        super().__init__([], description, lambda: coroutine)
+
+    def __bool__(self) -> bool:
+        if self._coroutine is None:
+            raise NotAwaitedError(f"{self.description} was not awaited, so it wrote nothing.", fix="Add `await`.")
+        return True
+
+    def close(self) -> None:
+        self._ensure_started().close()
+
+
+def _pending_calls_of(target: Session | Connection) -> list[PendingCall[Any]]:
+    """Return the list of pending calls. For a session, also make sure that the list is checked before each commit."""
+    if _PENDING_CALLS_KEY not in target.info:
+        target.info[_PENDING_CALLS_KEY] = []
+        if isinstance(target, Session):
+            event.listen(target, "before_commit", _before_commit)
+            event.listen(target, "after_soft_rollback", _after_rollback)
+    pending: list[PendingCall[Any]] = target.info[_PENDING_CALLS_KEY]
+    return pending
+
+
+def not_awaited_error(info: MutableMapping[Any, Any]) -> NotAwaitedError | None:
+    """Return an error if the ``info`` of a session or connection lists any pending calls."""
+    pending = info.get(_PENDING_CALLS_KEY)
+    if not pending:
+        return None
+    descriptions = ", ".join(dict.fromkeys(call.description for call in pending))
+    return NotAwaitedError(f"{len(pending)} call(s) were not awaited, so they wrote nothing: {descriptions}.")
+
+
+def discard_pending_calls(info: MutableMapping[Any, Any]) -> None:
+    """Clear the list of pending calls after a rollback."""
+    if _PENDING_CALLS_KEY in info:
+        info[_PENDING_CALLS_KEY].clear()
+
+
+def _before_commit(session: Session) -> None:
+    error = None if session.in_nested_transaction() else not_awaited_error(session.info)
+    if error is not None:
+        raise error
+
+
+def _after_rollback(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None:
+        discard_pending_calls(session.info)

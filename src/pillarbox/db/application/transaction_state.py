@@ -1,0 +1,150 @@
+"""Find out whether a connection's transaction is really open, by asking the driver rather than SQLAlchemy.
+
+SQLAlchemy does not notice when a driver is in autocommit mode, or when a statement ends the transaction implicitly.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import Connection
+
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.drivers.private_sqlalchemy import get_engine_isolation_level
+
+_MYSQL_STATUS_IN_TRANS: Final = 1
+_PQTRANS_IDLE: Final = 0
+_PQTRANS_ACTIVE: Final = 1
+_PQTRANS_INERROR: Final = 3
+_SQLITE_LEGACY_TRANSACTION_CONTROL: Final = -1  # The sqlite3 module has this constant from Python 3.12.
+
+
+class Driver(NamedTuple):
+    """Functions that read the transaction state from one driver's connection, normally without a round trip.
+
+    Attributes:
+        autocommits: Whether each statement commits by itself.
+        in_transaction: Whether the server has an open transaction, or None if the driver does not report that.
+        failed: Whether an error has aborted the transaction. False if the driver does not report that.
+        busy: Whether the driver is still waiting for a result, and so cannot run another statement.
+    """
+
+    autocommits: Callable[[Connection], bool]
+    in_transaction: Callable[[Connection], bool | None] = lambda _connection: None
+    failed: Callable[[Connection], bool] = lambda _connection: False
+    busy: Callable[[Connection], bool] = lambda _connection: False
+
+
+def is_autocommit(connection: Connection) -> bool:
+    """Return True if autocommit is enabled on the connection, its engine or its driver."""
+    level = connection.get_execution_options().get("isolation_level")
+    if level is None:
+        # Check the engine's setting, because SQLite's driver does not reveal autocommit while a SAVEPOINT is open.
+        level = get_engine_isolation_level(connection)
+    return level == "AUTOCOMMIT" or driver_of(connection).autocommits(connection)
+
+
+def driver_of(connection: Connection) -> Driver:
+    """Return the functions for the connection's driver, or generic ones if the driver is not in `DRIVERS`."""
+    return DRIVERS.get(connection.dialect.driver, _GENERIC)
+
+
+def _dbapi_connection(connection: Connection) -> Any:
+    """Return the DB-API connection. For an async driver, this is SQLAlchemy's synchronous adapter."""
+    return connection.connection.dbapi_connection
+
+
+def _driver_connection(connection: Connection) -> Any:
+    """Return the driver's own connection object, even for an async driver."""
+    return connection.connection.driver_connection
+
+
+def _mysql_autocommits(connection: Connection) -> bool:
+    if not _driver_connection(connection).get_autocommit():
+        return False
+    # If the server defaults to autocommit = 0, the driver wrongly reports autocommit on a new connection. So confirm
+    # the setting with the server.
+    with closing(_dbapi_connection(connection).cursor()) as cursor:
+        cursor.execute("SELECT @@autocommit")
+        return bool(cursor.fetchone()[0])
+
+
+def _postgres_autocommits(connection: Connection) -> bool:
+    return bool(_dbapi_connection(connection).autocommit)
+
+
+def _libpq_status(connection: Connection) -> int:
+    status: int = _driver_connection(connection).info.transaction_status
+    return status
+
+
+def _sqlite_autocommits(connection: Connection) -> bool:
+    driver_connection = _driver_connection(connection)
+    if getattr(driver_connection, "autocommit", None) is True:
+        return True
+    # Statements commit by themselves if no transaction is open and the driver will not begin one.
+    return not driver_connection.in_transaction and not begins_implicitly(connection)
+
+
+def begins_implicitly(connection: Connection) -> bool:
+    """Return True if SQLite's driver is in legacy mode, where it sends BEGIN before writes but not before SAVEPOINT."""
+    driver_connection = _driver_connection(connection)
+    control = getattr(driver_connection, "autocommit", _SQLITE_LEGACY_TRANSACTION_CONTROL)
+    return driver_connection.isolation_level is not None and control == _SQLITE_LEGACY_TRANSACTION_CONTROL
+
+
+_GENERIC: Final = Driver(lambda connection: getattr(_dbapi_connection(connection), "autocommit", False) is True)
+_PYMYSQL: Final = Driver(
+    _mysql_autocommits, lambda connection: bool(_driver_connection(connection).server_status & _MYSQL_STATUS_IN_TRANS)
+)
+_SQLITE: Final = Driver(_sqlite_autocommits, lambda connection: bool(_driver_connection(connection).in_transaction))
+_LIBPQ: Final = Driver(
+    _postgres_autocommits,
+    in_transaction=lambda connection: _libpq_status(connection) != _PQTRANS_IDLE,
+    failed=lambda connection: _libpq_status(connection) == _PQTRANS_INERROR,
+    busy=lambda connection: _libpq_status(connection) == _PQTRANS_ACTIVE,
+)
+
+DRIVERS: Final[Mapping[str, Driver]] = {
+    "pymysql": _PYMYSQL,
+    "aiomysql": _PYMYSQL,
+    "mysqldb": Driver(_mysql_autocommits),  # The C extension does not expose the server's status.
+    "asyncmy": Driver(_mysql_autocommits),  # This driver still reports a transaction after an implicit commit.
+    "psycopg": _LIBPQ,
+    "psycopg_async": _LIBPQ,
+    "psycopg2": _LIBPQ,
+    "asyncpg": Driver(_postgres_autocommits, lambda connection: _driver_connection(connection).is_in_transaction()),
+    "pysqlite": _SQLITE,
+    "aiosqlite": _SQLITE,
+}
+"""The drivers that Pillarbox is tested with."""
+
+
+# Statements that end a transaction
+
+_LEADING_COMMENTS: Final = r"(?>\s|/\*(?!M?!).*?\*/|--[^\n]*\n)*+"
+_EXPLICIT_END: Final = r"commit|end|abort|rollback(?!(?:\s+(?:work|transaction))?\s+to\b)"
+# From "Statements That Cause an Implicit Commit" in MySQL's manual. They commit even if they then fail.
+_IMPLICIT_COMMIT: Final = (
+    r"(?:create|drop)(?!(?:\s+or\s+replace)?\s+temporary\b|\s+prepare\b)|alter|rename|truncate|lock|grant|revoke"
+    r"|(?:analyze|check|optimize|repair)\s+table|flush|start\s+transaction|begin(?!\s+not\b)"
+)
+_ENDS_TRANSACTION: Final = re.compile(rf"{_LEADING_COMMENTS}(?:{_EXPLICIT_END})\b", re.I | re.S)
+_ENDS_MYSQL_TRANSACTION: Final = re.compile(
+    rf"{_LEADING_COMMENTS}(?:{_EXPLICIT_END}|{_IMPLICIT_COMMIT})\b", re.I | re.S
+)
+
+
+def ends_transaction(sql: str, dialect_name: str) -> bool:
+    """Return True if a statement's first words show that it ends the transaction. Stored procedures are not examined.
+
+    >>> [ends_transaction(sql, "mysql") for sql in ("/* why */ TRUNCATE t", "DROP TEMPORARY TABLE t", "ROLLBACK TO s")]
+    [True, False, False]
+    >>> [ends_transaction(sql, "postgresql") for sql in ("TRUNCATE t", "rollback")]
+    [False, True]
+    """
+    pattern = _ENDS_TRANSACTION if dialect_of(dialect_name).has_transactional_ddl else _ENDS_MYSQL_TRANSACTION
+    return pattern.match(sql) is not None

@@ -1,0 +1,1 @@
+"""The connections that Pillarbox opens itself: engines, credentials, TLS, timeouts, pools and transactions."""

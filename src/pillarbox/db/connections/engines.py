@@ -1,0 +1,343 @@
+"""Create the SQLAlchemy engines that Pillarbox uses for its own connections, and engines for SQLite.
+
+Pillarbox's own connections use READ COMMITTED. Under REPEATABLE READ, MySQL takes gap locks that block the
+application's inserts.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from math import ceil
+from typing import Any, Final
+
+from sqlalchemy import URL, Connection, Engine, create_engine, event, exc
+from sqlalchemy.pool import ConnectionPoolEntry
+
+from pillarbox.db.connections.credentials import Database, copy_credentials, for_sync_driver, url_of
+from pillarbox.db.connections.pooler import support_poolers
+from pillarbox.db.connections.tls import enforce_tls
+from pillarbox.db.errors import mask_database_url, parse_url, translate_error
+from pillarbox.db.naming import set_table_prefix
+from pillarbox.errors import InvalidUrlError
+
+BEGIN_OPTION: Final = "pillarbox_begin"
+"""The execution option that overrides the ``begin`` mode of a `sqlite_engine` for one connection."""
+
+MYSQL_IDLE_MARGIN: Final = 10
+"""By default, the server ends a MySQL session that is idle for the statement timeout plus this number of seconds."""
+
+_MIN_RELAY_IDLE_TIMEOUT: Final = 10
+
+_DEFAULT_DRIVERS: Final = {
+    "mysql": "mysql+pymysql",
+    "mariadb": "mariadb+pymysql",
+    "postgresql": "postgresql+psycopg",
+    "postgres": "postgresql+psycopg",
+}
+_SYNC_DRIVERS: Final = frozenset({"pymysql", "mysqldb", "psycopg", "psycopg2", "pysqlite", "sqlite"})
+
+# Statistics are unreliable for a queue: a table that was analyzed while empty still looks empty with a million rows.
+# Pillarbox's statements all need an ordered index range scan or index lookups, so the other plan types are disabled.
+_POSTGRES_PLANNER_SETTINGS: Final = (
+    "enable_seqscan=off",
+    "enable_bitmapscan=off",
+    "enable_hashjoin=off",
+    "enable_mergejoin=off",
+    "enable_sort=off",
+    "jit=off",
+)
+_POSTGRES_RECYCLE_SECONDS: Final = 280  # Below the idle timeouts of common load balancers and NAT gateways.
+
+_DERIVED_FROM_URL: Final = ("options", "prepare_threshold")
+"""Connect arguments that Pillarbox derives from the URL. Other default arguments are dropped if the URL sets them."""
+
+_SQLITE_BUSY_OR_LOCKED: Final = (5, 6)
+
+
+@dataclass(frozen=True, slots=True)
+class Timeouts:
+    """The timeouts of an engine, in seconds.
+
+    Attributes:
+        connect: The limit for opening a connection.
+        statement: The limit for each statement.
+        lock: The limit for waiting for a lock.
+        idle: How long a session may be idle in a transaction before the server ends it and releases its locks. On
+            MySQL, this also applies outside a transaction. Defaults to about the statement timeout.
+    """
+
+    connect: int = 5
+    statement: int = 20
+    lock: int = 5
+    idle: int | None = None
+
+    def for_lease(self, lease: float) -> Timeouts:
+        """Return timeouts with which a frozen relay loses its row locks at about the time when its lease expires.
+
+        A working relay is never idle that long, because it renews its leases three times per lease duration.
+        """
+        return replace(self, idle=max(ceil(lease), _MIN_RELAY_IDLE_TIMEOUT))
+
+
+def relay_engine(
+    database: Database, *, pool_size: int = 4, timeouts: Timeouts | None = None, table_prefix: str = ""
+) -> Engine:
+    """Create an engine for a relay or a command. It uses READ COMMITTED and UTC, and every call has a timeout.
+
+    No connection is opened yet.
+
+    Args:
+        database: A URL or an application's engine. Only the engine's credentials are used, not its pool or settings.
+            If the URL has an async driver or does not name a driver, PyMySQL or psycopg is used.
+        pool_size: The maximum number of connections.
+        timeouts: Defaults to ``Timeouts()``.
+        table_prefix: The prefix of the outbox that this engine is used for.
+
+    Raises:
+        InvalidUrlError: The URL cannot be used (PB-002).
+        MissingDependencyError: The driver is not installed (PB-003).
+        InvalidTablePrefixError: The prefix is not valid (PB-033).
+
+    Example:
+        >>> relay_engine("sqlite:///outbox.db").dialect.name
+        'sqlite'
+    """
+    url, timeouts = _with_sync_driver(url_of(database)), timeouts or Timeouts()
+    if url.get_backend_name() != "sqlite":
+        engine = _create_server_engine(database, url, pool_size, timeouts)
+    elif is_in_memory(url):
+        raise InvalidUrlError(
+            f"A relay cannot share the in-memory database {mask_database_url(url)}.",
+            fix="Use a file, such as sqlite:///outbox.db.",
+        )
+    else:
+        engine = sqlite_engine(url, busy_timeout=timeouts.lock, pool_size=pool_size)
+    set_table_prefix(engine, table_prefix)
+    return engine
+
+
+def _create_server_engine(database: Database, url: URL, pool_size: int, timeouts: Timeouts) -> Engine:
+    is_postgres = url.get_backend_name() == "postgresql"
+    defaults = _postgres_connect_args(url, timeouts) if is_postgres else _mysql_connect_args(timeouts)
+    connect_args = {
+        name: value for name, value in defaults.items() if name not in url.query or name in _DERIVED_FROM_URL
+    }
+    engine = _create_engine(
+        url,
+        isolation_level="READ COMMITTED",
+        hide_parameters=True,  # Error messages are logged, and must not contain the contents of events.
+        pool_size=pool_size,
+        max_overflow=0,
+        pool_timeout=timeouts.statement,
+        # On MySQL, the pool must replace a connection before the server's wait_timeout closes it.
+        pool_recycle=_POSTGRES_RECYCLE_SECONDS if is_postgres else _mysql_idle_timeout(timeouts) * 2 // 3,
+        connect_args=connect_args,
+    )
+    # The order matters. The listener that support_poolers() adds opens the connection, so it must be the last one.
+    if not isinstance(database, (str, URL)):
+        copy_credentials(engine, database, connect_args)
+    enforce_tls(engine)
+    if is_postgres:
+        support_poolers(engine, _make_psycopg_connector(timeouts.statement + 1) if engine.driver == "psycopg" else None)
+    return engine
+
+
+def with_default_driver(url: str | URL) -> URL:
+    """Parse a database URL. If it does not name a driver, use PyMySQL or psycopg."""
+    parsed = parse_url(url)
+    return parsed.set(drivername=_DEFAULT_DRIVERS.get(parsed.drivername, parsed.drivername))
+
+
+def _with_sync_driver(url: str | URL) -> URL:
+    try:
+        parsed = for_sync_driver(with_default_driver(url))
+        driver = parsed.get_driver_name()
+    except (exc.ArgumentError, ImportError, ValueError) as error:  # A port that is not a number is a ValueError.
+        raise translate_error(error, url) from error
+    if driver not in _SYNC_DRIVERS:
+        suggestion = _DEFAULT_DRIVERS.get(parsed.get_backend_name(), "sqlite")
+        raise InvalidUrlError(
+            f"Relays and commands do not support the driver {driver!r} of {mask_database_url(parsed)}.",
+            fix=f"Use {suggestion}://….",
+        )
+    return parsed
+
+
+def _create_engine(url: URL, **options: Any) -> Engine:
+    try:
+        return create_engine(url, **options)
+    except (exc.ArgumentError, ImportError) as error:
+        raise translate_error(error, url) from error
+
+
+def _mysql_idle_timeout(timeouts: Timeouts) -> int:
+    return timeouts.idle or timeouts.statement + MYSQL_IDLE_MARGIN
+
+
+def _mysql_connect_args(timeouts: Timeouts) -> dict[str, Any]:
+    init_command = (
+        # Turn off two safeguards for interactive users. sql_safe_updates rejects updates without a key in the WHERE
+        # clause, and sql_select_limit silently truncates results.
+        f"SET SESSION sql_safe_updates = 0, sql_select_limit = {2**64 - 1}, time_zone = '+00:00'"
+        f", innodb_lock_wait_timeout = {timeouts.lock}, lock_wait_timeout = {timeouts.lock}"
+        # A frozen or unreachable client keeps its row locks until the server ends its session, by default after eight
+        # hours. MySQL has no timeout just for open transactions, so this also ends idle sessions.
+        f", wait_timeout = {_mysql_idle_timeout(timeouts)}"
+        f", net_read_timeout = {_mysql_idle_timeout(timeouts)}"  # For a client that freezes while it sends a statement.
+        # If the server's default is autocommit = 0, it wrongly tells the driver that autocommit is on until the setting
+        # has changed once. So turn autocommit on and off again.
+        ", autocommit = 1, autocommit = 0"
+        # Only MySQL runs the first SQL comment, and only MariaDB runs the second. MySQL's limit covers only SELECT.
+        f" /*!50708 , max_execution_time = {timeouts.statement * 1000} */"
+        f" /*M!100101 , max_statement_time = {timeouts.statement} */"
+    )
+    return {
+        "connect_timeout": timeouts.connect,
+        "read_timeout": timeouts.statement + 1,
+        "write_timeout": timeouts.statement + 1,
+        "charset": "utf8mb4",
+        "init_command": init_command,
+    }
+
+
+def _postgres_connect_args(url: URL, timeouts: Timeouts) -> dict[str, Any]:
+    settings = (
+        "timezone=UTC",
+        r"default_transaction_isolation=read\ committed",  # for statements in autocommit mode
+        f"statement_timeout={timeouts.statement}s",
+        f"lock_timeout={timeouts.lock}s",
+        f"idle_in_transaction_session_timeout={timeouts.idle or timeouts.statement}s",
+        *_POSTGRES_PLANNER_SETTINGS,
+    )
+    options = [*url.normalized_query.get("options", ()), *(f"-c {setting}" for setting in settings)]
+    connect_args: dict[str, Any] = {
+        "connect_timeout": timeouts.connect,
+        "client_encoding": "utf8",  # Without this, psycopg returns text from a SQL_ASCII database as bytes.
+        "application_name": "pillarbox",
+        "keepalives_idle": 10,
+        "keepalives_interval": 5,
+        "keepalives_count": 3,
+        "tcp_user_timeout": timeouts.statement * 1000,
+        # Startup options are used because a connection pooler would leak the effect of SET to its other clients.
+        "options": " ".join(options).strip(),
+    }
+    if threshold := str(url.query.get("prepare_threshold", "")):
+        # psycopg needs a number. It takes 0 to mean "always prepare", but in a URL, people write 0 to mean "never".
+        connect_args["prepare_threshold"] = (int(threshold) or None) if threshold.isdigit() else None
+    return connect_args
+
+
+def _make_psycopg_connector(response_timeout: float) -> Callable[..., Any]:
+    """Return a function that opens connections with a client-side timeout.
+
+    TCP keepalives are not enough, because the host of a frozen server still answers them.
+    """
+
+    def connect(*args: Any, **kwargs: Any) -> Any:
+        from pillarbox.db.drivers import psycopg_connection  # psycopg is an optional dependency.
+
+        return psycopg_connection.connect(response_timeout, *args, **kwargs)
+
+    return connect
+
+
+# SQLite
+
+
+def sqlite_engine(url: str | URL, *, begin: str = "IMMEDIATE", busy_timeout: float = 5.0, pool_size: int = 4) -> Engine:
+    """Create a SQLite engine with reliable transactions and write-ahead logging.
+
+    By default, Python's ``sqlite3`` module begins a transaction only before the first write, which breaks savepoints
+    and transactional DDL. This engine sends BEGIN when SQLAlchemy begins a transaction.
+
+    Args:
+        url: The database URL, such as ``sqlite:///shop.db``.
+        begin: ``"IMMEDIATE"`` (the default), ``"DEFERRED"`` or ``"EXCLUSIVE"``. IMMEDIATE takes the write lock when the
+            transaction begins. With DEFERRED, a transaction that reads and then writes fails with "database is locked"
+            if another one wrote in between. A read-only connection can override the mode with
+            ``execution_options(pillarbox_begin="DEFERRED")``.
+        busy_timeout: How long to wait for the write lock, in seconds. Defaults to 5.
+        pool_size: The maximum number of connections to a database file. Defaults to 4.
+
+    Returns:
+        A SQLAlchemy engine.
+
+    Raises:
+        InvalidUrlError: The URL cannot be used (PB-002).
+        ValueError: ``begin`` is not one of the three modes.
+
+    Example:
+        >>> from pillarbox import Event, Outbox, install
+        >>> engine = sqlite_engine("sqlite://")
+        >>> _ = install(engine)
+        >>> with engine.begin() as connection:
+        ...     _ = Outbox().add(connection, Event({"total": 42}, type="order.created"), to="orders")
+    """
+    parsed = _with_sync_driver(url)
+    engine = _create_engine(
+        parsed,
+        connect_args={} if "timeout" in parsed.query else {"timeout": busy_timeout},
+        **({} if is_in_memory(parsed) else {"pool_size": pool_size, "max_overflow": 0, "pool_timeout": 20}),
+    )
+    use_explicit_begin(engine, begin=begin)
+    return engine
+
+
+def use_explicit_begin(engine: Engine, *, begin: str = "IMMEDIATE") -> None:
+    """Make an existing SQLite engine behave like one from `sqlite_engine`.
+
+    Call this before the engine opens its first connection.
+
+    Args:
+        engine: A SQLite engine. For aiosqlite, pass ``async_engine.sync_engine``.
+        begin: ``"IMMEDIATE"`` (the default), ``"DEFERRED"`` or ``"EXCLUSIVE"``. See `sqlite_engine`.
+
+    Raises:
+        ValueError: ``begin`` is not one of the three modes.
+
+    Example:
+        >>> from sqlalchemy import create_engine
+        >>> engine = create_engine("sqlite://")
+        >>> use_explicit_begin(engine)
+        >>> with engine.begin() as connection:
+        ...     connection.connection.driver_connection.in_transaction
+        True
+    """
+    if begin not in {"IMMEDIATE", "DEFERRED", "EXCLUSIVE"}:
+        raise ValueError(f"begin must be IMMEDIATE, DEFERRED or EXCLUSIVE, got {begin!r}")
+
+    @event.listens_for(engine, "connect")
+    def configure(dbapi_connection: Any, _record: ConnectionPoolEntry) -> None:
+        dbapi_connection.isolation_level = None  # Stop the driver from beginning transactions by itself.
+        enable_wal(dbapi_connection)
+
+    @event.listens_for(engine, "begin")
+    def send_begin(connection: Connection) -> None:
+        connection.exec_driver_sql(f"BEGIN {connection.get_execution_options().get(BEGIN_OPTION, begin)}")
+
+
+def is_in_memory(url: URL) -> bool:
+    """Return whether the URL names an in-memory SQLite database."""
+    is_memory = not url.database or url.database == ":memory:" or url.query.get("mode") == "memory"
+    return url.get_backend_name() == "sqlite" and (is_memory or "mode=memory" in (url.database or ""))
+
+
+def enable_wal(dbapi_connection: Any, timeout: float = 5.0) -> None:
+    """Turn on write-ahead logging for a SQLite connection, waiting at most ``timeout`` seconds for the lock."""
+    # This retries because SQLite ignores the busy timeout when two processes change the journal mode at once.
+    deadline = time.monotonic() + timeout
+    cursor = dbapi_connection.cursor()
+    try:
+        while True:
+            try:
+                cursor.execute("PRAGMA journal_mode=WAL")
+                return
+            except Exception as error:
+                is_busy = getattr(error, "sqlite_errorcode", 0) & 0xFF in _SQLITE_BUSY_OR_LOCKED
+                if not is_busy or time.monotonic() > deadline:
+                    raise
+            time.sleep(0.02)
+    finally:
+        cursor.close()

@@ -1,0 +1,114 @@
+"""Timeouts with which both ends of a consumer's connection notice that the other host has stopped answering.
+
+Without them, the operating system waits for 15 minutes if it has unacknowledged data, and otherwise for two hours.
+They do not limit slow statements or slow handlers, because a working host answers TCP keepalive probes.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from sqlalchemy import Connection, Engine
+
+from pillarbox.db.connections.pooler import leads_to_pooler
+from pillarbox.db.drivers import private_async_mysql, private_asyncpg, private_pymysql
+from pillarbox.db.drivers.private_sqlalchemy import add_default_connect_arguments, copy_engine_without_pool
+from pillarbox.text.logs import get_logger
+
+_log = get_logger("pillarbox.db")
+
+CONNECT_TIMEOUT_SECONDS: Final = 10
+KEEPALIVE_SECONDS: Final = 5
+"""The idle time before the first keepalive probe, and the time between probes."""
+KEEPALIVE_PROBES: Final = 3
+"""The number of unanswered probes that end a connection."""
+
+_LIBPQ_DRIVERS: Final = ("psycopg", "psycopg_async", "psycopg2")
+_MYSQL_DRIVERS: Final = ("pymysql", "mysqldb", "aiomysql", "asyncmy")
+
+_GET_FILE_DESCRIPTOR: Final[Mapping[str, Callable[[Any], int]]] = {
+    **dict.fromkeys((*_LIBPQ_DRIVERS, "mysqldb"), lambda connection: connection.fileno()),
+    "pymysql": lambda connection: private_pymysql.get_socket(connection).fileno(),
+    "asyncpg": private_asyncpg.get_file_descriptor,
+    "aiomysql": private_async_mysql.get_aiomysql_file_descriptor,
+    "asyncmy": private_async_mysql.get_asyncmy_file_descriptor,
+}
+
+
+def timeout_arguments(driver: str) -> dict[str, int]:
+    """Return the timeouts that a driver accepts as connect arguments. `set_client_timeouts` sets the others."""
+    if driver in _LIBPQ_DRIVERS:
+        return {
+            "connect_timeout": CONNECT_TIMEOUT_SECONDS,
+            "keepalives_idle": KEEPALIVE_SECONDS,
+            "keepalives_interval": KEEPALIVE_SECONDS,
+            "keepalives_count": KEEPALIVE_PROBES,
+            "tcp_user_timeout": _silence_limit_ms(),
+        }
+    if driver in _MYSQL_DRIVERS:
+        return {"connect_timeout": CONNECT_TIMEOUT_SECONDS}
+    return {"timeout": CONNECT_TIMEOUT_SECONDS} if driver == "asyncpg" else {}
+
+
+def copy_engine_with_timeouts(engine: Engine) -> Engine:
+    """Return a copy of an engine without a pool and with `timeout_arguments`. The engine's own arguments win.
+
+    The original pool is not usable after a failover: even ``pool_pre_ping`` hangs on its idle connections.
+    """
+    copy = copy_engine_without_pool(engine)
+    add_default_connect_arguments(copy, timeout_arguments(engine.dialect.driver))
+    return copy
+
+
+def set_client_timeouts(connection: Connection) -> None:
+    """Make a connection fail if the server's host stops answering, unless its socket already has such a timeout.
+
+    This works only on Linux, and for the drivers that Pillarbox is tested with.
+    """
+    get_file_descriptor = _GET_FILE_DESCRIPTOR.get(connection.dialect.driver)
+    if get_file_descriptor is None or not hasattr(socket, "TCP_USER_TIMEOUT"):
+        return
+    try:
+        descriptor = get_file_descriptor(connection.connection.driver_connection)
+    except AttributeError as error:
+        _log.warning("cannot set TCP timeouts with this version of %s: %s", connection.dialect.driver, error)
+        return
+    # SOCK_NONBLOCK stops Python from applying socket.getdefaulttimeout(), which would change the driver's socket too.
+    with socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(descriptor)) as client:
+        if client.family == socket.AF_UNIX or client.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
+            return
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _silence_limit_ms())
+
+
+def set_server_timeouts(connection: Connection, idle_timeout: float) -> None:
+    """Make the server end the session, and release its locks, if the client vanishes or leaves a transaction idle.
+
+    Commit afterwards, and do not return the connection to a pool that the application uses.
+    """
+    if connection.dialect.name != "postgresql":
+        # MySQL has no TCP settings for a session, and no timeout only for transactions.
+        sql = f"SET SESSION wait_timeout = CAST(LEAST(@@wait_timeout, {idle_timeout:.0f}) AS UNSIGNED)"
+    elif leads_to_pooler(connection):
+        return  # Other clients would inherit the settings. Each transaction sets the idle timeout instead.
+    else:
+        sql = (
+            "SELECT set_config(name, value, false) FROM pg_settings JOIN (VALUES"
+            f" ('tcp_keepalives_idle', '{KEEPALIVE_SECONDS}'), ('tcp_keepalives_interval', '{KEEPALIVE_SECONDS}'),"
+            f" ('tcp_keepalives_count', '{KEEPALIVE_PROBES}'), ('tcp_user_timeout', '{_silence_limit_ms()}'),"
+            f" ('idle_in_transaction_session_timeout', '{idle_timeout:.0f}s'),"
+            # This also ends a statement that is running or waits for a lock. It needs PostgreSQL 14 and Linux.
+            f" ('client_connection_check_interval', '{KEEPALIVE_SECONDS}s')) AS wanted (name, value) USING (name)"
+            " WHERE (name <> 'idle_in_transaction_session_timeout' OR setting = '0')"
+            " AND (name <> 'client_connection_check_interval' OR strpos(version(), 'linux') > 0)"
+        )
+    connection.exec_driver_sql(sql)
+
+
+def _silence_limit_ms() -> int:
+    return KEEPALIVE_SECONDS * (1 + KEEPALIVE_PROBES) * 1000

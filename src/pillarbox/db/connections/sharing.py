@@ -1,0 +1,198 @@
+"""The connections that the relay and the consumers of one process share, if they use the same database."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from typing import Final, Generic, Protocol, TypeVar
+
+from sqlalchemy import URL, Connection
+
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.connections.engines import Timeouts, relay_engine, with_default_driver
+from pillarbox.db.connections.persistent_connection import PersistentConnection, RunStatement
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.raw_sql import fetch
+from pillarbox.errors import DatabaseBusyError, DatabaseError
+
+CREDENTIALS_OPTION: Final = "pillarbox_credentials"
+"""An execution option. Engines with the same URL and the same value for it connect in the same way."""
+
+POOL_TIMEOUT: Final = 10.0
+POOL_SIZE: Final = 4
+IDLE_SECONDS: Final = 10.0
+"""A pool closes all connections but one after they have been unused for this long."""
+
+_PERIODIC_WAIT: Final = 0.5
+_IDLE_TRANSACTION_TIMEOUT: Final = 15
+"""Seconds after which the server ends the transaction of a frozen process. It equals a relay's default lease."""
+
+
+class _Closable(Protocol):
+    def close(self) -> None: ...
+
+
+T = TypeVar("T")
+C = TypeVar("C", bound=_Closable)
+
+
+def database_key(database: Database) -> Hashable:
+    """Return a value that is equal only for databases that are certainly reached with the same settings.
+
+    The URL of an engine is not enough, because its connect arguments can choose another role or schema.
+    """
+    if isinstance(database, str | URL):
+        url = with_default_driver(database)
+        return url, os.getcwd() if url.get_backend_name() == "sqlite" else ""
+    engine = getattr(database, "sync_engine", database)
+    return engine.url, engine.get_execution_options().get(CREDENTIALS_OPTION, engine)
+
+
+class Registry(Generic[C]):
+    """Keeps one object for each key while it has users. A forked process starts without any."""
+
+    def __init__(self) -> None:
+        self._reset()
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=self._reset)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._entries: dict[Hashable, tuple[C, int]] = {}
+
+    @contextmanager
+    def use(self, key: Hashable, create: Callable[[], C]) -> Iterator[C]:
+        """Provide the key's object, and close it after its last user. ``create`` must not do any I/O."""
+        entries = self._entries
+        with self._lock:
+            shared, users = entries.get(key) or (create(), 0)
+            entries[key] = shared, users + 1
+        try:
+            yield shared
+        finally:
+            with self._lock:
+                if users := entries.pop(key)[1] - 1:
+                    entries[key] = shared, users
+            if not users and entries is self._entries:
+                shared.close()
+
+
+def timeouts_within(seconds: float) -> Timeouts:
+    """Return the timeouts with which a statement fails within about this time."""
+    statement = max(1, int(seconds) - 1)  # The client waits one second longer than the server.
+    return Timeouts(min(5, statement), statement, min(5, statement), _IDLE_TRANSACTION_TIMEOUT)
+
+
+class SharedPool:
+    """A few connections for short statements, of which one stays open. It is thread-safe.
+
+    The methods raise a DatabaseError.
+    """
+
+    def __init__(self, database: Database, timeout: float) -> None:
+        # The engine's pool has room for the additional connections of periodic work.
+        self.engine = relay_engine(database, pool_size=2 * POOL_SIZE, timeouts=timeouts_within(timeout))
+        if not dialect_of(self.engine).has_server:  # SQLite is often locked, and its users must not wait for long.
+            self.engine = relay_engine(database, timeouts=Timeouts(lock=1))
+        self._transactions = Transactions(self.engine, tries=1)
+        self._timeout = timeout
+        self._changed = threading.Condition()
+        self._free: list[tuple[PersistentConnection, float]] = []  # a stack, with the time of each one's last use
+        self._in_use: dict[PersistentConnection, float] = {}  # with the time at which each one was taken
+        self._server: object = None
+        self._is_closed = False
+
+    @property
+    def generation(self) -> object:
+        """A value that changes after a lost connection or a failover, when the database may have lost commits."""
+        return self.engine.pool
+
+    def run(self, work: Callable[[Connection], T], *, transaction: bool = False, periodic: bool = False) -> T:
+        """Call ``work`` with a connection, once.
+
+        Args:
+            work: Without ``transaction``, it may write only if it runs a single statement.
+            transaction: Whether to run it in a transaction and commit.
+            periodic: Wait briefly for a busy connection, so that an idle process needs only one. After that, open
+                another one even if the pool is full, because a lease renewal must not wait for slow statements.
+        """
+        if not dialect_of(self.engine).has_server:
+            return self._transactions.write(work) if transaction else self._transactions.read(work)
+        connection = self._take(periodic=periodic)
+        try:
+            return connection.write(work) if transaction else connection.read(work)
+        finally:
+            self._give_back(connection)
+
+    def run_periodic(self, work: Callable[[Connection], T], *, writes: bool = False) -> T:
+        """Run idempotent statements that need no common transaction. Try again once if the connection was stale."""
+        transaction = writes and not dialect_of(self.engine).has_server
+        generation = self.generation
+        try:
+            return self.run(work, transaction=transaction, periodic=True)
+        except DatabaseError:
+            if self.generation is generation:
+                raise
+        return self.run(work, transaction=transaction, periodic=True)
+
+    def close(self) -> None:
+        with self._changed:
+            free, self._free, self._is_closed = self._free, [], True
+        for connection, _ in free:
+            connection.discard()
+        self.engine.dispose()
+
+    def _take(self, *, periodic: bool) -> PersistentConnection:
+        with self._changed:
+            if periodic:
+                self._changed.wait_for(lambda: self._free or not self._in_use, _PERIODIC_WAIT)
+            elif not self._changed.wait_for(lambda: self._free or len(self._in_use) < POOL_SIZE, self._timeout):
+                raise DatabaseBusyError(f"All {POOL_SIZE} shared connections were busy for {self._timeout:g} s.")
+            now = time.monotonic()
+            if self._free:
+                connection, used_at = self._free.pop()
+            else:
+                connection, used_at = PersistentConnection(self.engine, self._transactions, self._detect_failover), now
+            self._in_use[connection] = now
+        if now - used_at > IDLE_SECONDS and dialect_of(self.engine) is not POSTGRES:
+            connection.discard()  # MySQL applies the idle timeout outside a transaction too.
+        return connection
+
+    def _give_back(self, connection: PersistentConnection) -> None:
+        now, unused = time.monotonic(), []
+        with self._changed:
+            del self._in_use[connection]
+            self._free.append((connection, now))
+            keep = 0 if self._is_closed else max(0, POOL_SIZE - len(self._in_use))
+            while self._free and (len(self._free) > keep or now - self._free[0][1] > IDLE_SECONDS):
+                unused.append(self._free.pop(0)[0])
+            self._changed.notify_all()
+        for old in unused:
+            old.discard()
+
+    def _detect_failover(self, run: RunStatement, _after_error: bool) -> None:
+        """A new connection can reach the new primary while another one still waits for the old one to time out.
+
+        Another server alone is no sign of a failover, because a cluster may have several primaries.
+        """
+        is_postgres = dialect_of(self.engine) is POSTGRES
+        sql = "SELECT pg_postmaster_start_time()" if is_postgres else "SELECT @@hostname, @@port, @@server_id"
+        server = run(lambda connection: tuple(fetch(connection, sql)[0]))
+        previous, self._server = self._server, server
+        is_waiting = any(time.monotonic() - taken_at > _PERIODIC_WAIT for taken_at in self._in_use.copy().values())
+        if previous not in (None, server) and is_waiting:
+            self.engine.dispose()
+
+
+_pools: Final = Registry[SharedPool]()
+
+
+@contextmanager
+def shared_pool(database: Database, timeout: float = POOL_TIMEOUT) -> Iterator[SharedPool]:
+    """Provide this process's pool for a database, without connecting. ``timeout`` limits each statement, in seconds."""
+    with _pools.use((database_key(database), timeout), lambda: SharedPool(database, timeout)) as pool:
+        yield pool

@@ -1,0 +1,274 @@
+"""Make sure that every TLS option of a database connection takes effect, or that the connection is refused.
+
+The MySQL drivers spell the options differently and ignore several combinations. PyMySQL, for example, ignores
+``ssl_ca`` if ``ssl_verify_cert`` is also set. aiomysql continues in plain text if the server has no TLS. So the options
+are read into one `Tls` value, and the driver's arguments are built from that.
+"""
+
+from __future__ import annotations
+
+import configparser
+import os
+import ssl
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from sqlalchemy import Connection, Engine, event
+
+from pillarbox.db.connections.credentials import resolve_credentials
+from pillarbox.db.drivers.private_pymysql import build_connection_class
+from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry
+from pillarbox.errors import ConfigError
+
+MYSQL_MODES: Final = {
+    "disable": "DISABLED",
+    "prefer": "PREFERRED",
+    "require": "REQUIRED",
+    "verify-ca": "VERIFY_CA",
+    "verify-full": "VERIFY_IDENTITY",
+}
+"""MySQL's ``ssl_mode`` for each ``sslmode`` of libpq, from the weakest to the strongest."""
+
+_MODES_WITHOUT_REQUIRED_TLS: Final = ("disable", "prefer")
+_TEXT_OPTIONS: Final = ("ca", "capath", "cert", "key", "password", "cipher")
+_SYNONYMS: Final = {
+    "key_password": "password",
+    "verify_mode": "verify_cert",
+    "check_hostname": "verify_identity",
+    "verify_server_cert": "verify_identity",
+}
+_TRUE_VALUES: Final = ("1", "true", "yes", "on", "required")
+_FALSE_VALUES: Final = ("0", "false", "no", "off", "none")
+_CLIENT_SSL: Final = 0x800  # a capability flag of MySQL's protocol
+_SSL_CONNECTION_ERROR: Final = 2026  # MySQL's client error code
+_LIBPQ_FILES: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir")
+_LIBPQ_DEFAULTS: Final = {
+    "sslcompression": "0",
+    "sslsni": "1",
+    "sslcertmode": "allow",
+    "sslnegotiation": "postgres",
+    "ssl_min_protocol_version": "TLSv1.2",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Tls:
+    """The TLS configuration of a connection.
+
+    Attributes:
+        mode: One of libpq's ``sslmode`` values, even for MySQL.
+        options: The other options, with the driver's names.
+    """
+
+    mode: str = "prefer"
+    options: Mapping[str, Any] = field(default_factory=dict, repr=False)
+
+
+def enforce_tls(engine: Engine) -> None:
+    """Make the TLS options of an engine take effect.
+
+    Connecting then raises ConfigError (PB-001) for options that are unknown or contradict each other. SQLAlchemy skips
+    the remaining ``do_connect`` listeners once one has opened the connection, so add such a listener after this call.
+    """
+    if engine.dialect.name == "postgresql":
+        event.listen(
+            engine, "do_connect", _adapt_asyncpg_options if engine.driver == "asyncpg" else _set_default_sslmode
+        )
+        return
+    dialect, connect = engine.dialect, engine.dialect.connect
+    operational_error = dialect.loaded_dbapi.OperationalError
+
+    def connect_with_tls(*arguments: Any, **parameters: Any) -> Any:
+        tls = read_mysql_tls(parameters, dialect.driver)
+        parameters = {name: value for name, value in parameters.items() if not _is_tls_option(name)}
+        try:
+            if dialect.driver == "mysqldb":
+                parameters |= _mysqlclient_arguments(tls, dialect.loaded_dbapi.version_info[0])
+            elif tls.mode not in _MODES_WITHOUT_REQUIRED_TLS:
+                parameters["ssl"] = _build_ssl_context(tls)
+            elif tls.mode == "disable" and dialect.driver == "pymysql":
+                parameters["ssl_disabled"] = True
+        except OSError as error:
+            raise operational_error(_SSL_CONNECTION_ERROR, f"The TLS files cannot be read: {error}") from error
+        # Tracing libraries replace PyMySQL's `connect` class with a function, which must still be called.
+        is_plain_pymysql = dialect.driver == "pymysql" and type(dialect.loaded_dbapi.connect) is type
+        connection = (build_connection_class() if is_plain_pymysql else connect)(*arguments, **parameters)
+        # asyncmy does not expose the server's capabilities, but it fails by itself if the server has no TLS.
+        offers_tls = (
+            getattr(dialect.get_driver_connection(connection), "server_capabilities", _CLIENT_SSL) & _CLIENT_SSL
+        )
+        if tls.mode not in _MODES_WITHOUT_REQUIRED_TLS and not offers_tls:
+            connection.close()
+            raise operational_error(_SSL_CONNECTION_ERROR, "SSL is required but the server doesn't support it")
+        return connection
+
+    # Replace connect() instead of adding a do_connect listener, because later listeners could change the arguments.
+    dialect.connect = connect_with_tls  # type: ignore[method-assign]
+
+
+def read_connection_tls(connection: Connection) -> Tls | None:
+    """Return a connection's TLS configuration.
+
+    Return None if the configuration is unknown, because the application's own code opens the MySQL connections.
+    """
+    engine = connection.engine
+    if engine.dialect.name == "postgresql":
+        driver_connection: Any = connection.connection.driver_connection
+        info = driver_connection.info
+        supplied = info.dsn_parameters if engine.driver == "psycopg2" else info.get_parameters()
+        options = {
+            name: value
+            for name, value in supplied.items()
+            if (name.startswith("ssl") and value != _LIBPQ_DEFAULTS.get(name))
+            or (name, value) == ("channel_binding", "require")
+        }
+        return Tls(options.pop("sslmode", "prefer"), options)
+    credentials = resolve_credentials(engine, get_pool_entry(connection))
+    if isinstance(credentials, Mapping):
+        return read_mysql_tls({**engine.dialect.create_connect_args(engine.url)[1], **credentials}, engine.driver)
+    # The engine's creator or one of its listeners returned an open connection instead of connect arguments.
+    with closing(credentials):
+        return None
+
+
+def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
+    """Read the TLS options from a MySQL driver's arguments and option file. Raise ConfigError if they are invalid.
+
+    >>> read_mysql_tls({"ssl": {"ca": "ca.pem"}, "ssl_verify_identity": "false"}, "pymysql").mode
+    'verify-ca'
+    """
+    tls_options = _read_option_file(parameters) | {
+        name.removeprefix("ssl_"): value for name, value in parameters.items() if _is_tls_option(name)
+    }
+    ssl_dict = tls_options.pop("ssl") if isinstance(tls_options.get("ssl"), Mapping) else {}
+    tls_options = {
+        _SYNONYMS.get(name, name): value
+        for name, value in [*tls_options.items(), *ssl_dict.items()]
+        if value is not None
+    }
+    if isinstance(context := tls_options.get("ssl"), ssl.SSLContext):
+        if len(tls_options) > 1:
+            raise ConfigError("The database has an SSLContext and other TLS options.", fix="Pass only one of the two.")
+        mode_without_hostname_check = "require" if context.verify_mode == ssl.CERT_NONE else "verify-ca"
+        return Tls("verify-full" if context.check_hostname else mode_without_hostname_check, {"context": context})
+    options = {name: value for name in _TEXT_OPTIONS if (value := tls_options.pop(name, None))}
+    enabled, disabled, verify_cert, verify_identity = (
+        _read_flag(name, tls_options.pop(name, None)) for name in ("ssl", "disabled", "verify_cert", "verify_identity")
+    )
+    explicit_mode = "disable" if disabled or enabled is False else _read_mode(tls_options.get("mode"))
+    if unknown := sorted(tls_options.keys() - {"mode"}):
+        raise ConfigError(
+            f"The database's TLS option {unknown[0]!r} is not supported.",
+            fix=f"Use ssl_mode and {', '.join(f'ssl_{name}' for name in _TEXT_OPTIONS)}, or pass an SSLContext as ssl.",
+        )
+    # Options other than ssl_mode imply a minimum mode. The stronger of that mode and ssl_mode applies.
+    has_ca = "ca" in options or "capath" in options
+    if verify_identity:
+        implied_mode = "verify-full"
+    elif has_ca and explicit_mode is None and verify_cert is not False:
+        # A CA in the ssl dictionary implies a check of the host name in PyMySQL, but not in mysqlclient.
+        implied_mode = "verify-full" if ssl_dict and verify_identity is None and driver != "mysqldb" else "verify-ca"
+    elif verify_cert:
+        implied_mode = "verify-ca"
+    else:
+        implied_mode = "require" if options or ssl_dict or enabled else "disable"
+    mode = max(implied_mode, _read_mode(tls_options.get("mode")) or "disable", key=list(MYSQL_MODES).index)
+    if explicit_mode in _MODES_WITHOUT_REQUIRED_TLS and mode not in _MODES_WITHOUT_REQUIRED_TLS:
+        raise ConfigError(
+            f"The database's options set TLS to {MYSQL_MODES[explicit_mode]}, but other options need TLS.",
+            fix="Remove ssl_disabled and set ssl_mode to REQUIRED, VERIFY_CA or VERIFY_IDENTITY, or remove the others.",
+        )
+    return Tls(explicit_mode or "prefer") if mode in _MODES_WITHOUT_REQUIRED_TLS else Tls(mode, options)
+
+
+def _is_tls_option(name: str) -> bool:
+    return name.startswith(("ssl", "tls"))
+
+
+def _read_flag(name: str, value: object) -> bool | None:
+    """Parse a boolean option. The drivers would treat the string "false" from a URL as true."""
+    text = str(int(value) if isinstance(value, int) else value).lower()
+    if value is None or text in _FALSE_VALUES:
+        return None if value is None else False
+    if text in _TRUE_VALUES or value == ssl.CERT_REQUIRED:
+        return True
+    raise ConfigError(f"The database's TLS option {name!r} is neither true nor false.", fix="Write true or false.")
+
+
+def _read_mode(value: object) -> str | None:
+    modes = {name: mode for mode, name in MYSQL_MODES.items()}
+    if value is not None and str(value).upper() not in modes:
+        raise ConfigError(f"The database's ssl_mode is {value!r}.", fix=f"Use one of {', '.join(modes)}.")
+    return modes.get(str(value).upper())
+
+
+def _read_option_file(parameters: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the TLS options in ``read_default_file``. PyMySQL reads that file too, but ignores ``ssl-mode``."""
+    name = parameters.get("read_default_file")
+    if not name or not (path := Path(name).expanduser()).is_file():  # the drivers ignore a missing file, too
+        return {}
+    file = configparser.ConfigParser(allow_no_value=True, strict=False, interpolation=None, inline_comment_prefixes="#")
+    try:
+        file.read_file(line.strip() for line in path.read_text().splitlines() if not line.startswith("!"))
+    except configparser.Error:  # its message quotes the line, which may hold a password
+        raise ConfigError(f"{path} is not a valid MySQL option file.", fix="Correct read_default_file.") from None
+    return {
+        option.replace("-", "_").removeprefix("ssl_"): True if value is None else value.strip("'\"")
+        for group in ("client", parameters.get("read_default_group", "client"))
+        if group in file
+        for option, value in file.items(group)
+        if _is_tls_option(option)
+    }
+
+
+def _build_ssl_context(tls: Tls) -> ssl.SSLContext:
+    options = tls.options
+    if isinstance(supplied_context := options.get("context"), ssl.SSLContext):
+        return supplied_context
+    context = ssl.create_default_context(cafile=options.get("ca"), capath=options.get("capath"))
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would reject the certificates that MySQL generates
+    context.check_hostname = tls.mode == "verify-full"
+    if tls.mode == "require":
+        context.verify_mode = ssl.CERT_NONE
+    if "cert" in options:
+        context.load_cert_chain(options["cert"], options.get("key"), options.get("password", ""))
+    elif "key" in options:
+        raise ConfigError("The database's TLS options have a key but no certificate.", fix="Add ssl_cert.")
+    if "cipher" in options:
+        context.set_ciphers(options["cipher"])
+    return context
+
+
+def _mysqlclient_arguments(tls: Tls, major_version: int) -> dict[str, Any]:
+    arguments: dict[str, Any] = {"ssl": dict(tls.options)} if tls.options else {}
+    if tls.options.keys() & {"context", "password"}:
+        raise ConfigError(
+            "mysqlclient supports neither an SSLContext nor a key's password.", fix="Use mysql+pymysql://."
+        )
+    if tls.mode == "prefer":
+        return arguments
+    if major_version >= 2:
+        return arguments | {"ssl_mode": MYSQL_MODES[tls.mode]}
+    raise ConfigError("mysqlclient 1.x cannot enforce TLS options.", fix="Upgrade to mysqlclient 2, or use PyMySQL.")
+
+
+def _set_default_sslmode(_dialect: object, _record: object, _arguments: object, parameters: Any) -> None:
+    """Require TLS if certificates are configured without ``sslmode``. By default, libpq falls back to plain text."""
+    explicit_mode = parameters.keys() & {"sslmode", "service"} or os.environ.keys() & {"PGSSLMODE", "PGSERVICE"}
+    has_files = any(map(parameters.get, _LIBPQ_FILES)) and parameters.get("sslrootcert") != "system"
+    if has_files and not explicit_mode:
+        parameters["sslmode"] = "verify-ca" if parameters.get("sslrootcert") else "require"
+
+
+def _adapt_asyncpg_options(_dialect: object, _record: object, _arguments: object, parameters: Any) -> None:
+    """Rename libpq's ``sslmode`` to asyncpg's ``ssl``, so that relays and consumers can use the same URL."""
+    if "sslmode" in parameters and parameters.setdefault("ssl", parameters["sslmode"]) == parameters["sslmode"]:
+        del parameters["sslmode"]
+    if unknown := sorted(name for name in parameters if _is_tls_option(name) and name != "ssl"):
+        raise ConfigError(
+            f"asyncpg does not support the TLS option {unknown[0]!r}.",
+            fix="Write only ssl=verify-full and set PGSSLROOTCERT, or use postgresql+psycopg_async://.",
+        )

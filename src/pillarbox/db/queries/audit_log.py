@@ -1,0 +1,100 @@
+"""Write the audit logs ``outbox_audit`` and ``inbox_audit``, and read the entries that affect findings."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Literal, NamedTuple
+from uuid import uuid4
+
+from sqlalchemy import Connection, Table, insert, text, update
+
+from pillarbox.db import clock
+from pillarbox.db.queries.backlog import combine_selects
+from pillarbox.db.schema import inbox_audit, outbox_audit, outbox_incident, sanitize_text
+
+
+@dataclass(frozen=True, slots=True)
+class Action:
+    """An entry in an audit log.
+
+    An action such as pruning takes several transactions. Each of them adds its count to the entry, so the entry is
+    correct even if the action is interrupted. ``event_id`` and ``event_key`` name the event or the ordering key that
+    the operator selected, so that `pillarbox erase` can find the entry.
+    """
+
+    name: str
+    subject: str
+    by: str
+    reason: str
+    id: str = field(default_factory=lambda: str(uuid4()))
+    event_id: str | None = None
+    event_key: str | None = None
+
+    def record(self, connection: Connection, count: int, **columns: Any) -> None:
+        """Add ``count`` to the entry in ``outbox_audit``. The first call creates the entry, with ``columns``."""
+        self._record(connection, outbox_audit, count, columns)
+
+    def record_in_inbox(self, connection: Connection, count: int, **columns: Any) -> None:
+        """Like `record`, for ``inbox_audit``."""
+        self._record(connection, inbox_audit, count, columns)
+
+    def insert(self, connection: Connection, table: Table, **columns: Any) -> None:
+        """Create the entry. Raise IntegrityError if its ID exists."""
+        row = {
+            "action_id": self.id,
+            "action": self.name,
+            "acted_at": text(clock.now(connection)),
+            "acted_by": sanitize_text(self.by)[:255],
+            "subject": sanitize_text(self.subject)[:255],
+            "reason": sanitize_text(self.reason),
+        }
+        if self.event_id:
+            row["event_id"] = sanitize_text(self.event_id)[:100]
+        if self.event_key:
+            row["event_key"] = sanitize_text(self.event_key)[:255]
+        connection.execute(insert(table).values(row | columns))
+
+    def _record(self, connection: Connection, table: Table, count: int, columns: dict[str, Any]) -> None:
+        add_count = update(table).where(table.c.action_id == self.id).values(affected=table.c.affected + count)
+        if not connection.execute(add_count).rowcount:
+            self.insert(connection, table, affected=count, **columns)
+
+
+class Response(NamedTuple):
+    """An operator's response to a finding.
+
+    Attributes:
+        action: "ack" (the operator is working on the findings with this ``cause``), "close" (they are resolved up to
+            ``acted_at``) or "retire" (the consumer, queue or destination ``retired_name`` is no longer in use).
+    """
+
+    action: str
+    acted_at: datetime
+    acted_by: str
+    reason: str
+    cause: str | None = None
+    retired_name: str | None = None
+
+
+def record_response(connection: Connection, action: Literal["ack", "close"], cause: str, by: str, reason: str) -> None:
+    """Acknowledge or close the findings with this cause."""
+    # Closing a finding applies only to the incidents that are older than this entry.
+    acted_at = clock.later_than(connection, outbox_incident.c.reported_at, outbox_incident.c.kind == cause)
+    Action(action, cause, by, reason).insert(connection, outbox_audit, acted_at=acted_at, cause=cause)
+
+
+def record_retirement(connection: Connection, name: str, by: str, reason: str) -> None:
+    """Record that the consumer, queue or destination ``name`` is no longer expected to be read."""
+    Action("retire", name, by, reason).insert(connection, outbox_audit, retired_name=sanitize_text(name)[:255])
+
+
+def read_responses(connection: Connection, limit: int) -> list[Response]:
+    """Return up to ``limit`` responses of each action, newest first. This uses the index ``outbox_audit_action``."""
+    query = combine_selects(
+        f"SELECT {', '.join(Response._fields)} FROM outbox_audit WHERE action = '{action}' AND {column} IS NOT NULL"
+        f" ORDER BY acted_at DESC LIMIT {limit:d}"
+        for action, column in (("ack", "cause"), ("close", "cause"), ("retire", "retired_name"))
+    )
+    rows = connection.execute(text(f"{query} ORDER BY acted_at DESC").columns(*outbox_audit.c[Response._fields]))
+    return [Response(*row)._replace(acted_at=clock.aware(row.acted_at)) for row in rows]

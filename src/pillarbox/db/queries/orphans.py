@@ -1,0 +1,106 @@
+"""Detect orphans without scanning the whole table each time.
+
+A status query, such as ``pillarbox status``, checks only the newest events. In addition, one relay scans the older
+events, one *window* (a range of ``outbox_event.id`` values) at a time. For each window with orphans, the relay stores
+an incident, so that status queries also report older orphans.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection, select, text
+
+from pillarbox.db import clock, modes
+from pillarbox.db.queries import incidents
+from pillarbox.db.queries.backlog import first_ready_ids_sql, index_ranges
+from pillarbox.db.queries.event_rows import read_highest_id
+from pillarbox.db.queries.outbox_state import read_state, write_state
+from pillarbox.db.queries.ranges import find_covered_ids
+from pillarbox.db.schema import outbox_event, outbox_meta
+from pillarbox.db.status_view import IS_PENDING_IN_LOG
+
+WINDOW_SIZE: Final = 5_000
+"""The number of row IDs that one statement checks."""
+
+_MAX_RECHECKED_WINDOWS: Final = 4  # How many of the windows that have an incident are checked again in one call.
+
+
+class Orphans(NamedTuple):
+    """The number of orphans, their row ID range, and the time at which the first was added."""
+
+    events: int
+    first_id: int
+    last_id: int
+    since: datetime
+
+
+def find_known_orphans(connection: Connection) -> Orphans | None:
+    """Return the orphans among the newest events and in the windows of the latest incidents. There may be more."""
+    if not _is_read_by_relays(connection):
+        return None
+    last_id = read_highest_id(connection)
+    latest_incidents = incidents.newest(connection, incidents.ORPHANS, _MAX_RECHECKED_WINDOWS)
+    windows = [
+        *((incident.first_id, incident.last_id) for incident in latest_incidents),
+        (last_id - WINDOW_SIZE + 1, last_id),
+    ]
+    row_ids = {row_id for window in windows for row_id in _find_orphan_ids(connection, *window)}
+    if not row_ids:
+        return None
+    since = connection.scalar(select(outbox_event.c.recorded_at).where(outbox_event.c.id == min(row_ids)))
+    return None if since is None else Orphans(len(row_ids), min(row_ids), max(row_ids), clock.aware(since))
+
+
+def scan_next_window(connection: Connection, relay_id: str) -> bool:
+    """Check the next window, stopping before the oldest event in ``outbox_ready``. Return True if more windows remain.
+
+    The scan stores the last ID that it checked in ``outbox_state``.
+    """
+    if not _is_read_by_relays(connection):
+        return False
+    last_id = read_highest_id(connection)
+    first_ready_id = connection.scalar(text(f"SELECT MIN(id) FROM ({first_ready_ids_sql(connection)}) f"))
+    scan_end = (first_ready_id or last_id + 1) - 1
+    (scanned_to,) = read_state(connection, "orphan_scan_id") or (0,)
+    start = connection.scalar(text(f"SELECT MIN(id) FROM outbox_event WHERE id > {scanned_to:d}"))
+    # Status queries check the newest WINDOW_SIZE IDs, so the scan can wait until it is half a window behind.
+    if start is None or start > min(scan_end, last_id - WINDOW_SIZE // 2):
+        return False
+    end = min(scan_end, start + WINDOW_SIZE - 1)
+    if row_ids := _find_orphan_ids(connection, start, end):
+        id_range = (min(row_ids), max(row_ids))
+        incidents.write(connection, incidents.ORPHANS, by=relay_id, ids=id_range, incident_id=f"orphans-{start}")
+    write_state(connection, orphan_scan_id=end)
+    return bool(end < scan_end)
+
+
+def remove_resolved_incidents(connection: Connection) -> None:
+    """Remove the incidents of windows whose orphans have been requeued."""
+    for incident in incidents.newest(connection, incidents.ORPHANS, _MAX_RECHECKED_WINDOWS):
+        if not _find_orphan_ids(connection, incident.first_id, incident.last_id):
+            incidents.remove(connection, incident.incident_id)
+
+
+def _is_read_by_relays(connection: Connection) -> bool:
+    return bool(connection.scalar(select(outbox_meta.c.mode)) in (modes.POLLING, *modes.RELAY_READS_LOG))
+
+
+def _find_orphan_ids(connection: Connection, first_id: int, last_id: int) -> list[int]:
+    """Return the row IDs of the orphans in this range.
+
+    One statement reads the events, the queues and the receipts, so all come from one snapshot.
+    """
+    in_window = f"id BETWEEN {first_id:d} AND {last_id:d}"
+    selects = [
+        f"SELECT id, CASE WHEN {IS_PENDING_IN_LOG} THEN 1 ELSE 0 END AS known FROM outbox_event e WHERE {in_window}",
+        f"SELECT id, 1 FROM outbox_receipt WHERE {in_window}",
+        *(f"SELECT id, 1 FROM {index_range.from_clause} AND {in_window}" for index_range in index_ranges(connection)),
+    ]
+    # A row of outbox_receipt_range marks many events as published, and pruning can replace that row with receipts at
+    # any time. If the receipts were read first and pruning ran between the two reads, neither read would find those
+    # events. Therefore, read outbox_receipt_range first.
+    published = find_covered_ids(connection, first_id, last_id)
+    query = text(f"SELECT id FROM ({' UNION ALL '.join(selects)}) a GROUP BY id HAVING MAX(known) = 0")
+    return [row_id for row_id in connection.scalars(query) if row_id not in published]

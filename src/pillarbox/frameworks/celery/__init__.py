@@ -1,0 +1,12 @@
+"""Celery integration: send a task only if its transaction commits, and commit the task's database writes only once.
+
+See docs/guides/celery.md.
+"""
+
+from pillarbox.brokers.registry import importing
+
+with importing("celery"):  # Raises MissingDependencyError if Celery is not installed.
+    from pillarbox.frameworks.celery.publisher import CeleryPublisher
+    from pillarbox.frameworks.celery.tasks import configure, delay, once
+
+__all__ = ["CeleryPublisher", "configure", "delay", "once"]

@@ -1,0 +1,357 @@
+"""Convert Celery task calls to events, and publish those events to Celery's broker.
+
+Celery still routes and serializes each task. Pillarbox replaces only the last step, the send to the broker.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator, Sequence
+from contextvars import ContextVar
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from typing import Any, Final
+
+from celery import Celery, Signature
+from celery.backends.rpc import RPCBackend
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from kombu import Queue, compression, serialization
+from kombu.exceptions import EncodeError
+
+from pillarbox.brokers.ordering import publish_one_by_one
+from pillarbox.brokers.publishing import (
+    BrokerIdentity,
+    Cause,
+    Confirmed,
+    Outcome,
+    Publisher,
+    PublisherCapabilities,
+    Rejected,
+    Unavailable,
+    Unknown,
+    to_unavailable,
+)
+from pillarbox.brokers.registry import make_publisher
+from pillarbox.brokers.router import Router
+from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, ConfigError, SerializationError
+from pillarbox.events.destination import Destination, Exchange
+from pillarbox.events.event import Event
+from pillarbox.events.ids import EventIdGenerator
+from pillarbox.events.message import CORRELATION_ID, PROPERTIES, AmqpProperties, Message
+from pillarbox.outbox.outbox import OutgoingEvent
+
+QUEUE_HEADER: Final = "celeryQueue"
+"""The header with the name of the queue that Celery would have declared before sending."""
+
+_captured_events: ContextVar[list[OutgoingEvent] | None] = ContextVar("pillarbox.frameworks.celery", default=None)
+
+
+# From a task call to events
+
+
+def capture_events(signature: Signature) -> tuple[str, list[OutgoingEvent]]:
+    """Call ``signature.apply_async()`` without sending anything. Return its `AsyncResult.id` and the unsent events."""
+    for app in (nested.app for nested in walk_signatures(signature)):
+        if app.conf.task_protocol != 2:
+            raise ConfigError("The outbox supports only Celery's task protocol 2.", fix="Remove task_protocol.")
+        if not isinstance(app.send_task, _SendTaskInterceptor):
+            app.send_task = _SendTaskInterceptor(app)
+    events: list[OutgoingEvent] = []
+    token = _captured_events.set(events)
+    try:
+        return signature.apply_async().id, events
+    finally:
+        _captured_events.reset(token)
+
+
+def walk_signatures(signature: Signature) -> Iterator[Signature]:
+    """Yield a signature and all signatures in its chains, groups and chords."""
+    yield signature
+    tasks = getattr(signature, "tasks", ())
+    for nested in (*([tasks] if isinstance(tasks, Signature) else tasks), getattr(signature, "body", None)):
+        if isinstance(nested, Signature):
+            yield from walk_signatures(nested)
+
+
+class _SendTaskInterceptor:
+    """Replaces ``app.send_task``. Outside ``capture_events``, it calls the original method unchanged.
+
+    Passing ``apply_async(producer=...)`` is not enough, because chains and chords ignore that argument.
+    """
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._send_task = app.send_task
+        self._ids = EventIdGenerator()
+
+    def __call__(self, *args: Any, **options: Any) -> Any:
+        events = _captured_events.get()
+        if events is None:
+            return self._send_task(*args, **options)
+        event_id = self._ids.new()
+        available_at = self._available_at(options.pop("countdown", None), options.pop("eta", None))
+        # The task ID defaults to the event ID. A task ID that the caller chose is not used as the event ID, because it
+        # may repeat or may not be a UUID.
+        options["task_id"] = options.get("task_id") or str(event_id)
+        headers = {"eta": available_at and available_at.isoformat(), "ignore_result": options.get("ignore_result")}
+        options["headers"] = headers | (options.get("headers") or {})
+        # The result backend may be unavailable, so set ignore_result to keep Celery from contacting it. Workers still
+        # get the caller's value, from the header. The RPC backend is an exception: it has to declare its reply queue.
+        if not isinstance(self._app.backend, RPCBackend):
+            options["ignore_result"] = True
+        options.pop("connection", None)
+        with self._app.producer_or_acquire(options.pop("producer", None)) as real_producer:
+            producer = _CapturingProducer(real_producer)
+            result = self._send_task(*args, producer=producer, **options)
+        events.extend(OutgoingEvent(replace(event, id=event_id), to, available_at) for event, to in producer.captured)
+        return result
+
+    def _available_at(self, countdown: float | None, eta: datetime | str | None) -> datetime | None:
+        if countdown:
+            return datetime.now(UTC) + timedelta(seconds=countdown)
+        return maybe_make_aware(maybe_iso8601(eta), self._app.timezone) if eta else None
+
+
+class _CapturingProducer:
+    """A Kombu producer that collects messages instead of publishing them."""
+
+    def __init__(self, real_producer: Any) -> None:
+        self._real_producer = real_producer
+        self.captured: list[tuple[Event[Any], Destination]] = []
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real_producer, name)
+
+    def publish(self, body: object, *, headers: dict[str, Any], exchange: Any, **options: Any) -> None:
+        if "task" not in headers:
+            return  # drop Celery's "task-sent" monitoring event, because the task has not been sent yet
+        try:
+            content_type, encoding, serialized = serialization.dumps(body, options["serializer"])
+            payload = serialized.encode(encoding) if isinstance(serialized, str) else serialized
+            if options["compression"]:
+                payload, headers["compression"] = compression.compress(payload, options["compression"])
+            properties = AmqpProperties(encoding, options.get("priority"), options.get("reply_to"), headers)
+            event_headers = properties.as_header()
+        except (EncodeError, TypeError) as error:
+            raise SerializationError(
+                f"The arguments of {headers['task']} cannot be serialized as {options['serializer']}: {error}.",
+                fix="Pass IDs and plain values, not objects.",
+            ) from error
+        event_headers[CORRELATION_ID] = options[CORRELATION_ID]
+        if queue_names := [entity.name for entity in options["declare"] or () if isinstance(entity, Queue)]:
+            event_headers[QUEUE_HEADER] = queue_names[0]
+        event = Event(payload, type=headers["task"], content_type=content_type, headers=event_headers)
+        self.captured.append((event, Exchange(getattr(exchange, "name", exchange), options["routing_key"] or "")))
+
+
+# From events to the broker
+
+
+class CeleryPublisher(Publisher):
+    """Lets a relay publish tasks to any Celery broker, with the application's own connection settings.
+
+    It declares queues as Celery does. Each relay needs its own instance, and only the relay calls its methods.
+
+    Args:
+        app: The Celery application.
+        events: The URL of a second broker, for events that are not tasks. By default, such events are rejected.
+        timeout: The number of seconds to wait for one response from the broker. Keep this at or below a quarter of
+            the relay's ``broker_timeout``. Defaults to 5.
+
+    Raises:
+        InvalidUrlError: ``events`` is not a valid broker URL (PB-002).
+
+    Example:
+        >>> from celery import Celery
+        >>> from pillarbox import relay_for
+        >>> app = Celery("shop", broker="memory://", set_as_current=False)
+        >>> relay = relay_for("sqlite:///shop.db", CeleryPublisher(app))
+    """
+
+    capabilities = PublisherCapabilities(scheme="celery", positions=False, headers=True, one_in_flight_per_key=True)
+
+    def __init__(self, app: Celery, *, events: str | None = None, timeout: float = 5.0) -> None:
+        self.events = events
+        self._tasks = _TaskPublisher(app, timeout)
+        self._events = _LazyPublisher(make_publisher(events, timeout=2 * timeout)) if events else None
+        self._publisher = Router(self._tasks, self._events, _find_events) if self._events else self._tasks
+
+    @property
+    def event_publisher(self) -> Publisher:
+        """The publisher for ``events``, or this publisher if there is no second broker."""
+        return self._events.publisher if self._events else self
+
+    def open(self) -> None:
+        """Connect to Celery's broker, or raise BrokerUnavailableError (PB-005).
+
+        If ``events`` names a second broker, this does nothing, and each broker is connected when it is first used.
+        The exception is a PostgreSQL database, which must report its schema before the relay can check the broker.
+        """
+        if self._events is None:
+            self._tasks.open()
+        elif str(self.events).lower().startswith("database+postgres"):
+            self._events.open()
+
+    def identity(self) -> BrokerIdentity:
+        """Identify the broker by its address. Celery reports no cluster ID, so a new address counts as a new broker.
+
+        Returns:
+            The identity that the relay compares with the one recorded in the outbox.
+        """
+        tasks = self._tasks.identity()
+        if self._events is None:
+            return tasks
+        events = self._events.publisher.identity()
+        # The namespace of `events` comes last, because connecting may extend it.
+        parts = (tasks.namespace, f"events to {BrokerIdentity(events.type, events.addresses)}")
+        return tasks._replace(namespace=", ".join(filter(None, (*parts, events.namespace))))
+
+    def close(self) -> None:
+        """Close the connections without waiting for Celery's broker."""
+        self._publisher.close()
+
+    def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
+        """Publish a batch, one task at a time. A task is confirmed if the transport accepts it without an error.
+
+        Args:
+            messages: The messages, in the order in which to publish them.
+            unordered: The indexes of the messages that do not have to wait for others with the same key.
+
+        Returns:
+            One outcome for each message, in the same order.
+        """
+        outcomes = self._publisher.publish(messages, unordered)
+        if self._events is None:
+            return outcomes
+        # The relay sees the two brokers as one. Set `broker_reachable` even if one of them is down, so that the relay
+        # pauses only the affected destinations and keeps publishing to the other broker.
+        return [
+            outcome._replace(broker_reachable=True) if isinstance(outcome, (Unavailable, Unknown)) else outcome
+            for outcome in outcomes
+        ]
+
+
+class _LazyPublisher(Publisher):
+    """Opens a publisher when it is first used."""
+
+    def __init__(self, publisher: Publisher) -> None:
+        self.capabilities = publisher.capabilities._replace(pipelining=False)
+        self.publisher = publisher
+        self._is_open = False
+
+    def open(self) -> None:
+        if not self._is_open:
+            self.publisher.open()
+            self._is_open = True
+
+    def close(self) -> None:
+        if self._is_open:
+            self._is_open = False
+            self.publisher.close()
+
+    def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
+        try:
+            self.open()
+        except BrokerError as error:
+            return [to_unavailable(error)] * len(messages)
+        return self.publisher.publish(messages, unordered)
+
+
+class _TaskPublisher(Publisher):
+    """Publishes tasks to Celery's broker, and rejects all other messages."""
+
+    capabilities = CeleryPublisher.capabilities
+
+    def __init__(self, app: Celery, timeout: float) -> None:
+        self._app = app
+        self._timeout = timeout
+        self._connection: Any = None
+
+    def identity(self) -> BrokerIdentity:
+        return self._identity
+
+    @cached_property
+    def _identity(self) -> BrokerIdentity:
+        with self._app.connection_for_write() as connection:  # does not connect
+            info = connection.info()
+        # If Celery has several failover URLs, they count as one broker, which the first URL identifies.
+        address = f"{info['hostname']}:{info['port']}".rpartition("@")[2].lower()
+        namespace = f"{info['transport']} virtual host {info['virtual_host']}"
+        return BrokerIdentity("celery", (address,), namespace)
+
+    def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
+        return publish_one_by_one(messages, unordered, self._publish_task, self._timeout)
+
+    def open(self) -> None:
+        if self._connection is not None:
+            return
+        timeout_options = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")  # Redis, AMQP
+        options = {"confirm_publish": True, "max_retries": 0, **dict.fromkeys(timeout_options, self._timeout)}
+        connection = self._app.connection_for_write(connect_timeout=self._timeout, transport_options=options)
+        try:
+            self._connection = connection.ensure_connection(max_retries=0)
+        except Exception as error:
+            connection.collect()
+            error_class = AccessDeniedError if _cause_of(error) == "access-denied" else BrokerUnavailableError
+            raise error_class(f"Celery cannot connect to {connection.as_uri()}: {error}") from error
+
+    def close(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.collect()
+
+    def _publish_task(self, message: Message) -> Outcome:
+        if not _is_task(message):
+            reason = "the event is not a Celery task; use CeleryPublisher(app, events=URL) to publish other events"
+            return Rejected(reason, permanent=True)
+        headers = json.loads(message.headers or "{}")
+        properties = AmqpProperties.read(headers[PROPERTIES])
+        try:
+            declare = [self._app.amqp.queues[headers[QUEUE_HEADER]]] if QUEUE_HEADER in headers else []
+        except KeyError as error:
+            return Rejected(f"task_queues has no queue {error}", permanent=False, route_wide=True)
+        self.open()
+        connection_errors = (OSError, *self._connection.connection_errors)
+        try:
+            self._app.amqp.Producer(self._connection, auto_declare=False).publish(
+                message.payload,
+                exchange=message.destination,
+                routing_key=message.routing_key,
+                declare=declare,
+                content_type=message.content_type,
+                content_encoding=properties.content_encoding,
+                headers=properties.headers,
+                priority=properties.priority or 0,
+                correlation_id=headers.get(CORRELATION_ID),
+                reply_to=properties.reply_to or "",
+                delivery_mode=2,
+                timeout=self._timeout,
+            )
+        except Exception as error:
+            self.close()
+            if isinstance(error, connection_errors):
+                raise
+            # For example, the broker is out of memory or read-only. `route_wide` tells the relay that the error affects
+            # every message with this exchange and routing key.
+            return Rejected(
+                f"{type(error).__name__}: {error}", permanent=False, route_wide=True, cause=_cause_of(error)
+            )
+        return Confirmed()
+
+
+def _cause_of(error: BaseException) -> Cause | None:
+    """Classify an error by its AMQP reply code. Kombu may have wrapped the client's error in its own."""
+    reply_code = getattr(error, "reply_code", None) or getattr(error.__cause__, "reply_code", None)
+    return "access-denied" if reply_code == 403 else "destination-missing" if reply_code == 404 else None
+
+
+def _find_events(messages: Sequence[Message]) -> list[int]:
+    return [index for index, message in enumerate(messages) if not _is_task(message)]
+
+
+def _is_task(message: Message) -> bool:
+    try:
+        return "task" in AmqpProperties.read(json.loads(message.headers or "{}")[PROPERTIES]).headers
+    except (KeyError, ValueError):
+        return False

@@ -1,0 +1,133 @@
+"""The Celery helpers of `pillarbox.frameworks.celery`, adapted to ``transaction.atomic()``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial, wraps
+from typing import Any
+
+from django.db import connections, transaction
+
+from pillarbox import faultpoints
+from pillarbox.consumer.handling.once import Function, check_function
+from pillarbox.errors import HandlerEndedTransactionError
+from pillarbox.frameworks.celery.tasks import make_signature, run_once, submit
+from pillarbox.frameworks.django import conf, inbox, outbox
+from pillarbox.frameworks.django.transactions import require_atomic
+from pillarbox.inbox.deduplication import Inbox
+from pillarbox.introspection import signature_of
+
+
+def delay(task: Any, /, *args: Any, **kwargs: Any) -> str:
+    """Enqueue a Celery task in the current ``atomic`` block, like ``task.delay(*args, **kwargs)``.
+
+    The task is sent only if the transaction commits.
+
+    Args:
+        task: A task, a signature with options, or a chain.
+        *args: The task's positional arguments.
+        **kwargs: The task's keyword arguments.
+
+    Returns:
+        The task's ID.
+
+    Raises:
+        PillarboxError: For the same reasons as `pillarbox.frameworks.django.outbox.add`, even with
+            ``task_always_eager``.
+
+    Example:
+        In a view:
+
+            with transaction.atomic():
+                order = Order.objects.create(total=total)
+                delay(send_receipt, order.pk)
+    """
+    return delay_using(None, task, *args, **kwargs)
+
+
+def delay_using(using: conf.Using, task: Any, /, *args: Any, **kwargs: Any) -> str:
+    """Enqueue a Celery task like `delay`, in the ``atomic`` block of a specific database.
+
+    This is a separate function because ``delay`` passes all its keyword arguments to the task.
+
+    Args:
+        using: A database alias. You can also pass a model or instance, and Django's routers choose its database.
+        task: A task, a signature with options, or a chain.
+        *args: The task's positional arguments.
+        **kwargs: The task's keyword arguments.
+
+    Returns:
+        The task's ID.
+
+    Raises:
+        PillarboxError: For the same reasons as `pillarbox.frameworks.django.outbox.add`.
+
+    Example:
+        In a view:
+
+            with transaction.atomic("billing"):
+                delay_using("billing", send_invoice, invoice.pk)
+    """
+    db = require_atomic(using, "delay()")
+    return submit(
+        make_signature(task, args, kwargs),
+        lambda outgoing: outbox.add(outgoing.event, outgoing.to, using=db.alias, available_at=outgoing.available_at),
+        db.on_commit,
+    )
+
+
+def once(consumer: str, *, using: conf.Using = None) -> Callable[[Function], Function]:
+    """Make a Celery task take effect only once per task ID, even if it is delivered again.
+
+    The task runs in an ``atomic`` block together with its inbox record. Any exception rolls both back.
+
+    Args:
+        consumer: The name under which the inbox records are stored.
+        using: A database alias, or a model for the routers to resolve. Defaults to the database of Pillarbox's models.
+
+    Returns:
+        A decorator to place below ``@shared_task``.
+
+    Raises:
+        InvalidEventError: ``consumer`` is not a valid name (PB-010).
+
+    Example:
+        In ``tasks.py``:
+
+            @shared_task
+            @once("receipts")
+            def send_receipt(order_id):
+                Receipt.objects.create(order_id=order_id)
+    """
+    Inbox(consumer)  # Validates the name at import time.
+
+    def decorate(function: Function) -> Function:
+        check_function(function)
+
+        @wraps(function)
+        def run(*args: Any, **kwargs: Any) -> Any:
+            begin = partial(_inbox_transaction, consumer, conf.resolve_alias(using))
+            return run_once(consumer, begin, lambda: function(*args, **kwargs))
+
+        # Celery validates the arguments of each call against this signature.
+        run.__dict__["__signature__"] = signature_of(function)
+        return run
+
+    return decorate
+
+
+@contextmanager
+def _inbox_transaction(consumer: str, alias: str, ids: list[str]) -> Iterator[list[str]]:
+    with transaction.atomic(alias):
+        new_ids = [task_id for task_id in ids if inbox.once(consumer, task_id, using=alias)]
+        yield new_ids
+        # If the task caught a database error, Django or the database may roll back silently. To detect that, insert
+        # the inbox records again: `inbox.once` returns True only if the first insert was rolled back.
+        if connections[alias].needs_rollback or any(inbox.once(consumer, task_id, using=alias) for task_id in new_ids):
+            raise HandlerEndedTransactionError(
+                "The task returned, but its transaction was broken or closed.",
+                fix="Catch database errors around an inner transaction.atomic(), and leave the connection open.",
+            )
+        faultpoints.reach("consumer.after-handler")
+    faultpoints.reach("consumer.after-commit")

@@ -1,0 +1,118 @@
+"""Django system checks. They report problems early, with the error code and fix that would be shown at run time."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from django import VERSION
+from django.core import checks
+from django.db import Error, connections
+
+from pillarbox.brokers.webhooks.routing import make_webhook_publisher
+from pillarbox.config import load_in_application
+from pillarbox.db.inspection import check_schema
+from pillarbox.errors import (
+    DatabaseBusyError,
+    DatabaseUnavailableError,
+    InvalidConsumerError,
+    NoTransactionError,
+    ObjectImportError,
+    PillarboxError,
+    SchemaMismatchError,
+    TablesMissingError,
+)
+from pillarbox.frameworks.django import conf, engines
+from pillarbox.frameworks.django.consumer import Consumer, discover
+from pillarbox.frameworks.django.transactions import borrow_connection
+from pillarbox.schemas.registry import SchemaRegistry
+from pillarbox.wiring.brokers import create_publisher
+
+
+def check_settings(**_: Any) -> list[checks.CheckMessage]:
+    """Check the settings, the broker URL and the consumers, without opening any connection."""
+    try:
+        config = load_in_application(engines.project_settings())
+        if config.broker != "database":  # Its publisher would refuse the in-memory database of a test run.
+            create_publisher(config)  # Called only to validate the URL.
+        make_webhook_publisher(config.webhooks, config.relay.broker_timeout)
+        if config.schema_registry:
+            SchemaRegistry(config.schema_registry)
+        return [
+            *_check_consumers(),
+            *(message for alias in _find_aliases_in_use() for message in _check_database_settings(alias)),
+        ]
+    except PillarboxError as error:
+        return [_message(error, checks.ERROR)]
+
+
+def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[checks.CheckMessage]:
+    """Check the tables and transaction support. Do nothing during ``migrate``, which will create the tables."""
+    command = sys.argv[1:2]
+    if command == ["migrate"] or not (databases or command == ["check"]):
+        return []
+    try:
+        aliases = [alias for alias in _find_aliases_in_use() if not databases or alias in databases]
+    except PillarboxError:
+        return []  # check_settings reports this error.
+    return [message for alias in aliases for message in _check_transactions_and_tables(alias)]
+
+
+def _find_aliases_in_use() -> list[str]:
+    consumers = discover(on_import_error=lambda _: None)  # _check_consumers reports these errors
+    inbox_aliases = [
+        conf.resolve_alias(consumer.using) for consumer in consumers.values() if isinstance(consumer, Consumer)
+    ]
+    return sorted({*conf.current().databases, *inbox_aliases})
+
+
+def _check_consumers() -> Iterator[checks.CheckMessage]:
+    """Report broken consumers as warnings, because the level ERROR would also stop ``migrate`` and the web server.
+
+    ``pillarbox consume`` still fails for such a consumer.
+    """
+    import_errors: list[ObjectImportError] = []
+    consumers = discover(import_errors.append)
+    yield from (_message(error) for error in import_errors)
+    for name, consumer in consumers.items():
+        if not isinstance(consumer, Consumer):
+            text = f"The consumer {name!r} has its own connections, so ORM writes do not commit with its inbox records."
+            yield _message(InvalidConsumerError(text, fix="Import Consumer from pillarbox.frameworks.django."))
+
+
+def _check_database_settings(alias: str) -> Iterator[checks.CheckMessage]:
+    url, settings = engines.url_of(alias), connections[alias].settings_dict
+    if not settings["AUTOCOMMIT"]:
+        text = f"The database {alias!r} has AUTOCOMMIT off, so atomic() does not commit."
+        yield _message(NoTransactionError(text, fix="Remove AUTOCOMMIT from its settings."))
+    is_sqlite_file = url.drivername == "sqlite" and url.database != ":memory:"
+    if is_sqlite_file and VERSION >= (5, 1) and "transaction_mode" not in settings["OPTIONS"]:
+        text = f'While a relay runs, transactions on the SQLite database {alias!r} may fail with "database is locked".'
+        yield _message(DatabaseBusyError(text, fix='Set "OPTIONS": {"transaction_mode": "IMMEDIATE"} for it.'))
+
+
+def _check_transactions_and_tables(alias: str) -> Iterator[checks.CheckMessage]:
+    try:
+        if not connections[alias].features.supports_transactions:
+            text = f"The database {alias!r} does not support transactions, so atomic() cannot roll back."
+            yield _message(
+                NoTransactionError(text, fix="Use InnoDB for its tables, and as default_storage_engine."), checks.ERROR
+            )
+        with borrow_connection(alias) as connection:
+            check_schema(connection, "outbox")
+            check_schema(connection, "inbox")
+    except (TablesMissingError, SchemaMismatchError) as error:
+        error.how_to_fix = (
+            f"Run `manage.py migrate --database {alias}`; routers must allow the app pillarbox there. If a router "
+            f"skipped its migrations earlier, run `manage.py pillarbox init --database {alias}`."
+        )
+        yield _message(error)
+    except PillarboxError as error:
+        yield _message(error)
+    except Error as error:
+        yield _message(DatabaseUnavailableError(f"The tables of {alias!r} were not checked: {error}"), checks.INFO)
+
+
+def _message(error: PillarboxError, level: int = checks.WARNING) -> checks.CheckMessage:
+    return checks.CheckMessage(level, error.message, hint=error.how_to_fix, id=f"pillarbox.{error.code}")

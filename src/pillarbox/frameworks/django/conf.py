@@ -1,0 +1,106 @@
+"""Read and validate ``settings.PILLARBOX``, and choose the database for an event or inbox record."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Mapping
+from functools import cache
+from typing import Any, Final
+
+import django.conf
+from django.apps import apps
+from django.db import connections, router
+from django.db.models import Model
+
+from pillarbox.errors import ConfigError
+from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
+from pillarbox.outbox.drafts import Drafter
+from pillarbox.outbox.guards import Limits
+from pillarbox.outbox.outbox import MAX_BYTES, MAX_EVENTS
+from pillarbox.process.clock import SystemClock
+
+PROGRAM: Final = "python manage.py pillarbox"
+"""How a Django project runs the commands that Pillarbox suggests."""
+
+Using = str | Model | type[Model] | None
+"""A database alias, a model class or a model instance. For the last two, Django's routers choose the database."""
+
+DEFAULTS: Final[Mapping[str, Any]] = {
+    "BROKER": "",
+    "SCHEMA_REGISTRY": "",
+    "ROUTES": {},
+    "WEBHOOKS": {},
+    "DATABASES": [],
+    "RUN_RELAY": False,
+    "RELAY": {},
+    "RETENTION": {},
+    "DASHBOARD": {},
+    "MAX_PAYLOAD_BYTES": DEFAULT_MAX_PAYLOAD_BYTES,
+    "MAX_EVENTS": MAX_EVENTS,
+    "MAX_BYTES": MAX_BYTES,
+}
+_BROKER_FIX: Final = 'Set PILLARBOX = {"BROKER": "amqp://…"} or "kafka://…"; "database" needs no server.'
+
+
+class Settings:
+    """The validated settings and the objects built from them. Invalid settings raise ConfigError (PB-001)."""
+
+    def __init__(self, configured: object) -> None:
+        self.values = values = {**DEFAULTS, **_read_overrides(configured)}
+        self.limits = Limits(values["MAX_PAYLOAD_BYTES"], values["MAX_EVENTS"], values["MAX_BYTES"])
+        # The drafter validates, encodes and routes an event before it is inserted.
+        self.drafter = Drafter(values["ROUTES"], self.limits.max_payload_bytes, SystemClock())
+
+    @property
+    def broker(self) -> str:
+        if not self.values["BROKER"]:
+            raise ConfigError('PILLARBOX["BROKER"] is not set.', fix=_BROKER_FIX)
+        return str(self.values["BROKER"]).strip()
+
+    @property
+    def databases(self) -> list[str]:
+        """The aliases of the databases that have an outbox, or the routers' choice if `DATABASES` is empty."""
+        return list(dict.fromkeys(resolve_alias(using) for using in self.values["DATABASES"] or [None]))
+
+
+@cache
+def current() -> Settings:
+    """Return the project's settings. They are cached until ``override_settings`` changes them."""
+    if not apps.is_installed("pillarbox.frameworks.django"):
+        raise ConfigError(
+            "Pillarbox is not an installed app.", fix='Add "pillarbox.frameworks.django" to INSTALLED_APPS.'
+        )
+    return Settings(getattr(django.conf.settings, "PILLARBOX", {}))
+
+
+def resolve_alias(using: Using) -> str:
+    """Return the database alias for ``using``. For None, the routers choose the database of Pillarbox's models."""
+    if using is None:
+        using = apps.get_model("pillarbox", "OutboxEvent")
+    if isinstance(using, Model):
+        return router.db_for_write(using._meta.model, instance=using)
+    if isinstance(using, type):
+        return router.db_for_write(using)
+    if using not in connections:
+        raise ConfigError(f"There is no database {using!r} in DATABASES.", fix=f"Use one of: {', '.join(connections)}.")
+    return using
+
+
+def _read_overrides(configured: object) -> dict[str, Any]:
+    """Validate the settings and return them. Those set to None are omitted, so that their defaults apply."""
+    if not isinstance(configured, Mapping):
+        raise ConfigError(f"PILLARBOX is a {type(configured).__name__}, not a dict.", fix=_BROKER_FIX)
+    for name, value in configured.items():
+        if name not in DEFAULTS:
+            matches = difflib.get_close_matches(str(name).upper(), DEFAULTS, n=1)
+            fix = f"Did you mean {matches[0]}?" if matches else f"The valid settings are {', '.join(DEFAULTS)}."
+            raise ConfigError(f"Unknown setting PILLARBOX[{name!r}].", fix=fix)
+        expected_type = type(DEFAULTS[name])
+        if value is not None and not isinstance(value, (list, tuple) if expected_type is list else expected_type):
+            raise ConfigError(
+                f"PILLARBOX[{name!r}] is a {type(value).__name__}.",
+                fix=f"Use a value of type {expected_type.__name__}.",
+            )
+        if expected_type is int and isinstance(value, int) and value < 1:
+            raise ConfigError(f"PILLARBOX[{name!r}] is {value}.", fix="Set it to 1 or more.")
+    return {name: value for name, value in configured.items() if value is not None}

@@ -1,0 +1,98 @@
+"""Create SQLAlchemy engines from ``DATABASES`` for the relay and the commands, which need their own connections."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from django.db import connections
+from sqlalchemy import URL, Engine, create_engine, event
+
+from pillarbox.config import Config, load_in_application
+from pillarbox.config.models import config_for_outbox
+from pillarbox.db.connections.sharing import CREDENTIALS_OPTION
+from pillarbox.errors import ConfigError
+from pillarbox.frameworks.django import conf
+
+_DRIVERS: Final = {
+    "psycopg": "postgresql+psycopg",
+    "psycopg2": "postgresql+psycopg2",
+    "MySQLdb": "mysql+mysqldb",
+    "pymysql": "mysql+pymysql",
+    "sqlite3": "sqlite",
+}
+_ORM_ONLY_PARAMETERS: Final = ("context", "conv", "cursor_factory", "prepare_threshold")
+"""Connection parameters that only Django's ORM needs. `standalone_engine` passes all other parameters to the driver."""
+
+
+def url_of(alias: str) -> URL:
+    """Return the database's URL without its password. Raise ConfigError (PB-001) if the backend is unsupported."""
+    db: Any = connections[alias]
+    driver = getattr(getattr(db, "Database", None), "__name__", "").partition(".")[0]
+    if driver not in _DRIVERS:
+        raise ConfigError(
+            f"The database {alias!r} ({db.settings_dict['ENGINE']}) cannot have an outbox.",
+            fix="Use Django's backend for PostgreSQL, MySQL, MariaDB or SQLite.",
+        )
+    name, user, host, port = (str(db.settings_dict[key] or "") for key in ("NAME", "USER", "HOST", "PORT"))
+    if driver == "sqlite3":
+        return URL.create("sqlite", database=":memory:" if db.is_in_memory_db() else name)
+    tcp_host = None if host.startswith("/") else host or None
+    return URL.create(
+        _DRIVERS[driver], user or None, None, tcp_host, int(port) if port.isdigit() else None, name or None
+    )
+
+
+def standalone_engine(alias: str) -> Engine:
+    """Return an engine that opens its own connections.
+
+    It reads Django's connection parameters again for each connection, because the password may be a token that expires.
+    """
+    engine = create_engine(url_of(alias), execution_options={CREDENTIALS_OPTION: alias})
+
+    @event.listens_for(engine, "do_connect")
+    def apply_django_parameters(
+        _dialect: object, _record: object, _arguments: object, parameters: dict[str, Any]
+    ) -> None:
+        db: Any = connections.create_connection(alias)
+        parameters |= {
+            name: value for name, value in db.get_connection_params().items() if name not in _ORM_ONLY_PARAMETERS
+        }
+        if role := db.settings_dict["OPTIONS"].get("assume_role"):
+            parameters["options"] = f"{parameters.get('options', '')} -c role={role}".strip()
+
+    return engine
+
+
+def find_engine(alias: str) -> Engine | None:
+    """Return a new `standalone_engine`, or None if the project has no database with this alias."""
+    return standalone_engine(alias) if alias in connections else None
+
+
+def project_settings() -> dict[str, Any]:
+    """Convert the ``PILLARBOX`` setting to the structure of the configuration file."""
+    settings = conf.current()
+    common_settings = {
+        "broker": settings.broker,
+        "table_prefix": "",  # Django's models and migrations have fixed table names.
+        "webhooks": settings.values["WEBHOOKS"],
+        "relay": settings.values["RELAY"],
+        "retention": settings.values["RETENTION"],
+    }
+    if settings.values["SCHEMA_REGISTRY"]:
+        common_settings["schema_registry"] = settings.values["SCHEMA_REGISTRY"]
+    outboxes = {_outbox_name(alias): {"database": standalone_engine(alias)} for alias in settings.databases}
+    # Several databases become named outboxes. A single database becomes the top-level `database` setting.
+    return common_settings | ({"outboxes": outboxes} if len(outboxes) > 1 else outboxes.popitem()[1])
+
+
+def load_config_by_alias() -> dict[str, Config]:
+    """Load the settings of each database that has an outbox, as ``manage.py pillarbox`` does."""
+    config, aliases = load_in_application(project_settings()), conf.current().databases
+    if len(aliases) == 1:
+        return {aliases[0]: config}
+    return {alias: config_for_outbox(config, _outbox_name(alias)) for alias in aliases}
+
+
+def _outbox_name(alias: str) -> str:
+    return re.sub(r"[^a-z0-9]", "_", alias.lower())

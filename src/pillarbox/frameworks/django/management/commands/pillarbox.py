@@ -1,0 +1,67 @@
+"""``manage.py pillarbox``: run Pillarbox's commands with the project's databases, broker and consumers."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import redirect_stderr, redirect_stdout
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import connections
+
+from pillarbox.cli import main
+from pillarbox.cli.command import Application
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.frameworks.django import conf, engines
+from pillarbox.frameworks.django.consumer import discover
+from pillarbox.text.masking import MASK
+
+
+class Command(BaseCommand):
+    help = (
+        "Run the relay and the consumers, inspect the outbox, or replay dead letters."
+        " Run it without arguments to list all commands."
+    )
+    requires_system_checks = ("pillarbox",)
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("args", metavar="run | relay | consume | status | dead-letters …", nargs=argparse.REMAINDER)
+
+    def handle(self, *arguments: str, **options: Any) -> None:
+        application = Application(engines.project_settings(), discover, engines.find_engine)
+        try:
+            with (
+                redirect_stdout(options.get("stdout") or sys.stdout),
+                redirect_stderr(options.get("stderr") or sys.stderr),
+            ):
+                main(list(_translate_arguments(arguments)), application, conf.PROGRAM)
+        except SystemExit as system_exit:
+            if system_exit.code == ExitCode.TABLES and "--json" not in arguments:
+                self.stderr.write("  in Django: manage.py migrate")
+            if system_exit.code and self._called_from_command_line:  # type: ignore[attr-defined]
+                raise
+            if system_exit.code:
+                raise CommandError(
+                    f"pillarbox ended with exit code {system_exit.code}.", returncode=int(system_exit.code)
+                ) from None
+
+
+def _translate_arguments(arguments: Sequence[str]) -> Iterator[str]:
+    """Check the alias in ``--database``, and drop ``--settings`` and ``--pythonpath``, which Django has handled."""
+    remaining = iter(arguments)
+    for argument in remaining:
+        option, _, value = argument.partition("=")
+        if option not in ("--database", "--settings", "--pythonpath"):
+            yield argument
+            continue
+        value = value or next(remaining, "")
+        if option == "--database":
+            if value not in connections and ":" not in value:
+                # A value that does not look like an alias may contain a password, so the error does not show it.
+                alias = value if value.replace("-", "_").isidentifier() else MASK
+                raise CommandError(
+                    f"[PB-001] There is no database {alias!r}. Fix: Use one of {', '.join(connections)}."
+                )
+            yield f"{option}={value}"

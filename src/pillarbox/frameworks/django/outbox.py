@@ -1,0 +1,277 @@
+"""Add events in the caller's ``atomic`` block, using Django's own cursor."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import cache
+from typing import Any, Final
+from uuid import UUID
+
+from django.db import DatabaseError, transaction
+from django.dispatch import Signal
+
+from pillarbox import faultpoints
+from pillarbox.db import modes
+from pillarbox.db.application.transaction_state import ends_transaction
+from pillarbox.db.errors import is_mysql_rollback_error
+from pillarbox.db.naming import PLAIN
+from pillarbox.errors import (
+    AggregateIdMissingError,
+    ConfigError,
+    ImplicitCommitError,
+    NoDestinationError,
+    SchemaMismatchError,
+    TablesMissingError,
+    TransactionTooLargeError,
+)
+from pillarbox.events.destination import To
+from pillarbox.events.event import Event, to_utc
+from pillarbox.frameworks.django import conf
+from pillarbox.frameworks.django.transactions import BrokenAtomicError, borrow_connection, is_atomic, require_atomic
+from pillarbox.outbox import CancelResult, Queued, guards
+from pillarbox.outbox.cancel import cancel_scheduled
+from pillarbox.outbox.sql.insert import Row, render_sql
+
+__all__ = ["add", "add_all", "cancel"]
+rows_written: Final = Signal()
+"""Sent after events are written and before they commit, with the database alias as sender and the argument ``rows``."""
+
+_DJANGO_FIXES: Final = {
+    AggregateIdMissingError: "Call save() first, so that the row gets its primary key.",
+    NoDestinationError: 'Pass to="topic", or add the event type to PILLARBOX["ROUTES"].',
+    TransactionTooLargeError: 'Use several transactions, or raise "MAX_EVENTS" or "MAX_BYTES" in PILLARBOX.',
+    TablesMissingError: "Run `manage.py migrate` for this database. On PostgreSQL, also check the search_path.",
+    SchemaMismatchError: "Run `manage.py migrate` with the newest release in use.",
+}
+
+
+def add(
+    event: Event[Any], to: To | None = None, *, using: conf.Using = None, available_at: datetime | None = None
+) -> Queued:
+    """Store an event in the current ``atomic`` block. A relay publishes it after the outermost block commits.
+
+    A database error is raised as a Django exception and marks the block for rollback, just as in ``save()``.
+
+    Args:
+        event: The event to store.
+        to: A topic name, a destination, or a list of them. Defaults to the route in ``PILLARBOX["ROUTES"]``.
+        using: A database alias, or a model or instance for the routers to resolve. Defaults to the database of
+            Pillarbox's models.
+        available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
+
+    Returns:
+        The stored event's ID.
+
+    Raises:
+        NoTransactionError: The call is outside ``transaction.atomic()`` (PB-020).
+        TransactionAbortedError: An earlier error has broken the ``atomic`` block (PB-029).
+        ConfigError: The database is not in ``PILLARBOX["DATABASES"]``, so no relay reads it (PB-001).
+        EventError: The event is invalid, too large or has no destination (PB-010 to PB-015).
+
+    Example:
+        In a view:
+
+            with transaction.atomic():
+                order = Order.objects.create(total=total)
+                outbox.add(Event(OrderPlaced(order.pk), aggregate=("order", order.pk)), to="orders")
+    """
+    return add_all((event,), to, using=using, available_at=available_at)[0]
+
+
+def add_all(
+    events: Iterable[Event[Any]],
+    to: To | None = None,
+    *,
+    using: conf.Using = None,
+    available_at: datetime | None = None,
+) -> list[Queued]:
+    """Store several events in the given order. The number of SQL statements does not depend on the number of events.
+
+    Args:
+        events: The events to store.
+        to: The destinations of every event. Defaults to the routes in ``PILLARBOX["ROUTES"]``.
+        using: A database alias, or a model or instance for the routers to resolve. Defaults to the database of
+            Pillarbox's models.
+        available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
+
+    Returns:
+        The IDs of the stored events, in the same order.
+
+    Raises:
+        PillarboxError: For the same reasons as `add`.
+
+    Example:
+        After a bulk insert:
+
+            with transaction.atomic():
+                orders = Order.objects.bulk_create(new_orders)
+                outbox.add_all([Event(OrderPlaced(order.pk)) for order in orders], to="orders")
+    """
+    settings, db = conf.current(), require_atomic(using, "outbox.add()")
+    if db.alias not in (outbox_aliases := settings.databases):
+        raise ConfigError(
+            f"No relay reads the database {db.alias!r}, so the event would never be published.",
+            fix=f'Set PILLARBOX["DATABASES"] = {[*outbox_aliases, db.alias]}.',
+        )
+    # `_guard_statement` registers this callback when MySQL rolls back the transaction without Django noticing.
+    if db.vendor == "mysql" and any(callback is _rolled_back_marker for _, callback, _ in db.run_on_commit):
+        raise BrokenAtomicError(
+            "A deadlock rolled back this atomic() block, but your code caught the error. Earlier writes may be lost.",
+            fix="Catch the error outside the outermost block, and run the whole block again.",
+        )
+    due_at = None if available_at is None else to_utc("available_at", available_at)
+    try:
+        drafts = settings.drafter.drafts(events, to)
+        tables = _get_table_info(db.alias, db.settings_dict["NAME"])
+        rows: Sequence[Row] = [draft.row(tables.partitions, due_at) for draft in drafts]
+        totals = _TransactionTotals.after_adding(db, rows)
+        settings.limits.check(totals.events, totals.size)
+    except tuple(_DJANGO_FIXES) as error:
+        error.how_to_fix = _DJANGO_FIXES[type(error)]
+        raise
+    if tables.is_utf8mb3:
+        guards.check_utf8mb3(rows)
+    with transaction.mark_for_rollback_on_error(db.alias), db.cursor() as cursor:
+        if due_at is not None and due_at <= datetime.now(UTC):
+            rows = guards.clear_expired_delay(_CursorExecutor(cursor), db.vendor, rows)
+        # write() may also query the outbox's mode: whether relays poll or read the transaction log. That query uses the
+        # driver's cursor, so assertNumQueries does not count it.
+        with db.wrap_database_errors:
+            # The empty string means that there is no tenant.
+            mode = tables.get_writer("").write(
+                _CursorExecutor(cursor), rows, totals.mode, _CursorExecutor(cursor.cursor)
+            )
+    db.on_commit(replace(totals, mode=mode))
+    rows_written.send(db.alias, rows=rows)
+    faultpoints.reach("outbox.before-commit")
+    return [Queued(draft.id) for draft in drafts]
+
+
+def cancel(event_id: UUID | str, *, using: conf.Using = None) -> CancelResult:
+    """Cancel a scheduled event in the current ``atomic`` block, like `pillarbox.Outbox.cancel`.
+
+    Args:
+        event_id: The ``id`` that `add` returned.
+        using: A database alias, or a model or instance for the routers to resolve. Defaults to the database of
+            Pillarbox's models.
+
+    Returns:
+        Whether the event was canceled, and if not, why.
+
+    Raises:
+        NoTransactionError: The call is outside ``transaction.atomic()`` (PB-020).
+        InvalidEventIdError: ``event_id`` is not a UUID (PB-077).
+        UnsupportedWithDebeziumError: Debezium publishes this outbox (PB-114).
+
+    Example:
+        In a view:
+
+            with transaction.atomic():
+                invoice.mark_paid()
+                outbox.cancel(invoice.reminder_id)
+    """
+    db = require_atomic(using, "outbox.cancel()")
+    with transaction.mark_for_rollback_on_error(db.alias), db.cursor() as cursor:
+        return cancel_scheduled(_CursorExecutor(cursor), db.vendor, event_id)
+
+
+@cache
+def _get_table_info(alias: str, _name: object) -> guards.TableInfo:
+    """Inspect each database's tables once. This bypasses Django's cursor, so ``assertNumQueries`` is unaffected.
+
+    ``_name`` is only part of the cache key, because Django changes the database's name when tests start.
+    """
+    with borrow_connection(alias) as connection:
+        return guards.inspect_tables(connection, PLAIN)
+
+
+@dataclass(frozen=True, slots=True)
+class _TransactionTotals:
+    """The number and total size of the events that a transaction has added so far.
+
+    Each call of ``add_all`` registers a new instance as an ``on_commit`` callback. If a savepoint rolls back, Django
+    drops its callbacks, so the totals roll back too.
+    """
+
+    test_savepoint: str | None  # In a Django TestCase, the savepoint that stands in for the transaction.
+    events: int
+    size: int
+    is_first: bool
+    mode: str  # The `pillarbox.db.modes` value that write() returned. It is passed to the transaction's next write().
+
+    @classmethod
+    def after_adding(cls, db: Any, rows: Sequence[Row]) -> _TransactionTotals:
+        # A TestCase wraps the test in atomic blocks. The first savepoint inside them counts as the transaction.
+        test_depth = sum(block._from_testcase for block in db.atomic_blocks)
+        savepoint = db.savepoint_ids[test_depth - 1] if test_depth else None
+        previous = next((callback for _, callback, _ in reversed(db.run_on_commit) if isinstance(callback, cls)), None)
+        events, size = (previous.events, previous.size) if previous and previous.test_savepoint == savepoint else (0, 0)
+        mode = previous.mode if previous else modes.POLLING
+        return cls(savepoint, events + len(rows), size + guards.total_size(rows), is_first=not events, mode=mode)
+
+    def __call__(self) -> None:
+        if self.is_first:
+            faultpoints.reach("outbox.after-commit")
+
+
+def install_mysql_guard(connection: Any, **_: Any) -> None:
+    """Watch the statements of a new MySQL connection for implicit commits and for rollbacks by the server.
+
+    In both cases, MySQL ends the transaction and starts another without Django noticing.
+    """
+    if connection.vendor == "mysql" and _guard_statement not in connection.execute_wrappers:
+        # Insert at the front, because execute_wrapper() removes the last item of this list when its block ends.
+        connection.execute_wrappers.insert(0, _guard_statement)
+
+
+def _guard_statement(execute: Any, sql: Any, parameters: Any, many: bool, context: Any) -> Any:
+    db = context["connection"]
+    if is_atomic(db) and ends_transaction(str(sql), "mysql") and _has_events(db):
+        raise ImplicitCommitError(
+            f"{' '.join(str(sql).split()[:2])} would commit the events of this atomic() block early."
+        )
+    try:
+        return execute(sql, parameters, many, context)
+    except DatabaseError as error:
+        if db.in_atomic_block and is_mysql_rollback_error(error):
+            db.on_commit(_rolled_back_marker)
+            db.needs_rollback |= _has_events(db)  # Later writes must not commit without the lost events.
+        raise
+
+
+def _has_events(db: Any) -> bool:
+    return any(isinstance(callback, _TransactionTotals) for _, callback, _ in db.run_on_commit)
+
+
+def _rolled_back_marker() -> None:
+    """Do nothing. This is registered as an ``on_commit`` callback to mark a transaction that the server rolled back."""
+
+
+class _CursorExecutor:
+    """Adapts a Django cursor to the `Executor` interface."""
+
+    bytes_as_hex = False
+
+    def __init__(self, cursor: Any) -> None:
+        self._cursor = cursor
+
+    def execute_insert(self, sql: str, parameters: Sequence[object]) -> int:
+        self._cursor.execute(render_sql(sql, "format", PLAIN), tuple(parameters))
+        return int(self._cursor.lastrowid or 0)
+
+    def execute_count(self, sql: str, parameters: Sequence[object]) -> int:
+        self._cursor.execute(render_sql(sql, "format", PLAIN), tuple(parameters))
+        if self._cursor.rowcount < 0:
+            # In psycopg's pipeline mode, the result has not arrived yet. Leaving a nested pipeline block waits for it.
+            with self._cursor.connection.pipeline():
+                pass
+        return int(self._cursor.rowcount)
+
+    def execute_many(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
+        self._cursor.executemany(render_sql(sql, "format", PLAIN), [tuple(row) for row in parameters])
+
+    def fetch_all(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+        self._cursor.execute(render_sql(sql, "format", PLAIN), tuple(parameters))
+        return list(self._cursor.fetchall())

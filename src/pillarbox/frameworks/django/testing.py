@@ -1,0 +1,94 @@
+"""Helpers for a Django project's tests: capture the added events, and empty Pillarbox's tables."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from django.db import transaction
+
+from pillarbox.db.schema import inbox_metadata, outbox_meta, outbox_metadata, outbox_partition, outbox_relay
+from pillarbox.frameworks.django import conf, outbox
+from pillarbox.frameworks.django.transactions import borrow_connection
+from pillarbox.outbox.sql.insert import ConnectionExecutor, Row, find_stored_ids
+from pillarbox.testing.recorder import OutboxRecorder, Schedule, StoredEvent, parse_stored_event, read_schedule
+
+
+class DjangoRecorder(OutboxRecorder):
+    """Records added events. A TestCase never commits, so an event counts as committed as long as its row exists."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._written: list[tuple[str, Row]] = []  # (database alias, inserted row)
+
+    @contextmanager
+    def listening(self) -> Iterator[None]:
+        outbox.rows_written.connect(self._on_rows_written)
+        try:
+            with super().listening():
+                yield
+        finally:
+            outbox.rows_written.disconnect(self._on_rows_written)
+
+    def _on_rows_written(self, sender: str, rows: Sequence[Row], **_: Any) -> None:
+        self._written += [(sender, row) for row in rows]
+
+    def _get_schedule(self) -> Schedule:
+        schedule = super()._get_schedule()
+        for alias in {alias for alias, row in self._written if row.schedule is not None}:
+            with borrow_connection(alias) as connection:
+                schedule |= read_schedule(connection)
+        return schedule
+
+    def _get_events(self) -> list[StoredEvent]:
+        rows = {(alias, row.message.event_id): row for alias, row in self._written}
+        event_ids = [event_id for _, event_id in rows]
+        stored: set[tuple[str, str]] = set()
+        for alias in {alias for alias, _ in rows}:
+            with borrow_connection(alias) as connection:
+                stored |= {(alias, event_id) for event_id in find_stored_ids(ConnectionExecutor(connection), event_ids)}
+        return super()._get_events() + [
+            parse_stored_event(*row.message, row.more_destinations) for key, row in rows.items() if key in stored
+        ]
+
+
+@contextmanager
+def captured_events() -> Iterator[OutboxRecorder]:
+    """Capture the events that are added in the block and not rolled back.
+
+    This works in every kind of Django test case and needs no broker.
+
+    Yields:
+        A `pillarbox.testing.OutboxRecorder`, which you can still use after the block.
+
+    Example:
+        In a test method:
+
+            with captured_events() as events:
+                place_order()
+            events.one(OrderPlaced)
+            events.deliver_to(stock)
+    """
+    recorder = DjangoRecorder()
+    with recorder.listening():
+        yield recorder
+
+
+def clear_tables(using: conf.Using = None) -> None:
+    """Delete all events and inbox records. A TransactionTestCase does not empty these tables by itself.
+
+    Args:
+        using: A database alias, or a model whose database to use. Defaults to the database of Pillarbox's models.
+
+    Example:
+        In a TransactionTestCase:
+
+            def setUp(self):
+                self.addCleanup(clear_tables)
+    """
+    alias = conf.resolve_alias(using)
+    with transaction.atomic(alias), borrow_connection(alias) as connection:
+        for table in (*outbox_metadata.sorted_tables, *inbox_metadata.sorted_tables):
+            if table not in (outbox_meta, outbox_partition, outbox_relay):
+                connection.execute(table.delete())

@@ -1,0 +1,267 @@
+"""Dramatiq integration: send a message only if its transaction commits, and process each message only once.
+
+See docs/guides/dramatiq.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from datetime import UTC, datetime, timedelta
+from inspect import unwrap
+from typing import Any, Final, overload
+from uuid import UUID
+
+from pillarbox.brokers.ordering import publish_one_by_one
+from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, Publisher, PublisherCapabilities, Rejected
+from pillarbox.brokers.registry import importing
+from pillarbox.consumer.handling.once import Function, OnceHandler, SessionFactory, check_function
+from pillarbox.db.application.sessions import AsyncTarget, Target
+from pillarbox.errors import InvalidConsumerError, InvalidEventError, SerializationError
+from pillarbox.events.codec import JSON
+from pillarbox.events.destination import Exchange
+from pillarbox.events.event import Event
+from pillarbox.events.ids import storable_id
+from pillarbox.events.message import AmqpProperties, Message
+from pillarbox.inbox import Inbox
+from pillarbox.outbox import Outbox
+from pillarbox.outbox.outbox import OutgoingEvent, run_in_session
+
+with importing("dramatiq"):
+    import dramatiq
+    from dramatiq.middleware import CurrentMessage, MiddlewareError
+
+__all__ = ["DramatiqPublisher", "configure", "once", "send"]
+
+_BATCH_TIMEOUT_SECONDS: Final = 5.0
+
+Sendable = dramatiq.Actor[..., Any] | dramatiq.Message[Any] | dramatiq.pipeline
+
+
+class _PillarboxMiddleware(CurrentMessage):
+    """Holds the configuration, and gives ``@once`` access to the current message."""
+
+    def __init__(self, sessions: SessionFactory | None, outbox: Outbox) -> None:
+        self.sessions = sessions
+        self.outbox = outbox
+
+
+def configure(broker: dramatiq.Broker, sessions: SessionFactory | None = None, *, outbox: Outbox | None = None) -> None:
+    """Add the middleware that ``send`` and ``@once`` need.
+
+    Args:
+        broker: The broker that you pass to ``dramatiq.set_broker()``.
+        sessions: The sessionmaker for ``@once``. If you omit it, pass a sessionmaker to each ``@once``.
+        outbox: The outbox for ``send``. Defaults to ``Outbox()``.
+
+    Example:
+        broker = RedisBroker(url="redis://redis")
+        dramatiq.set_broker(broker)
+        configure(broker, sessionmaker(engine))
+    """
+    broker.add_middleware(_PillarboxMiddleware(sessions, outbox or Outbox()))
+
+
+def _get_middleware() -> _PillarboxMiddleware:
+    for middleware in reversed(dramatiq.get_broker().middleware):
+        if isinstance(middleware, _PillarboxMiddleware):
+            return middleware
+    raise InvalidConsumerError(
+        "The Dramatiq broker is not configured for Pillarbox.",
+        fix="Call pillarbox.frameworks.dramatiq.configure(broker, sessions) next to dramatiq.set_broker(broker).",
+    )
+
+
+@overload
+def send(session: Target, actor: Sendable, /, *args: Any, **kwargs: Any) -> str: ...
+@overload
+def send(session: AsyncTarget, actor: Sendable, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, str]: ...
+def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs: Any) -> Any:
+    """Store an actor call in the session's transaction. A relay sends the message after the commit.
+
+    Args:
+        session: The SQLAlchemy session or connection that writes your business data. If it is async, await the call.
+        actor: An actor, a pipeline, or a message from ``actor.message_with_options()``.
+        *args: The actor's positional arguments. Omit them for a message or pipeline.
+        **kwargs: The actor's keyword arguments. Omit them for a message or pipeline.
+
+    Returns:
+        The message's ID.
+
+    Raises:
+        InvalidEventError: ``actor`` is not an actor, a message or a pipeline (PB-010).
+        SerializationError: Dramatiq cannot encode the arguments.
+        InvalidConsumerError: ``configure()`` has not been called (PB-041).
+        PillarboxError: The other errors of ``Outbox.add()``.
+
+    Example:
+        with Session(engine) as session, session.begin():
+            session.add(order)
+            send(session, send_receipt, order.id)
+            send(session, send_survey.message_with_options(args=(order.id,), delay=3_600_000))
+    """
+    if isinstance(actor, dramatiq.Actor):
+        message = actor.message(*args, **kwargs)
+    elif isinstance(actor, (dramatiq.Message, dramatiq.pipeline)) and not (args or kwargs):
+        message = actor if isinstance(actor, dramatiq.Message) else actor.messages[0]
+    else:
+        raise InvalidEventError(
+            "send() takes an actor and its arguments, or a message or pipeline without arguments, "
+            f"got {type(actor).__name__}.",
+            fix="Write send(session, actor, *args).",
+        )
+    outbox = _get_middleware().outbox
+    event, to, available_at = _make_event(message)
+    return run_in_session(
+        session, "send()", lambda sync_session: str(outbox.add(sync_session, event, to, available_at=available_at).id)
+    )
+
+
+def _make_event(message: dramatiq.Message[Any]) -> OutgoingEvent:
+    available_at = None
+    if delay := message.options.get("delay"):
+        available_at = datetime.now(UTC) + (delay if isinstance(delay, timedelta) else timedelta(milliseconds=delay))
+        message = message.copy(options={"delay": None})
+    try:
+        body = message.encode()
+    except (TypeError, ValueError) as error:
+        raise SerializationError(
+            f"The arguments of {message.actor_name} cannot be serialized: {error}.",
+            fix="Pass IDs and plain values, not objects.",
+        ) from error
+    priority = message.options.get("broker_priority")
+    event = Event(
+        body,
+        id=UUID(message.message_id),
+        type=message.actor_name,
+        content_type=JSON if isinstance(dramatiq.get_encoder(), dramatiq.JSONEncoder) else "application/octet-stream",
+        headers=None if priority is None else AmqpProperties(priority=priority).as_header(),
+    )
+    return OutgoingEvent(event, Exchange("", message.queue_name), available_at)
+
+
+def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Function], Function]:
+    """Run an actor in a transaction, at most once for each message ID. Put this decorator below ``@dramatiq.actor``.
+
+    A parameter named ``session`` receives the transaction's session. If the actor raises an exception, its inbox record
+    is rolled back with its writes, so a retry runs normally. For a duplicate, the actor returns None.
+
+    Args:
+        consumer: The name under which message IDs are recorded in the inbox.
+        sessions: A sessionmaker. Defaults to the one passed to ``configure()``.
+
+    Returns:
+        A decorator for the actor's function.
+
+    Raises:
+        InvalidHandlerError: The decorated object is not a plain function (PB-040).
+
+    Example:
+        @dramatiq.actor
+        @once("billing")
+        def create_invoice(order_id: int, session: Session) -> None:
+            session.add(Invoice(order_id=order_id))
+    """
+    inbox = Inbox(consumer)
+
+    def decorate(function: Function) -> Function:
+        check_function(function)
+        handler = OnceHandler(inbox, function)
+
+        def run(*args: Any, **kwargs: Any) -> Any:
+            middleware = _get_middleware()
+            message = middleware.get_current_message()
+            # A direct call, for example from another actor, has no message of its own, so no message ID is recorded.
+            ids: list[str] = []
+            if message and _implements_actor(function, message.actor_name):
+                ids = [storable_id(str(message.message_id))]
+            with (
+                handler.open_session(sessions or middleware.sessions) as session,
+                handler.transaction(session, ids) as new_ids,
+            ):
+                is_duplicate = new_ids != ids
+                result = None if is_duplicate else handler.call(session, args, kwargs)
+                if message and ids and result is not None:
+                    _check_result_is_not_piped(message)
+                return result
+
+        return handler.wraps(run)
+
+    return decorate
+
+
+def _check_result_is_not_piped(message: dramatiq.Message[Any]) -> None:
+    if target := message.options.get("pipe_target"):
+        options = dramatiq.get_broker().get_actor(message.actor_name).options
+        if not (target["options"].get("pipe_ignore") or options.get("pipe_ignore")):
+            raise InvalidConsumerError(
+                f"{message.actor_name} passes its result down a pipeline, but the result would be lost in a crash.",
+                fix="Return nothing, and call send(session, next_actor, result) in the actor.",
+            )
+
+
+def _implements_actor(function: Function, actor_name: str) -> bool:
+    """Return whether the function belongs to this actor.
+
+    Also return True if no actor matches. The function may then be wrapped by a decorator that does not use
+    ``functools.wraps``, which prevents ``unwrap`` from finding it.
+    """
+    names = [name for name, actor in dramatiq.get_broker().actors.items() if unwrap(actor.fn) is unwrap(function)]
+    return not names or actor_name in names
+
+
+class DramatiqPublisher(Publisher):
+    """Lets a relay publish through a Dramatiq broker object, which is necessary for Redis.
+
+    This publisher rejects events that are not Dramatiq messages, and uses the timeouts of the broker's client. Only the
+    relay calls its methods.
+
+    Args:
+        broker: The application's Dramatiq broker.
+
+    Example:
+        >>> from dramatiq.brokers.stub import StubBroker
+        >>> from pillarbox import relay_for
+        >>> relay = relay_for("sqlite:///shop.db", DramatiqPublisher(StubBroker()))
+    """
+
+    capabilities = PublisherCapabilities(scheme="dramatiq", positions=False, headers=False, one_in_flight_per_key=True)
+
+    def __init__(self, broker: dramatiq.Broker) -> None:
+        self._broker = broker
+
+    def identity(self) -> BrokerIdentity:
+        """Identify a Redis broker by its address and database, and any other broker only by its type.
+
+        Returns:
+            The identity that the relay compares with the one recorded in the outbox.
+        """
+        pool = getattr(getattr(self._broker, "client", None), "connection_pool", None)
+        options = getattr(pool, "connection_kwargs", {})
+        if "host" not in options:
+            return BrokerIdentity("dramatiq")
+        address = f"{options['host']}:{options.get('port', 6379)}".lower()
+        return BrokerIdentity("dramatiq", (address,), f"database {options.get('db', 0)}")
+
+    def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
+        """Enqueue the messages one at a time, and return an outcome for each.
+
+        Args:
+            messages: The messages, in publishing order.
+            unordered: The indexes of the messages that do not have to wait for earlier ones with the same ordering key.
+
+        Returns:
+            One outcome for each message, in the same order.
+        """
+        return publish_one_by_one(messages, unordered, self._enqueue, _BATCH_TIMEOUT_SECONDS)
+
+    def _enqueue(self, message: Message) -> Outcome:
+        try:
+            decoded = dramatiq.Message.decode(message.payload)
+        except dramatiq.DecodeError:
+            return Rejected("the event is not a Dramatiq message; other events need a separate outbox", permanent=True)
+        try:
+            self._broker.enqueue(decoded)
+        except MiddlewareError as error:
+            # Only this message failed. An uncaught exception would count as a broker outage and stop the whole batch.
+            return Rejected(f"a middleware refused it: {type(error).__name__}: {error}", permanent=False)
+        return Confirmed()

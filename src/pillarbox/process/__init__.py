@@ -1,0 +1,1 @@
+"""The running process: its clock, threads, memory and health."""

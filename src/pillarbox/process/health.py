@@ -1,0 +1,20 @@
+"""The result of a health check, which relays and consumers both report."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+
+class Health(NamedTuple):
+    """The result of a health check of a relay or consumer.
+
+    Attributes:
+        live: False if the process needs a restart.
+        ready: True if the process can deliver events right now.
+        problems: The reasons why it is not ready.
+        details: Additional values for operators.
+    """
+
+    live: bool
+    ready: bool
+    problems: tuple[str, ...] = ()
+    details: Mapping[str, object] = {}

@@ -1,0 +1,43 @@
+"""Loggers whose records are safe to print, whichever handlers the application has configured."""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from typing import Final
+
+from pillarbox.text.masking import MAX_TEXT, mask_text, printable
+
+_MAX_TRACEBACK_LINES: Final = 400
+
+
+def get_logger(name: str) -> logging.Logger:
+    """Return the logger ``name`` with `sanitize` as its filter.
+
+    Each logger needs its own filter, because loggers do not inherit filters from their parents.
+    """
+    logger = logging.getLogger(name)  # noqa: TID251
+    logger.addFilter(sanitize)
+    return logger
+
+
+def sanitize(record: logging.LogRecord) -> bool:
+    """Make the record's message one line of bounded length, without credentials or control characters."""
+    try:
+        message = record.getMessage()
+    except Exception:  # noqa: BLE001 - a log call must not raise, and the log handler reports this formatting error
+        return True
+    safe = printable(mask_text(message)) + ("…" if len(message) > MAX_TEXT else "")
+    if safe != message:  # Keep the format string when possible, because error trackers use it to group records.
+        record.msg, record.args = safe, ()
+    if record.exc_info and record.exc_info[1] is not None:
+        record.exc_text = safe_traceback(record.exc_info[1])  # logging.Formatter prefers exc_text to exc_info.
+    return True
+
+
+def safe_traceback(error: BaseException) -> str:
+    """Format a traceback. Each line has a prefix, so that an exception's message cannot imitate a log line."""
+    parts = traceback.format_exception(error)[-_MAX_TRACEBACK_LINES:]
+    # Limit the lines of each part, so that one long exception message cannot displace the rest of the traceback.
+    lines = [line for part in parts for line in mask_text(part).rstrip("\n").split("\n", _MAX_TRACEBACK_LINES // 10)]
+    return "\n".join(f"  | {printable(line)}" for line in lines[-_MAX_TRACEBACK_LINES:])
