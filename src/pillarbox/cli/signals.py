@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Final, NamedTuple
 
 from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.process.signals import StopSignals
 from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.cli")
@@ -88,12 +89,12 @@ def _record_signals() -> Iterator[list[_ReceivedSignal]]:
     def record(number: int, _frame: FrameType | None) -> None:
         signals.append(_ReceivedSignal(number, time.monotonic()))
 
-    previous_handlers = {number: signal.signal(number, record) for number in (signal.SIGTERM, signal.SIGINT)}
+    stop_signals = StopSignals(record)
+    stop_signals.install()
     try:
         yield signals
     finally:
-        for number, handler in previous_handlers.items():
-            signal.signal(number, signal.SIG_IGN if signals else handler)
+        stop_signals.uninstall(ignore=bool(signals))
 
 
 def _force_exit(reason: str, code: int) -> None:

@@ -9,16 +9,15 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import Any, Final
+from typing import Final
 
 from pillarbox.consumer.handling.handler_timeout import ShutdownInterrupted
 from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.errors import PillarboxError
+from pillarbox.process.signals import StopSignals
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
-
-_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 CLEANUP_SECONDS: Final = 5.0
 """After the shutdown timeout, a consumer gets this long to return its claims. Otherwise they would count as crashes."""
@@ -179,56 +178,21 @@ def shutdown_on_signals(stop: Callable[[], None], timeout: float) -> Iterator[No
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    shutdown = _SignalShutdown(stop, timeout)
+    second_signal = threading.Timer(timeout + CLEANUP_SECONDS, os.kill, (os.getpid(), signal.SIGTERM))
+    second_signal.daemon = True
+    stopping = Flag()
+
+    def on_signal(_number: int, _frame: FrameType | None) -> None:
+        if stopping.is_set():
+            raise ShutdownInterrupted
+        stopping.set()
+        stop()
+        second_signal.start()
+
+    stop_signals = StopSignals(on_signal)
     try:
-        shutdown.install()
+        stop_signals.install()
         yield
     finally:
-        shutdown.uninstall()
-
-
-class _SignalShutdown:
-    def __init__(self, stop: Callable[[], None], timeout: float) -> None:
-        self._stop = stop
-        self._is_stopping = False
-        self._second_signal = threading.Timer(timeout + CLEANUP_SECONDS, os.kill, (os.getpid(), signal.SIGTERM))
-        self._second_signal.daemon = True
-        self._previous_handlers: dict[int, Any] = {}
-        self._forking_thread = threading.local()
-
-    def install(self) -> None:
-        if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-            os.register_at_fork(before=self._block, after_in_parent=self._unblock, after_in_child=self._reset_child)
-        for number in _STOP_SIGNALS:
-            self._previous_handlers[number] = signal.signal(number, self._on_signal)
-
-    def uninstall(self) -> None:
-        self._second_signal.cancel()
-        self._restore_handlers()
-
-    def _restore_handlers(self) -> None:
-        while self._previous_handlers:
-            number, previous = self._previous_handlers.popitem()
-            signal.signal(number, previous if previous is not None else signal.SIG_DFL)
-
-    def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
-        if self._is_stopping:
-            raise ShutdownInterrupted
-        self._is_stopping = True
-        self._stop()
-        self._second_signal.start()
-
-    # A process that a handler forks must not inherit these signal handlers, or it would ignore terminate(). Signals are
-    # blocked during the fork, so that one that arrives immediately waits until the child has reset its handlers.
-
-    def _block(self) -> None:
-        if self._previous_handlers:  # fork hooks cannot be unregistered, so they still run after uninstall()
-            self._forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
-
-    def _unblock(self) -> None:
-        if (mask := vars(self._forking_thread).pop("mask", None)) is not None:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, set(_STOP_SIGNALS) - mask)
-
-    def _reset_child(self) -> None:
-        self._restore_handlers()
-        self._unblock()
+        second_signal.cancel()
+        stop_signals.uninstall()
