@@ -1,1 +1,1 @@
-"""The running process: its clock, threads, memory and health."""
+"""The running process: its clock, threads, memory, signals and health."""
