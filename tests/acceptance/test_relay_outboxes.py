@@ -111,6 +111,28 @@ def test_relay_restarts_after_an_error_that_would_end_a_process_with_one_outbox(
     assert restarts["one"] == 0 < restarts["two"]
 
 
+UNAVAILABLE_FACTORY = """
+from pathlib import Path
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+
+def broker():
+    if not Path("fixed").exists():
+        raise ConnectionRefusedError("The secret store is unavailable.")
+    return MemoryPublisher()
+"""
+
+
+def test_relay_is_built_once_the_function_that_creates_its_broker_succeeds(cli: Cli, tmp_path: Path) -> None:
+    (cli.folder / "factory.py").write_text(UNAVAILABLE_FACTORY)
+    two = Shop(sqlite_shop(tmp_path, "two").database, "factory:broker")
+    two.add_events(3)
+    command = configure_relay(cli, one=sqlite_shop(tmp_path, "one"), two=two)
+    with cli.started(*command, "--config", "pillarbox.toml") as relay:
+        relay.wait_for("The secret store is unavailable.")
+        (cli.folder / "fixed").touch()
+        relay.until(lambda: sent(two) == 3)
+
+
 def test_relay_that_cannot_be_built_does_not_affect_other_outboxes(cli: Cli, tmp_path: Path) -> None:
     one = sqlite_shop(tmp_path, "one")
     two = Shop(sqlite_shop(tmp_path, "two").database, "missing_module:publisher")

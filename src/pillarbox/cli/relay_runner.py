@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -13,6 +15,7 @@ from pillarbox.config.models import DEFAULT_OUTBOX, Config
 from pillarbox.db.connections.credentials import url_of
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.naming import check_prefix
+from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.db.queries.event_rows import DEAD_STATES
 from pillarbox.db.queries.outbox_state import record_scheduled_run
 from pillarbox.errors import ConfigError
@@ -90,7 +93,7 @@ class RelayRunner:
         self._relay: Relay | None = None
         self._stats_of_runs: list[RelayStats] = []
         self._not_running_reason = "the relay is starting"
-        self._stopping = False
+        self._stopping = threading.Event()
 
     def run(self, *, until_empty: bool, broker_timeout: float | None = None) -> None:
         """Run the relay until it is stopped.
@@ -99,14 +102,14 @@ class RelayRunner:
             until_empty: Also return when no events are ready. In this mode, errors are always raised.
             broker_timeout: How long to wait for an unavailable broker, in seconds. None waits indefinitely.
         """
-        if self._stopping:
-            return
         config, relay_id = self.plan.config, self.plan.relay_id
         try:
-            with build_relay(config, relay_id, wait_for_database=not until_empty) as relay:
+            with ExitStack() as stack:
+                if (relay := self._build(stack, until_empty)) is None:
+                    return
                 self._relay = relay
                 self._stats_of_runs.append(relay.stats)
-                if self._stopping:  # stop() was called while the relay was being built.
+                if self._stopping.is_set():  # stop() was called while the relay was being built.
                     relay.stop()
                 prefix = f" ({config.table_prefix}…)" if config.table_prefix else ""
                 database = mask_database_url(url_of(resolve_database(config))) + prefix
@@ -121,9 +124,26 @@ class RelayRunner:
         finally:
             self._relay, self._not_running_reason = None, "the relay has stopped"
 
+    def _build(self, stack: ExitStack, until_empty: bool) -> Relay | None:
+        """Build the relay. Return None if it is stopped first.
+
+        Building connects to nothing, but an application's function that creates the publisher or the engine may do so.
+        If other outboxes keep the process running, no supervisor restarts it, so this method waits for such a function.
+        """
+        config, relay_id = self.plan.config, self.plan.relay_id
+        outage = OutageTracker(log, f"relay {relay_id}", "its publisher or engine", time.monotonic)
+        while not self._stopping.is_set():
+            try:
+                return stack.enter_context(build_relay(config, relay_id, wait_for_database=not until_empty))
+            except Exception as error:
+                if until_empty or not (self._has_other_outboxes and is_transient(error)):
+                    raise
+                self._stopping.wait(outage.record_failure(error, config.relay.probe_interval))
+        return None
+
     def stop(self) -> None:
         """Ask the relay to finish the events in flight and stop. This method is thread-safe."""
-        self._stopping = True
+        self._stopping.set()
         if (relay := self._relay) is not None:
             relay.stop()
 
