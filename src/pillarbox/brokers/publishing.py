@@ -200,8 +200,7 @@ class Publisher(ABC):
         capabilities: The features of this publisher.
 
     Example:
-        with closing(open_publisher("kafka://localhost:9092")) as publisher:
-            outcomes = publisher.publish(messages)
+        relay = relay_for(engine, PulsarPublisher(client))
     """
 
     capabilities: PublisherCapabilities
