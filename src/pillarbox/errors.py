@@ -481,7 +481,7 @@ class SourceMissingError(BrokerError, code="PB-042"):
 
 
 class BrokerMisconfiguredError(BrokerError, code="PB-170"):
-    """The broker's version or settings are not supported, or could lose events that it has confirmed.
+    """The broker's version, settings or tables are unusable, or it could lose confirmed events.
 
     Events wait in the outbox. Publishing resumes automatically when the broker is corrected.
     """

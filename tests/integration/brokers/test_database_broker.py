@@ -21,7 +21,7 @@ from pillarbox.brokers.database.restores import RestoreDetector
 from pillarbox.brokers.database.topics import NewRecord, Topics, append
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Withheld
 from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
-from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
+from pillarbox.errors import BrokerMisconfiguredError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox.text.masking import mask_text, mask_whole_url
 from pillarbox_lab.conformance.publisher_harness import message
@@ -473,14 +473,14 @@ def test_an_async_application_with_a_table_prefix_needs_only_the_word_database(d
 
 
 def test_missing_tables_are_reported_with_the_remedy(postgres_url: str) -> None:
-    with pytest.raises(BrokerUnavailableError, match="pillarbox init"):
+    with pytest.raises(BrokerMisconfiguredError, match="pillarbox init"):
         open_publisher(f"database+{postgres_url}")
 
 
 def test_a_consumer_of_a_database_without_the_tables_is_told_how_to_name_another(postgres_url: str) -> None:
     with (
         closing(make_source(f"database+{postgres_url}", "stock", ["orders"], {})) as member,
-        pytest.raises(BrokerUnavailableError, match=r"(?s)pillarbox init.*broker to database\+"),
+        pytest.raises(BrokerMisconfiguredError, match=r"(?s)pillarbox init.*broker to database\+"),
     ):
         member.open()
 
@@ -502,7 +502,7 @@ def test_a_consumer_warns_once_about_a_topic_that_no_relay_has_published_to(
 def test_reading_does_not_create_a_mistyped_sqlite_file(tmp_path: Path) -> None:
     with (
         Topics(f"database+sqlite:///{tmp_path}/x.db") as topics,
-        pytest.raises(BrokerUnavailableError, match="no SQLite file"),
+        pytest.raises(BrokerMisconfiguredError, match="no SQLite file"),
     ):
         topics.subscriptions()
     assert not list(tmp_path.iterdir())

@@ -12,7 +12,7 @@ from pillarbox import Received
 from pillarbox.brokers.database.source import DatabaseSource
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
+from pillarbox.errors import BrokerError, InvalidUrlError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from tests.conformance.test_database_broker import DatabaseUnderTest
 
@@ -64,6 +64,6 @@ def test_an_unusable_sqlite_file_is_reported_at_startup(tmp_path: Path) -> None:
     (tmp_path / "text").write_text("this is not a database, but it is long enough to be read as a header " * 20)
     for path in (tmp_path / "text", tmp_path, "/no/such/folder/x.db"):
         source = DatabaseSource(f"database+sqlite:///{path}", "c", ["orders"])
-        with pytest.raises((InvalidUrlError, AccessDeniedError, BrokerUnavailableError), match=r"PB-00\d"):
+        with pytest.raises((InvalidUrlError, BrokerError), match=r"PB-(00\d|170)"):
             source.open()
         source.close()

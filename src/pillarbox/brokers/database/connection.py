@@ -28,9 +28,11 @@ from pillarbox.db.raw_sql import fetch
 from pillarbox.db.schema import BROKER_TABLES
 from pillarbox.errors import (
     BrokerError,
+    BrokerMisconfiguredError,
     BrokerUnavailableError,
     DatabaseBusyError,
     DatabaseError,
+    DatabaseUnavailableError,
     InvalidUrlError,
 )
 
@@ -102,7 +104,7 @@ class _Failover:
 
 
 class BrokerDatabase:
-    """Runs statements on the broker's tables. It connects on first use, and reports failures as BrokerUnavailableError.
+    """Runs statements on the broker's tables. It connects on first use, and reports failures as a BrokerError.
 
     Args:
         url: The broker URL.
@@ -193,7 +195,9 @@ class BrokerDatabase:
         except BrokerError:  # AccessDeniedError is both a database error and a broker error.
             raise
         except DatabaseError as error:
-            raise BrokerUnavailableError(error.message, fix=error.how_to_fix) from error
+            is_temporary = isinstance(error, DatabaseUnavailableError)
+            error_class = BrokerUnavailableError if is_temporary else BrokerMisconfiguredError
+            raise error_class(error.message, fix=error.how_to_fix) from error
 
     def _run_on_pool(self, pool: SharedPool, work: Callable[[Connection], T], connection: Connection) -> T | _Failover:
         previous, self._generation = self._generation, pool.generation

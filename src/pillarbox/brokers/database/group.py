@@ -75,7 +75,7 @@ def share_of(member: str, members: Collection[str]) -> range:
 
 
 class GroupMember:
-    """One process's membership in a consumer group. The methods raise BrokerUnavailableError.
+    """One process's membership in a consumer group. The methods raise a BrokerError.
 
     The monitor (``waking.py``) reads the attributes from other threads.
 

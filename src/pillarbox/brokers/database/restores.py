@@ -34,7 +34,7 @@ class RestoreDetector:
         self._store_at = 0.0
 
     def check(self) -> int:
-        """Return the number of messages that were ever published. Raise BrokerUnavailableError.
+        """Return the number of messages that were ever published. Raise a BrokerError.
 
         Call this before publishing, because new messages would hide the loss.
         """

@@ -16,7 +16,7 @@ from pillarbox.db.connections.sharing import POOL_TIMEOUT
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.raw_sql import decode_json
-from pillarbox.errors import BrokerError, BrokerUnavailableError, InvalidConsumerError, TablesMissingError
+from pillarbox.errors import BrokerError, BrokerMisconfiguredError, InvalidConsumerError, TablesMissingError
 from pillarbox.text.logs import get_logger
 from pillarbox.text.wording import counted
 
@@ -83,7 +83,8 @@ class DatabaseSource:
             self._member.heartbeat()
         except BrokerError as error:
             if isinstance(error.__cause__, TablesMissingError):
-                raise BrokerUnavailableError(error.message, fix=f"{error.how_to_fix} {_WRONG_DATABASE_FIX}") from error
+                fix = f"{error.how_to_fix} {_WRONG_DATABASE_FIX}"
+                raise BrokerMisconfiguredError(error.message, fix=fix) from error
             raise
         self._monitor = self._stack.enter_context(monitor_member(self._url, self._member))
         self._member.at_latest.clear()  # If the offsets are lost later, this consumer is not new.

@@ -74,7 +74,7 @@ class GroupMonitor:
         self._active_at = time.monotonic()
 
     def query_if_due(self, database: BrokerDatabase) -> None:
-        """Run the check or a poll, unless another thread is doing so. Raise BrokerUnavailableError."""
+        """Run the check or a poll, unless another thread is doing so. Raise a BrokerError."""
         if time.monotonic() < self.due_at or not self._running.acquire(blocking=False):
             return
         members = [member for member in self._members.copy() if member.has_joined]
