@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from pillarbox.brokers.registry import Broker
 from pillarbox.consumer import Consumer, ConsumerSettings
+from pillarbox_lab.isolated_consumer import IsolatedConsumer
 from pillarbox_lab.plans import MatrixColumn
 from pillarbox_lab.processes.child import LabConnection
 
@@ -48,7 +49,7 @@ class ConsumerConfig:
 
     def create_inbox_consumer(self) -> Consumer:
         """Return a Pillarbox consumer that has no handlers yet."""
-        return Consumer(
+        return IsolatedConsumer(
             self.name,
             database=self.database,
             broker=self.broker_or_reader,

@@ -31,6 +31,7 @@ from pillarbox_lab.demo.comparison import Environment, demo_environment
 from pillarbox_lab.demo.options import DemoOptions
 from pillarbox_lab.demo.servers import create_demo_engine
 from pillarbox_lab.demo.services import PlacedOrder, StockReservation
+from pillarbox_lab.isolated_consumer import IsolatedConsumer
 from pillarbox_lab.processes import Process
 from pillarbox_lab.sandboxes.reservations import temporary_folder
 
@@ -160,7 +161,7 @@ def running_shop(options: DemoOptions, announce: Callable[[str], None]) -> Itera
 
 def _consumers(shop: Shop, engine: Engine, effects: Effects, broker: str) -> tuple[Consumer, Consumer]:
     stock, payments = (
-        Consumer(
+        IsolatedConsumer(
             name,
             database=engine,
             broker=broker,

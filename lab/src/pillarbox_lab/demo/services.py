@@ -21,7 +21,7 @@ from pillarbox.brokers.publishing import Confirmed, Publisher
 from pillarbox.brokers.registry import make_source, open_publisher
 from pillarbox.config import Config
 from pillarbox.config.locations import BrokerWithOptions
-from pillarbox.consumer import Consumer, ConsumerSettings, Received
+from pillarbox.consumer import ConsumerSettings, Received
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event, to_message
 from pillarbox.events.ids import EventIdGenerator
@@ -31,6 +31,7 @@ from pillarbox.relay import RelaySettings
 from pillarbox.wiring.relays import create_embedded_relay
 from pillarbox_lab.demo.options import Strategy
 from pillarbox_lab.demo.servers import create_demo_engine
+from pillarbox_lab.isolated_consumer import IsolatedConsumer
 from pillarbox_lab.processes.child import LabConnection, Role, Task
 
 
@@ -155,7 +156,7 @@ def run_stock_service(task: Task, lab: LabConnection) -> None:
 
 
 def _consume_with_inbox(task: Task, lab: LabConnection, engine: Engine) -> None:
-    consumer = Consumer(
+    consumer = IsolatedConsumer(
         task["consumer"],
         database=engine,
         broker=task["broker_url"],

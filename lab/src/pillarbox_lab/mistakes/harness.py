@@ -13,13 +13,14 @@ from sqlalchemy.orm import Session
 
 from pillarbox.config import Config
 from pillarbox.config.retry import RetryPolicy
-from pillarbox.consumer import Consumer, FailurePolicy, Received
+from pillarbox.consumer import FailurePolicy, Received
 from pillarbox.db.connections.engines import sqlite_engine
 from pillarbox.db.schema import inbox_parked
 from pillarbox.relay import RelaySettings
 from pillarbox.wiring.relays import create_embedded_relay
 from pillarbox_lab.alarms import Alarm, AlarmRaised, create_plain_engine, lab_alarm, lab_notification
 from pillarbox_lab.errors import LabError
+from pillarbox_lab.isolated_consumer import IsolatedConsumer
 from pillarbox_lab.model import Model
 from pillarbox_lab.processes.child import InjectedError
 from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox
@@ -81,7 +82,7 @@ class Harness(ExitStack):
         self.start_relay(outbox_database)
         self.drain(outbox_database)
         sources, retry = [self.broker.source(_CONSUMER_NAME)], RetryPolicy(base=0.05, cap=0.1)
-        consumer = Consumer(
+        consumer = IsolatedConsumer(
             _CONSUMER_NAME,
             database=self.consumer_engine,
             broker=self.broker.url,

@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 from pillarbox.config import Config
 from pillarbox.config.models import WebhookConfig
 from pillarbox.config.retry import RetryPolicy
-from pillarbox.consumer import Consumer, ConsumerSettings, FailurePolicy
+from pillarbox.consumer import ConsumerSettings, FailurePolicy
 from pillarbox.db.connections.engines import Timeouts, relay_engine, sqlite_engine
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination
@@ -32,6 +32,7 @@ from pillarbox.relay import RelaySettings
 from pillarbox.text.logs import get_logger
 from pillarbox.wiring.relays import create_embedded_relay
 from pillarbox_lab.alarms import lab_alarm
+from pillarbox_lab.isolated_consumer import IsolatedConsumer
 from pillarbox_lab.processes.child import LabConnection, Role, Task
 from pillarbox_lab.soak.broker import SoakBroker
 from pillarbox_lab.soak.handlers import HANDLER_RETRY, NumberedAlarm, make_atomic_handler, make_non_atomic_handler
@@ -159,7 +160,7 @@ def run_consumer(task: Task, lab: LabConnection) -> None:
         resolve_name(task["receiver"])(task, lab)
         return
     name = task["consumer"]
-    instance = Consumer(
+    instance = IsolatedConsumer(
         name,
         database=task["consumers_url"],
         broker=task["broker_url"],
