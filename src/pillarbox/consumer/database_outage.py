@@ -7,6 +7,7 @@ from math import inf
 
 from pillarbox.config import retry
 from pillarbox.consumer.handling.failure_handling import format_reason
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.outages import OutageTracker
 from pillarbox.text.logs import get_logger
 
@@ -16,6 +17,8 @@ class DatabaseOutage:
 
     Attributes:
         last_failure_at: The monotonic time of the latest failure, even if that outage has ended.
+        last_unavailable_at: The same, but without lock conflicts. They show that the database is busy, not that it is
+            unavailable, and a handler may hold the lock itself.
     """
 
     def __init__(self, consumer: str, monotonic: Callable[[], float], rng: Callable[[], float]) -> None:
@@ -25,7 +28,7 @@ class DatabaseOutage:
         self._monotonic = monotonic
         self._rng = rng
         self._failures = 0
-        self._started_at = self.last_failure_at = -inf
+        self._started_at = self.last_failure_at = self.last_unavailable_at = -inf
 
     @property
     def reason(self) -> str:
@@ -40,6 +43,8 @@ class DatabaseOutage:
     def record_failure(self, error: BaseException) -> float:
         """Record a failure, and return the seconds to wait before the next try."""
         self.last_failure_at = self._monotonic()
+        if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
+            self.last_unavailable_at = self.last_failure_at
         if not self._failures:
             self._started_at = self.last_failure_at
         self._failures += 1

@@ -101,3 +101,48 @@ def test_a_consumer_reconnects_when_the_server_goes_silent(
     project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
     project.settings["DATABASES"]["default"]["OPTIONS"] |= options
     run_script(project, f"import sys; sys.path.append({str(ROOT)!r})" + SURVIVE_A_SILENT_SERVER)
+
+
+PRINT_WRITE_LOCKS = """
+import sqlite3
+from contextlib import closing
+from django.db import connection, transaction
+from sqlalchemy.exc import OperationalError
+from pillarbox.frameworks.django.consumer import _DjangoConnection
+from pillarbox.frameworks.django.transactions import atomic_engine
+
+def connect():
+    return closing(sqlite3.connect(connection.settings_dict["NAME"], timeout=0))
+
+def is_locked(_connection=None):
+    with connect() as other:
+        try:
+            other.execute("BEGIN IMMEDIATE")
+        except sqlite3.OperationalError:
+            return True
+    return False
+
+inbox = _DjangoConnection(atomic_engine("default"))
+with connect() as writer:
+    writer.execute("BEGIN IMMEDIATE")
+    inbox.check()
+    try:
+        inbox.write(is_locked)
+    except OperationalError as error:
+        print(error.orig)
+in_read, in_write, session = inbox.read(is_locked), inbox.write(is_locked), inbox.begin()
+in_handler = is_locked(session.connection())
+inbox.end(session)
+with transaction.atomic():
+    print(f"{in_read=} {in_write=} {in_handler=} in_project={is_locked()}")
+"""
+
+
+def test_a_consumer_takes_the_sqlite_write_lock_at_begin_with_djangos_default_options(
+    sqlite_url: str, tmp_path: Path
+) -> None:
+    install(sqlite_url, ["inbox"])
+    project = Project(tmp_path, sqlite_url)
+    project.settings["DATABASES"]["default"]["OPTIONS"]["timeout"] = 0.05
+    output = run_script(project, PRINT_WRITE_LOCKS)
+    assert "database is locked\nin_read=False in_write=True in_handler=True in_project=False" in output

@@ -183,10 +183,10 @@ class ParkingWorker:
         return plan
 
     def _choose_failure(self, write: Write) -> Failure | None:
-        """Return the failure to store. It counts no attempt if any connection has failed since the handler started."""
+        """Return the failure to store. It counts no attempt if the database was unavailable after the handler started."""
         if not isinstance(step := write.step, Park):
             return None
-        saw_outage = self._outage.last_failure_at >= write.jobs[0].started_at
+        saw_outage = self._outage.last_unavailable_at >= write.jobs[0].started_at
         failure = step.during_outage if saw_outage and step.during_outage else step.failure
         return failure._replace(missing_handler=None) if failure and write.problem else failure
 

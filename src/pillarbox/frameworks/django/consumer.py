@@ -28,6 +28,7 @@ from pillarbox.consumer.handling.handlers import Handler, HandlerArgument
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.consumer.start_position import StartAt
+from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.db.connections.network_timeouts import timeout_arguments
 from pillarbox.errors import (
     HandlerEndedTransactionError,
@@ -101,7 +102,9 @@ class _DjangoConnection(InboxConnection):
 
     def _open(self) -> Connection:
         self._use_own_settings()
-        return super()._open()
+        # By default, Django does not take SQLite's write lock at BEGIN. A transaction that reads and then writes would
+        # fail with "database is locked", without waiting, whenever another connection writes at the same time.
+        return super()._open().execution_options(**{BEGIN_OPTION: "IMMEDIATE"})
 
     def _use_own_settings(self) -> None:
         """Make this thread reconnect with timeouts. Other threads keep the project's settings.

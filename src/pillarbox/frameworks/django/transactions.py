@@ -20,6 +20,7 @@ from sqlalchemy.dialects.sqlite import DATETIME
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.db.application.borrowing import BorrowingMixin, create_borrowing_engine
+from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.errors import EngineMismatchError, NoTransactionError, SessionClosedError, TransactionAbortedError
 from pillarbox.frameworks.django import conf
 from pillarbox.frameworks.django.engines import url_of
@@ -108,7 +109,10 @@ class _AtomicMixin(BorrowingMixin):
 
     def do_begin(self, pooled_connection: Any) -> None:
         block, outermost = transaction.atomic(self.alias), not connections[self.alias].in_atomic_block
-        with _unwrap_driver_errors():
+        with (
+            _unwrap_driver_errors(),
+            _use_begin_mode(connections[self.alias], pooled_connection.info.get(BEGIN_OPTION)),
+        ):
             block.__enter__()
         pooled_connection.info[_BLOCK_KEY] = block, outermost
 
@@ -119,6 +123,20 @@ class _AtomicMixin(BorrowingMixin):
     def do_rollback(self, pooled_connection: Any) -> None:
         with _unwrap_driver_errors():
             _exit_atomic(pooled_connection.info, Exception)
+
+
+@contextmanager
+def _use_begin_mode(db: Any, mode: str | None) -> Iterator[None]:
+    """Make Django begin a SQLite transaction in this mode, such as "IMMEDIATE". None keeps the project's mode."""
+    if mode is None:
+        yield
+        return
+    # Django has no option for a single transaction, and `transaction_mode` does not exist before Django 5.1.
+    db._start_transaction_under_autocommit = lambda: db.cursor().execute(f"BEGIN {mode}")
+    try:
+        yield
+    finally:
+        del db._start_transaction_under_autocommit
 
 
 def _exit_atomic(info: dict[str, Any], failure: type[Exception] | None) -> None:
@@ -170,6 +188,12 @@ def _get_or_create_engine(alias: str, url: URL, mixin: type[BorrowingMixin]) -> 
         return db.connection
 
     engine = create_borrowing_engine(dialect, url, connect)
+
+    if base.name == "sqlite":
+
+        @event.listens_for(engine, "begin")
+        def pass_begin_mode_to_dialect(connection: Connection) -> None:
+            connection.info[BEGIN_OPTION] = connection.get_execution_options().get(BEGIN_OPTION)
 
     @event.listens_for(engine, "invalidate")
     def exit_atomic_on_invalidate(_driver: object, record: Any, _error: object) -> None:
