@@ -39,7 +39,7 @@ def test_run_loses_events_without_an_outbox_but_not_with_one(cli: Cli) -> None:
     assert [str(cell.key) for cell in run.cells] == ["W2-S2", "W2-S5"]
 
 
-@pytest.mark.matrix("once")
+@pytest.mark.long
 def test_run_ignores_the_configuration_file_and_the_environment(cli: Cli) -> None:
     (cli.folder / "pillarbox.toml").write_text("not TOML", encoding="utf-8")
     arguments = ("lab", "run", "--window", "W4", "--strategy", "C2", "--rounds", "1")

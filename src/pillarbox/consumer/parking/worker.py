@@ -183,7 +183,7 @@ class ParkingWorker:
         return plan
 
     def _choose_failure(self, write: Write) -> Failure | None:
-        """Return the failure to store. It counts no attempt if the database was unavailable after the handler started."""
+        """Return the failure to store. It counts no attempt if an outage occurred after the handler started."""
         if not isinstance(step := write.step, Park):
             return None
         saw_outage = self._outage.last_unavailable_at >= write.jobs[0].started_at
