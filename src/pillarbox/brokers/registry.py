@@ -192,7 +192,7 @@ def load_component(url: str, component: Component) -> Callable[..., Any]:
 
 def importing(framework: str) -> AbstractContextManager[None]:
     """Wrap the imports of a framework integration, to raise MissingDependencyError if the framework is missing."""
-    return explain_missing_module(framework, f"pillarbox.{framework}", f"pillarbox[{framework}]")
+    return explain_missing_module(framework, f"pillarbox.frameworks.{framework}", f"pillarbox[{framework}]")
 
 
 @contextmanager

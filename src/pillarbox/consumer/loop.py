@@ -23,6 +23,8 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Final, Protocol
 
+from sqlalchemy.exc import DBAPIError
+
 from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage, Source
 from pillarbox.consumer.database_outage import DatabaseOutage
@@ -42,6 +44,7 @@ from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, buffer_
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.consumer.workers import Workers
 from pillarbox.db.connections.engines import is_in_memory
+from pillarbox.db.errors import translate_error
 from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.errors import BrokerError
 from pillarbox.inbox.claims import Claimant
@@ -305,7 +308,11 @@ class ConsumerLoop:
     def is_idle(self) -> bool:
         """Return whether no fetched or parked event is due. This is safe to call from any thread."""
         has_work = partial(InboxConnection.read, work=self._claimer.has_work)
-        return self._queue.is_empty and not self._workers.with_independent_connection(has_work) and self._queue.is_empty
+        queue, workers = self._queue, self._workers
+        try:
+            return queue.is_empty and not workers.with_independent_connection(has_work) and queue.is_empty
+        except DBAPIError as error:
+            raise translate_error(error, workers.engine.url) from error
 
     def state(self) -> LoopState:
         """Return a snapshot for health checks. This is safe to call from any thread."""

@@ -43,7 +43,6 @@ from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.errors import (
     BrokerUnavailableError,
-    DatabaseUnavailableError,
     InvalidConsumerError,
     InvalidHandlerError,
     PillarboxError,
@@ -272,18 +271,15 @@ class ConsumerRuntime:
 
         Raises:
             BrokerUnavailableError: The broker did not report the consumer's lag (PB-005).
-            DatabaseUnavailableError: The parked events cannot be read (PB-004).
+            DatabaseError: The parked events cannot be read.
         """
         if not isinstance(self._broker, str):
             raise InvalidConsumerError(
                 f"The consumer {self.name!r} cannot tell when its broker is empty.", fix="Give it a broker URL."
             )
         loop = self._loop
-        try:
-            # Events move from the broker to the consumer, so the consumer is checked again after the broker.
-            return loop is not None and loop.is_idle() and not self._read_lag(self._broker) and loop.is_idle()
-        except DBAPIError as error:
-            raise DatabaseUnavailableError(describe_database_error(error)) from error
+        # Events move from the broker to the consumer, so the consumer is checked again after the broker.
+        return loop is not None and loop.is_idle() and not self._read_lag(self._broker) and loop.is_idle()
 
     def _read_lag(self, url: str) -> int:
         url = bind(url, self.database_for_broker, self._broker_options.get("table_prefix", ""))

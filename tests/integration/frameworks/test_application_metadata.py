@@ -40,7 +40,7 @@ def test_create_all_builds_an_outbox_that_survives_emptying_and_drop_all_removes
     metadata.create_all(engine)
     with engine.begin() as connection:
         emptied = {table.name for table in metadata.sorted_tables if connection.execute(table.delete()).rowcount}
-    assert emptied == {f"{prefix}outbox_{name}" for name in ("event", "receipt", "stats", "incident")}
+    assert emptied == {f"{prefix}outbox_{name}" for name in ("event", "receipt", "stats", "state")}
     assert can_publish(engine, prefix)
     metadata.drop_all(engine)
     assert inspect(engine).get_table_names() + inspect(engine).get_view_names() == []

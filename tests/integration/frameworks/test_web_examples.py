@@ -91,6 +91,6 @@ def test_the_core_imports_no_framework_and_an_integration_names_the_missing_one(
         from pillarbox import *
         for name in ("django", "litestar"):
             with pytest.raises(PillarboxError, match=f"PB-003.*pip install .*{name}"):
-                importlib.import_module(f"pillarbox.{name}")
+                importlib.import_module(f"pillarbox.frameworks.{name}")
     """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

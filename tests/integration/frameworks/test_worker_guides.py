@@ -60,8 +60,8 @@ def test_a_relay_sends_through_the_publisher_in_a_guide(framework, postgres_url,
 
 @pytest.mark.parametrize("framework", COMMANDS)
 def test_an_integration_without_its_framework_suggests_the_install_command(framework, monkeypatch):
-    for name in [name for name in sys.modules if name.startswith(f"pillarbox.{framework}")]:
+    for name in [name for name in sys.modules if name.startswith(f"pillarbox.frameworks.{framework}")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, framework, None)
     with pytest.raises(MissingDependencyError, match=rf"PB-003.*pip install 'pillarbox\[{framework}\]'"):
-        importlib.import_module(f"pillarbox.{framework}")
+        importlib.import_module(f"pillarbox.frameworks.{framework}")

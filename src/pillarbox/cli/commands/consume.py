@@ -51,7 +51,7 @@ def consume(
     timeout: Timeout = None,
     interval: Interval = None,
 ) -> None:
-    """Run a consumer, which calls your handlers and skips duplicates.
+    """Run a consumer, which calls your handlers.
 
     The database, broker, sources and shutdown timeout are arguments of the Consumer in your code. On SIGTERM or Ctrl-C,
     the consumer finishes the running handlers, acknowledges the processed events and exits.
