@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 import httpx
 import pika
 import pytest
+from sqlalchemy import Connection
 
 from pillarbox import Consumer, ConsumerSettings, Received, relay_for
 from pillarbox.consumer import monitoring
@@ -77,7 +78,7 @@ def test_not_ready_while_kafka_is_unavailable(sqlite_url: str, proxied_kafka: Ka
 
 
 @pytest.mark.parametrize("handler_timeout", [None, 0.1])
-def test_hanging_handler_shows_as_lag_and_fails_the_liveness_check_only_after_its_timeout(
+def test_hanging_transaction_shows_as_lag_and_fails_the_liveness_check_only_after_its_timeout(
     sqlite_url: str, handler_timeout: float | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop, proceed = Shop.create(sqlite_url, f"database+sqlite:///{tmp_path / 'log.db'}"), threading.Event()
@@ -94,7 +95,7 @@ def test_hanging_handler_shows_as_lag_and_fails_the_liveness_check_only_after_it
     )
 
     @consumer.on("order.created")
-    def reserve(event: Received) -> None:
+    def reserve(event: Received, connection: Connection) -> None:
         entered.set()
         proceed.wait(60)
 

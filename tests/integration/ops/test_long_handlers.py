@@ -41,6 +41,12 @@ class Exporter:
         with self.engine.begin() as connection:
             return str(self.app.add(connection, Event({}, type=event_type), to="jobs").id)
 
+    def read_transaction_seconds(self) -> float:
+        """Return for how long a handler has run in a transaction, according to the heartbeat."""
+        with self.engine.connect() as connection:
+            handlers = [beat.report.time_limited for beat in heartbeats.read(connection)]
+        return max((handler.seconds for handler in handlers if handler), default=0.0)
+
     def read_findings(self, after_seconds: float = 0.0) -> list[Finding]:
         """Return the findings about consumers, once a heartbeat shows a handler that has run for this long."""
 
@@ -69,7 +75,9 @@ def test_a_long_handler_is_neither_stuck_nor_lag_and_does_not_hide_a_stuck_trans
     exporter.add("export")
     assert exporter.read_findings(after_seconds=2 * GRACE_SECONDS) == []
     event_id = exporter.add("update")
-    (finding,) = wait_until(exporter.read_findings, 60, interval=0.2)
+    # The event is older than its handler's run, so it counts as lag slightly before the handler counts as stuck.
+    wait_until(lambda: exporter.read_transaction_seconds() > GRACE_SECONDS, 60, interval=0.2)
+    (finding,) = exporter.read_findings()
     assert finding.cause == "handler-stuck"
     assert event_id in finding.evidence[0]
 
