@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.errors import DatabaseBusyError
 from pillarbox.relay.sql.store import PollingStore
-from pillarbox.relay.store import Delivery, Settlement, SettleResult, Span
+from pillarbox.relay.store import Delivery, PendingWork, Settlement, SettleResult, Span
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, park
 from pillarbox_lab.conformance.store_harness import event as message
 from tests.servers import DATABASES
@@ -171,7 +171,7 @@ def test_other_store_methods_survive_a_lost_connection_at_any_statement(outbox: 
         "renew": (lambda: list(store.renew(60.0, relay.leases[:2])), []),
         "members": (lambda: list(store.members().relays), ["a"]),
         "read": (lambda: len(relay.read()), 4),
-        "has_work": (lambda: store.has_work(spans), (True, False, False, 1)),
+        "has_work": (lambda: store.has_work(spans), PendingWork(ready=True, due=False, drain=False, relays=1)),
         "open_transactions": (lambda: store.open_transactions() is not None, True),
         "find_stragglers": (lambda: list(store.find_stragglers(spans)), []),
         "holds": (lambda: list(store.holds(range(16), drain_only=False)), []),

@@ -79,7 +79,8 @@ def test_relay_without_a_partition_exits_when_the_whole_outbox_is_empty(
     thread.start()
     wait_until(
         lambda: (
-            last._rebalancer.fair_share == 0 and harness.scalar("SELECT COUNT(*) FROM outbox_relay") == PARTITIONS + 1
+            last._loop._rebalancer.fair_share == 0
+            and harness.scalar("SELECT COUNT(*) FROM outbox_relay") == PARTITIONS + 1
         )
     )
     thread.join(1.5)
