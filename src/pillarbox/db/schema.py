@@ -533,7 +533,9 @@ inbox_parked = Table(
     Column("headers", _LONG_TEXT, nullable=False),  # All headers of the message, as JSON.
     Column("payload", _BLOB, nullable=False),
     UniqueConstraint("event_id", "consumer", name="inbox_parked_event"),
-    Index("inbox_parked_state", "state", "consumer", "parked_at", "size"),
+    # Every row matches the condition, but only a query that names states can use the index. PostgreSQL would otherwise
+    # scan all of it to find one event, with a plan that was cached while the table was empty.
+    Index("inbox_parked_state", "state", "consumer", "parked_at", "size", postgresql_where=text("state <> ''")),
     **_INNODB,
 )
 

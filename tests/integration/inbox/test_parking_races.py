@@ -12,6 +12,7 @@ import pytest
 from sqlalchemy import Connection, Engine, event, select, text, update
 
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.schema import inbox_hold, inbox_parked
 from pillarbox.events.message import ORDERED
 from pillarbox.inbox import parking
@@ -204,3 +205,22 @@ def test_replayed_events_that_had_no_handler_run_one_after_the_other_unless_they
             releases = [Release(hold.key_hash, [hold.events[0].event_id]) for hold in holds]
             inbox.write(partial(claimant.release, releases=releases))
     assert rounds == [{"c", "unordered"}, {"a"}, {"b"}]
+
+
+@pytest.mark.parametrize("database", ["postgres"], indirect=True)
+def test_parking_does_not_read_all_parked_events_with_a_plan_for_an_empty_table(database: Engine) -> None:
+    """The table is usually empty. After a vacuum, the server plans a prepared statement again for that state."""
+    consumer, count = Key(database).consumer, 200
+    with database.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        connection.execute(text("VACUUM FULL ANALYZE inbox_parked"))
+    with database.connect() as connection:
+        connection.connection.driver_connection.prepare_threshold = 0
+        POSTGRES.prefer_indexes(connection)
+        connection.execute(text("SET LOCAL plan_cache_mode = force_generic_plan"))
+        for number in range(count):
+            parking.park(connection, consumer, [NewEvent(KEY + number, f"e-{number}", "orders", "", "k", {}, b"")])
+        sql = "SELECT pg_stat_get_xact_tuples_returned('inbox_parked_state'::regclass)"
+        assert connection.scalar(text(sql)) == 0
+        parking.read_usage(connection, consumer)
+        assert connection.scalar(text(sql)) >= count, "counting must still use the index"
+        connection.invalidate()
