@@ -1,5 +1,6 @@
 """Applies `docstrings.py` to the public API when mkdocstrings loads it. `zensical.toml` names this file."""
 
+import re
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
@@ -16,8 +17,9 @@ class MarkdownDocstrings(griffe.Extension):
     """Adds code fences and links to the docstrings of everything that has an entry in `docs/reference/api/`."""
 
     def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
-        names = sorted(page.stem for page in (ROOT / "docs" / "reference" / "api").glob("*.md"))
-        modules = [pkg, *(pkg[name] for name in names if name != pkg.name)]
+        pages = [page.read_text(encoding="utf-8") for page in (ROOT / "docs" / "reference" / "api").glob("*.md")]
+        names = sorted(name for page in pages for name in re.findall(r"^::: pillarbox\.(\S+)", page, re.MULTILINE))
+        modules = [pkg, *(pkg[name] for name in names)]
         public = {path: member for module in modules for path, member in _walk(module.path, module)}
         converted = set()  # Exported and inherited members can have several paths, but have only one docstring.
         for path, member in public.items():
