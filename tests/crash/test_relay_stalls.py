@@ -99,10 +99,10 @@ def test_relay_that_resumes_after_its_lease_expired_is_fenced_and_rejoins(
     assert [report["dead"] for report in reports] == [0, 0, 0]
     # The other relays release a share as soon as they see "a" again, which can be before "a" has looked up the owners.
     lines = re.findall(r"partitions ([\d, ]+) no longer have an owner", a.err)
-    released = {int(number) for line in lines for number in line.split(", ")}
-    assert _logged_losses(a.err) == {
-        number: (before[number], before[number] + 1) for number in before.keys() - released
-    }
+    # Two threads of "a" can each look them up, so a partition may be logged first with an owner and then without one.
+    losses = _logged_losses(a.err)
+    released = {int(number) for line in lines for number in line.split(", ")} - losses.keys()
+    assert losses == {number: (before[number], before[number] + 1) for number in before.keys() - released}
     assert _settled_by_a_stale_owner(harness, before, taken_over[1]) == []
 
 
