@@ -62,6 +62,7 @@ PARTS = {
     "debezium": Part(["integration/cdc/debezium/"], workers=1),
     "lab": Part(["integration/lab/"], workers=1),
     "lab-matrix": Part(["integration/lab/test_real_servers.py"], workers=1),
+    "deploy": Part(["deploy/"], workers=1),
     "bench": Part(["test_bench.py"], workers=1),
     "soak": Part(["crash/test_soak.py"], workers=1),
     **{

@@ -43,6 +43,7 @@ jobs:
           - debezium
           - lab
           - lab-matrix
+          - deploy
           - bench
           - soak
           - soak-mysql-database

@@ -1,0 +1,1 @@
+"""The files that we ship for deployments, with the programs that read them."""
