@@ -1,4 +1,4 @@
-"""The tasks that need their own environments: `make test-matrix` and `make dist`."""
+"""The tasks that need their own environments: `make test-matrix`, `make dist` and a part of `make long`."""
 
 import shutil
 import sys
@@ -40,6 +40,16 @@ def lowest(session: nox.Session) -> None:
         "--ignore=tests/integration/frameworks/test_faststream.py",
         "--ignore=tests/unit/consumer/test_lazy_annotations.py",
     )
+
+
+@nox.session(python="3.14", default=False)
+def django(session: nox.Session) -> None:
+    """Run every test of the Django integration on Django 6, which needs Python 3.12 or newer. Needs the servers."""
+    install_project(session, "requirements/dev.txt")
+    session.run("python", "-c", "import django.tasks; print('Django', django.__version__)")
+    keywords = "django or test_guides or test_webhook_guide or test_the_integrations_accept or test_lazy_annotations"
+    arguments = ["-n", "4", "--dist", "worksteal", "-m", "not fault", "-k", keywords, *session.posargs]
+    session.run("pytest", *arguments, env={"PYTHONDONTWRITEBYTECODE": None})
 
 
 @nox.session(default=False, venv_backend="uv")

@@ -15,8 +15,9 @@ import pymysql
 from services.apt import Package
 from services.cache import kept
 from services.layout import Layout, user_for
-from services.mysql_builds import Binaries, Build, DebianBuild, JarBuild
+from services.mysql_builds import Binaries, Build, CondaBuild, DebianBuild, JarBuild
 from services.process import Process, run
+from services.versions import get_version
 
 # An init file needs one statement per line. With --skip-name-resolve, a TCP client does not match `localhost`.
 INIT_SQL = """\
@@ -135,7 +136,7 @@ class MySQL:
                 # Without auto.cnf, each copy generates its own server UUID.
                 shutil.copytree(data, folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("auto.cnf"))
 
-            build_time = int(binaries.base.stat().st_mtime)  # A newer build of the server needs a new template.
+            build_time = binaries.base.stat().st_mtime_ns  # Each build of the server needs its own template.
             template = kept(self.layout.cache / f"{self.name}-empty-data-{build_time}", make_template)
             shutil.copytree(template, data, dirs_exist_ok=True)
             if owner is not None:
@@ -168,9 +169,10 @@ def _script(share: Path, table: str) -> str:
     return ""
 
 
-def mysql9(layout: Layout) -> MySQL:
-    """MySQL 9 from Debian sid. Sid is a rolling suite, so tests must not expect an exact version."""
-    build = DebianBuild("sid", "mysql-server-core")
+def mysql(layout: Layout) -> MySQL:
+    """MySQL 9 from Debian sid, or the selected version. Sid is a rolling suite, so its exact version changes."""
+    version = get_version("mysql")
+    build = DebianBuild("sid", "mysql-server-core") if version == "9" else CondaBuild(version)
     return MySQL(layout, "mysql", "PILLARBOX_TEST_MYSQL", build, 10, options=[*GTID, "--mysqlx=OFF"])
 
 
@@ -186,8 +188,8 @@ def mysql57(layout: Layout) -> MySQL:
 
 
 def mariadb(layout: Layout) -> MySQL:
-    """MariaDB 10.11 of Debian 12: SKIP LOCKED, INSERT ... RETURNING, no @@transaction_isolation."""
-    build = DebianBuild("bookworm", "mariadb-server-core")
+    """MariaDB 10.11 of Debian 12, or 11.8 of Debian 13 if it is selected: SKIP LOCKED, INSERT ... RETURNING."""
+    build = DebianBuild({"10.11": "bookworm", "11.8": "trixie"}[get_version("mariadb")], "mariadb-server-core")
     return MySQL(layout, "mariadb", "PILLARBOX_TEST_MARIADB", build, 12, mariadb=True)
 
 

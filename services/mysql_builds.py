@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from services import apt, maven
+from services import apt, conda, maven
 from services.apt import Package
 from services.cache import kept
 from services.layout import Layout
@@ -30,6 +30,10 @@ class Binaries:
 
     def __post_init__(self) -> None:
         assert self.share.is_dir(), self.share
+
+    @property
+    def plugins(self) -> Path:
+        return _first_existing(self.base / "lib/mysql/plugin", self.base / "lib/plugin")
 
 
 class Build(Protocol):
@@ -56,6 +60,18 @@ class DebianBuild:
         server = _first_existing(root / "usr/sbin/mariadbd", root / "usr/sbin/mysqld")
         share = _first_existing(root / "usr/share/mariadb", root / "usr/share/mysql")
         return Binaries([str(loader), "--library-path", path, str(server)], root / "usr", share)
+
+
+@dataclass(frozen=True, slots=True)
+class CondaBuild:
+    """A release series of MySQL, such as "8.4", from conda-forge."""
+
+    version: str
+    needs: Sequence[Package] = ()
+
+    def fetch(self, layout: Layout) -> Binaries:
+        root = conda.unpack(layout, f"mysql-server={self.version}", f"mysql-server-{self.version}")
+        return Binaries([str(root / "bin/mysqld")], root, root / "share/mysql")
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""PostgreSQL 15 from Debian 12. The user `pillarbox` needs no password."""
+"""PostgreSQL 15 from Debian 12, or another version from conda-forge. The user `pillarbox` needs no password."""
 
 import shutil
 import signal
@@ -12,8 +12,8 @@ from services import conda
 from services.apt import Package
 from services.layout import Layout, user_for
 from services.process import Process, run
+from services.versions import get_version
 
-BINARIES = Path("/usr/lib/postgresql/15/bin")
 PORT_OFFSET = 20
 OPTIONS = {
     "listen_addresses": "127.0.0.1",
@@ -24,9 +24,12 @@ OPTIONS = {
 }
 
 
-def binaries(layout: Layout, version: int) -> Path:
-    """Return the folder of a major version's programs. Versions other than Debian's come from conda-forge."""
-    return BINARIES if version == 15 else conda.unpack(layout, f"postgresql={version}", f"postgresql-{version}") / "bin"
+def binaries(layout: Layout, version: int | None = None) -> Path:
+    """Return the folder of a major version's programs. The default is the selected version."""
+    version = version or int(get_version("postgres"))
+    if version == 15:
+        return Path("/usr/lib/postgresql/15/bin")
+    return conda.unpack(layout, f"postgresql={version}", f"postgresql-{version}") / "bin"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +64,7 @@ class Postgres:
             (data / "postmaster.pid").unlink(missing_ok=True)
             options = [f"--{name}={value}" for name, value in OPTIONS.items()]
             command: list[str | Path] = [
-                BINARIES / "postgres",
+                binaries(self.layout) / "postgres",
                 "-D",
                 data,
                 "-p",
@@ -86,7 +89,7 @@ class Postgres:
             data = self.layout.path("data", self.name, owner=owner)
             # --no-sync only skips flushing the empty folder.
             flags = ["-A", "trust", "-U", "pillarbox", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"]
-            run([BINARIES / "initdb", "-D", data, *flags], self.process.log, seconds=120, user=owner)
+            run([binaries(self.layout) / "initdb", "-D", data, *flags], self.process.log, seconds=120, user=owner)
             made.touch()
         return self.layout.folder / "data" / self.name
 

@@ -7,7 +7,7 @@ from services.kafka import Kafka
 from services.layout import Layout
 from services.mosquitto import Mosquitto
 from services.moto import Moto
-from services.mysql import mariadb, mariadb102, mysql9, mysql57
+from services.mysql import mariadb, mariadb102, mysql, mysql57
 from services.mysqldb import MySQLdb
 from services.nats import Nats
 from services.pgbouncer import PgBouncer
@@ -29,7 +29,7 @@ def servers(layout: Layout) -> list[Server]:
         RabbitMQ(layout),
         RabbitMQ4(layout),
         ElasticMQ(layout),
-        mysql9(layout),
+        mysql(layout),
         mysql57(layout),
         mariadb(layout),
         mariadb102(layout),

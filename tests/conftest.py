@@ -11,7 +11,14 @@ import pytest
 
 from tests.paths import python_path
 
-pytest_plugins = ["tests.kafka_fixtures", "tests.long", "tests.matrix", "tests.services_fixtures", "tests.tiers"]
+pytest_plugins = [
+    "tests.kafka_fixtures",
+    "tests.long",
+    "tests.matrix",
+    "tests.server_versions",
+    "tests.services_fixtures",
+    "tests.tiers",
+]
 
 # By default, Hypothesis fails a test whose examples are slow. That depends on how busy the machine is.
 hypothesis.settings.register_profile("untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])

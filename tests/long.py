@@ -31,12 +31,31 @@ class Part:
     workers: int = 2
 
 
+@dataclass(frozen=True, slots=True)
+class VersionPart:
+    """The tests that use a server, on another version of it. Of the long tests, only ``SERVER_SETUPS`` run."""
+
+    server: str
+
+
+@dataclass(frozen=True, slots=True)
+class NoxPart:
+    """A session of ``noxfile.py``, for tests that need another Python environment."""
+
+    session: str
+
+
+SERVER_SETUPS = [
+    f"tests/integration/{name}.py"
+    for name in ("cdc/test_failover", "cdc/test_mysql_filters", "cdc/test_servers", "relay/test_clusters")
+]
+
 SOAK_PAIRS = [
     *("mysql-database", "mysql-kafka"),
     *("postgres-database", "postgres-rabbitmq", "postgres-redis", "postgres-sqs", "postgres-webhooks"),
 ]
 CDC_ROUNDS = "integration/cdc/test_order.py::test_500_rounds_with_processes_that_are_killed_and_stopped"
-PARTS = {
+PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "other": Part([""]),
     "conformance": Part(["conformance/"]),
     "storage": Part([f"integration/{name}/" for name in ("db", "inbox", "ops", "outbox", "retention")]),
@@ -44,6 +63,11 @@ PARTS = {
     "relay": Part(["integration/relay/"]),
     "consumer": Part(["integration/consumer/"]),
     "frameworks": Part(["integration/frameworks/", "integration/test_other_versions.py"]),
+    "django-6": NoxPart("django"),
+    "postgres-18": VersionPart("postgres=18"),
+    "mysql-8.0": VersionPart("mysql=8.0"),
+    "mysql-8.4": VersionPart("mysql=8.4"),
+    "mariadb-11.8": VersionPart("mariadb=11.8"),
     "dashboard": Part(["integration/dashboard/", "integration/doctor/"]),
     "acceptance": Part(["acceptance/"]),
     "incidents": Part(["acceptance/test_incidents.py", "acceptance/test_consumer_incidents.py"]),
@@ -83,7 +107,8 @@ class Result:
 
 def find_part(test_id: str) -> str:
     """Return the name of the part that a test belongs to."""
-    owners = {f"tests/{prefix}": name for name, part in PARTS.items() for prefix in part.prefixes}
+    parts = {name: part for name, part in PARTS.items() if isinstance(part, Part)}
+    owners = {f"tests/{prefix}": name for name, part in parts.items() for prefix in part.prefixes}
     return owners[max(filter(test_id.startswith, owners), key=len)]
 
 
@@ -98,13 +123,22 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def run_pytest(*arguments: str) -> int:
-    return subprocess.call([sys.executable, "-m", "pytest", "--durations=10", "--reduce-matrix", *arguments], cwd=ROOT)
+    return subprocess.call([sys.executable, "-m", "pytest", "--durations=10", *arguments], cwd=ROOT)
 
 
 def run_part(name: str) -> bool:
     """Return whether a part has tests and all of them pass. Tests that break a shared server run alone, at the end."""
     part = PARTS[name]
-    selection = [f"--part={name}", *sorted({f"tests/{prefix.partition('::')[0]}" for prefix in part.prefixes})]
+    if isinstance(part, NoxPart):
+        return subprocess.call([sys.executable, "-m", "nox", "--session", part.session], cwd=ROOT) == 0
+    if isinstance(part, VersionPart):
+        options = [f"--server={part.server}", "-n", "4", "--dist", "worksteal"]
+        return {run_pytest(*options), run_pytest(*options, "-m", "long", *SERVER_SETUPS)} == {pytest.ExitCode.OK}
+    selection = [
+        "--reduce-matrix",
+        f"--part={name}",
+        *sorted({f"tests/{prefix.partition('::')[0]}" for prefix in part.prefixes}),
+    ]
     workers = ["-n", str(part.workers), "--dist", "worksteal"] if part.workers > 1 else []
     statuses = {
         run_pytest("-m", "long and not fault", *workers, *selection),
@@ -164,7 +198,7 @@ def main(arguments: list[str]) -> int:
     if options.pytest:
         if options.parts:
             parser.error("Give either parts or arguments for pytest. To select one part in pytest, use --part=NAME.")
-        return run_pytest("-m", "long", *options.pytest)
+        return run_pytest("--reduce-matrix", "-m", "long", *options.pytest)
     names = options.parts or list(PARTS)
     passed = options.list or run_parts(names)
     print_results(names)

@@ -17,9 +17,9 @@ from sqlalchemy import make_url
 from pillarbox_lab.ports import free_port
 from services import apt
 from services.layout import Layout, user_for
-from services.mysql import mariadb, mysql9
+from services.mysql import mariadb, mysql
 from services.mysql_builds import Binaries, DebianBuild
-from tests.own_mysql import OwnMySQL, own_mysql
+from tests.own_mysql import RESET_BINARY_LOGS, OwnMySQL, own_mysql
 from tests.waiting import wait_until
 
 # Galera's state snapshot transfer as a local copy, which needs neither rsync nor the client programs.
@@ -30,7 +30,8 @@ shared=$(dirname "$0")
 if [[ $* == *donor* ]]; then
     echo "flush tables"
     wait_for tables_flushed
-    cp -a ib* mysql "$(cat "$shared/joiner")"
+    shopt -s nullglob
+    cp -a ib* undo* mysql "$(cat "$shared/joiner")"
     mv tables_flushed "$shared/position"
     printf 'continue\ndone %s\n' "$(cat "$shared/position")"
 else
@@ -61,7 +62,9 @@ def galera(*more_options: str) -> Iterator[list[OwnMySQL]]:
         script.chmod(0o755)
         if (owner := user_for("nobody")) is not None:
             shutil.chown(script.parent, owner)
-        build = _BuildWithPath("bookworm", "mariadb-server-core", path=f"{script.parent}:{os.defpath}")
+        plain = mariadb(Layout.of_checkout()).build
+        assert isinstance(plain, DebianBuild)
+        build = _BuildWithPath(plain.suite, plain.package, path=f"{script.parent}:{os.defpath}")
         nodes = []
         for address, peer in zip(addresses, ("", addresses[0]), strict=True):
             listen = f"gmcast.listen_addr=tcp://{address};ist.recv_addr=127.0.0.1:{free_port()}"
@@ -84,7 +87,7 @@ def galera(*more_options: str) -> Iterator[list[OwnMySQL]]:
 @contextmanager
 def group_replication() -> Iterator[list[OwnMySQL]]:
     """Start a group in multi-primary mode, and yield its members."""
-    plugins = mysql9(Layout.of_checkout()).build.fetch(Layout.of_checkout()).base / "lib/mysql/plugin"
+    plugins = mysql(Layout.of_checkout()).build.fetch(Layout.of_checkout()).plugins
     addresses, name = [f"127.0.0.1:{free_port()}" for _ in range(2)], uuid.uuid4()
     with ExitStack() as stack:
         nodes = []
@@ -106,7 +109,7 @@ def group_replication() -> Iterator[list[OwnMySQL]]:
             )
             nodes.append(stack.enter_context(own_mysql(*options)))
             nodes[-1].execute(
-                "RESET BINARY LOGS AND GTIDS",  # A member must not have transactions that the group lacks.
+                RESET_BINARY_LOGS,  # A member must not have transactions that the group lacks.
                 f"SET GLOBAL group_replication_bootstrap_group = {number == 1}",
                 "START GROUP_REPLICATION USER='pillarbox', PASSWORD='pillarbox'",
             )

@@ -15,9 +15,11 @@ import pymysql
 
 from pillarbox_lab.ports import free_port
 from services.layout import Layout, user_for
-from services.mysql import MySQL, mysql9
+from services.mysql import MySQL, mysql
+from services.versions import get_version
 
 SMALL_MIB = 8
+RESET_BINARY_LOGS = "RESET MASTER" if get_version("mysql") == "8.0" else "RESET BINARY LOGS AND GTIDS"
 OPTIONS = (
     "--innodb-buffer-pool-size=32M",
     "--innodb-redo-log-capacity=16M",
@@ -32,7 +34,7 @@ OPTIONS = (
 class OwnMySQL:
     """``url`` points to an empty database, with a user who has all privileges."""
 
-    def __init__(self, folder: Path, options: Sequence[str] = (), kind: Callable[[Layout], MySQL] = mysql9) -> None:
+    def __init__(self, folder: Path, options: Sequence[str] = (), kind: Callable[[Layout], MySQL] = mysql) -> None:
         self._small = folder / "small"
         self._mounted = False
         self.data = folder / "data"
@@ -40,7 +42,7 @@ class OwnMySQL:
         template = kind(shared)
         layout = Layout(shared.checkout, folder, shared.cache, free_port() - template.port_offset)
         # A tablespace outside the data folder must be in a directory that the server knows at start-up.
-        extra_options = (*OPTIONS, f"--innodb-directories={self._small}") if kind is mysql9 else OPTIONS[-3:]
+        extra_options = (*OPTIONS, f"--innodb-directories={self._small}") if kind is mysql else OPTIONS[-3:]
         self._server: MySQL = replace(template, layout=layout, options=(*template.options, *extra_options, *options))
         self.url = self._server.settings()[template.variable]
 
@@ -91,7 +93,7 @@ class OwnMySQL:
 
 
 @contextmanager
-def own_mysql(*options: str, kind: Callable[[Layout], MySQL] = mysql9) -> Iterator[OwnMySQL]:
+def own_mysql(*options: str, kind: Callable[[Layout], MySQL] = mysql) -> Iterator[OwnMySQL]:
     """Start a temporary server with extra command-line options."""
     folder = Path(tempfile.mkdtemp(prefix="pillarbox-mysql-", dir=_in_memory()))
     os.chmod(folder, 0o755)

@@ -17,8 +17,9 @@ import psycopg
 from pillarbox_lab.ports import free_port
 from services.layout import Layout, user_for
 from services.postgres import binaries
+from services.versions import get_version
 
-VERSION = int(os.environ.get("PILLARBOX_OWN_POSTGRES", "15"))
+VERSION = int(get_version("postgres"))
 """The major version, unless a test asks for one."""
 
 OPTIONS = {

@@ -8,6 +8,7 @@ from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.exc import DBAPIError, ProgrammingError
 
 import services
+from services.versions import get_version
 from tests.servers import DATABASES, fresh_database, look_for, read_settings, wait_for_removals
 from tests.services_fixtures import MakeTopic
 
@@ -23,23 +24,13 @@ def version_of(url: str) -> str:
     return str(version)
 
 
-def test_postgres_is_version_15(postgres_url: str) -> None:
-    assert version_of(postgres_url).startswith("PostgreSQL 15.")
-
-
-def test_mysql_is_version_9_or_later(mysql_url: str) -> None:
-    version = version_of(mysql_url)
-    assert "MariaDB" not in version
-    assert int(version.split(".")[0]) >= 9
-
-
-@pytest.mark.parametrize(("name", "version"), [("mysql57", "5.7."), ("mariadb", "10.11."), ("mariadb102", "10.2.")])
-def test_other_mysql_servers_have_the_expected_versions(
-    request: pytest.FixtureRequest, name: str, version: str
-) -> None:
-    actual = version_of(request.getfixturevalue(f"{name}_url"))
-    assert actual.startswith(version)
-    assert ("MariaDB" in actual) == name.startswith("mariadb")
+@pytest.mark.parametrize("database_name", DATABASES, indirect=True)
+@pytest.mark.matrix("each_case_and_database")
+def test_each_database_server_has_the_selected_version(database_name: str, database_url: str) -> None:
+    expected = {"mysql57": "5.7", "mariadb102": "10.2"}.get(database_name) or get_version(database_name)
+    actual = version_of(database_url)
+    assert actual.removeprefix("PostgreSQL ").startswith(f"{expected}.")
+    assert ("MariaDB" in actual) == database_name.startswith("mariadb")
 
 
 @pytest.mark.parametrize("database_name", DATABASES, indirect=True)

@@ -24,6 +24,11 @@ jobs:
           - relay
           - consumer
           - frameworks
+          - django-6
+          - postgres-18
+          - mysql-8.0
+          - mysql-8.4
+          - mariadb-11.8
           - dashboard
           - acceptance
           - incidents

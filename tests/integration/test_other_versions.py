@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from services import conda
-from services.layout import Layout
 from tests.paths import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -25,18 +23,6 @@ def install(python: str | Path, folder: Path, *packages: str) -> Path:
     run(python, "-m", "venv", "venv", cwd=folder)
     run(folder / "venv/bin/pip", "install", "--quiet", "--no-compile", ROOT, *packages, cwd=folder)
     return folder / "venv/bin"
-
-
-def test_the_lazy_annotation_tests_pass_on_python_3_14(tmp_path: Path) -> None:
-    python = conda.unpack(Layout.of_checkout(), "python=3.14", "python3.14") / "bin/python"
-    programs = install(python, tmp_path, "pytest", "django", "celery", "dramatiq", "faststream<0.8")
-    tests = tmp_path / "test_lazy_annotations.py"
-    tests.write_text((ROOT / "tests/unit/consumer" / tests.name).read_text())
-
-    summary = run(programs / "pytest", "-q", tests, cwd=tmp_path).splitlines()[-1]
-
-    assert "passed" in summary
-    assert "skipped" not in summary
 
 
 def test_commands_run_with_the_lowest_declared_typer(tmp_path: Path) -> None:

@@ -7,10 +7,10 @@ import pytest
 import yaml
 
 from tests import long
-from tests.long import PARTS, find_part
+from tests.long import PARTS, Part, find_part
 from tests.paths import ROOT
 
-PREFIXES = [prefix for part in PARTS.values() for prefix in part.prefixes]
+PREFIXES = [prefix for part in PARTS.values() if isinstance(part, Part) for prefix in part.prefixes]
 
 
 def test_every_test_belongs_to_exactly_one_part() -> None:

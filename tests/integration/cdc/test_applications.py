@@ -30,7 +30,11 @@ def with_drivers(postgres: list[str], mysql: list[str]) -> pytest.MarkDecorator:
 
 
 @with_drivers(["psycopg", "psycopg2"], ["pymysql", "mysqldb"])
-def test_django_adds_and_publishes_events(database_url: str, driver: str, tmp_path: Path, mysqldb: object) -> None:
+def test_django_adds_and_publishes_events(
+    database_url: str, driver: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    if driver == "mysqldb":
+        request.getfixturevalue("mysqldb")
     project = Project(tmp_path, database_url, driver, RELAY={"source": "log"})
     project.migrate()
     init = ["pillarbox", "init", "--source", "log"]

@@ -9,10 +9,11 @@ from sqlalchemy import make_url
 from pillarbox.cdc import reader
 from pillarbox.cdc.switching import use_log
 from services.layout import Layout
-from services.mysql import MySQL, mariadb, mysql9, mysql57
+from services.mysql import MySQL, mariadb, mysql, mysql57
+from services.versions import get_version
 from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
 from tests.integration.cdc.test_postgres import NEXT_SEGMENT, configure
-from tests.own_mysql import own_mysql
+from tests.own_mysql import RESET_BINARY_LOGS, own_mysql
 from tests.own_postgres import OwnPostgres, own_postgres
 from tests.waiting import wait_until
 
@@ -23,8 +24,8 @@ CHANGE_MASTER = (
 )
 CHANGE_SOURCE = CHANGE_MASTER.replace("MASTER_", "SOURCE_").replace("MASTER", "REPLICATION SOURCE")
 REPLICATION_STATEMENTS = {
-    mysql9: (
-        "RESET BINARY LOGS AND GTIDS",
+    mysql: (
+        RESET_BINARY_LOGS,
         CHANGE_SOURCE + "SOURCE_AUTO_POSITION=1, GET_SOURCE_PUBLIC_KEY=1",
         "START REPLICA",
     ),
@@ -79,11 +80,13 @@ def test_replica_whose_log_lacks_the_position_is_reported(kind: Callable[[Layout
 
 @pytest.mark.parametrize(
     ("kind", "case"),
-    [(mysql9, "tagged"), *((kind, case) for kind in (mysql9, mariadb) for case in ("short runs", "errant"))],
+    [(mysql, "tagged"), *((kind, case) for kind in (mysql, mariadb) for case in ("short runs", "errant"))],
 )
 def test_a_failover_after_old_binary_logs_have_expired_needs_no_operator(
     kind: Callable[[Layout], MySQL], case: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if case == "tagged" and get_version("mysql") == "8.0":
+        pytest.skip("GTIDs have tags since MySQL 8.3")
     if case == "short runs":
         monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 600.0)
     reset, change, start = REPLICATION_STATEMENTS[kind]
@@ -93,7 +96,7 @@ def test_a_failover_after_old_binary_logs_have_expired_needs_no_operator(
         if case == "tagged":
             primary.execute("SET gtid_next = 'AUTOMATIC:mysqlsh'", "CREATE TABLE long_ago (n INT)")
         if case == "errant":
-            replica.execute("DO 0" if kind is mysql9 else "SET gtid_domain_id = 7", "CREATE USER monitoring")
+            replica.execute("DO 0" if kind is mysql else "SET gtid_domain_id = 7", "CREATE USER monitoring")
         with open_cdc_harness(primary.url) as old:
             old.add(3)
             old.drain()

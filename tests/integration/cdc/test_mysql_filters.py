@@ -7,7 +7,7 @@ import pytest
 from pillarbox.cdc.switching import use_log
 from pillarbox.errors import LogMisconfiguredError
 from services.layout import Layout
-from services.mysql import MySQL, mariadb, mysql9
+from services.mysql import MySQL, mariadb, mysql
 from tests.integration.cdc.harness import open_cdc_harness
 from tests.own_mysql import own_mysql
 
@@ -17,8 +17,8 @@ pytestmark = pytest.mark.services
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
-        (mysql9, ["--binlog-do-db=pillarbox", "--binlog-do-db=shop_old", "--binlog-ignore-db=pillarbox"]),
-        pytest.param(mysql9, ["--binlog-ignore-db=shop", "--binlog-ignore-db=other"], marks=pytest.mark.long),
+        (mysql, ["--binlog-do-db=pillarbox", "--binlog-do-db=shop_old", "--binlog-ignore-db=pillarbox"]),
+        pytest.param(mysql, ["--binlog-ignore-db=shop", "--binlog-ignore-db=other"], marks=pytest.mark.long),
         pytest.param(mariadb, ["--binlog-do-db=pillarbox"], marks=pytest.mark.long),
     ],
 )

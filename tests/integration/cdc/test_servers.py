@@ -14,15 +14,14 @@ from types import SimpleNamespace
 import pytest
 
 from pillarbox.errors import LogMisconfiguredError
-from services import apt
 from services.layout import Layout
-from services.mysql import MySQL, mariadb, mariadb102, mysql9, mysql57
+from services.mysql import MySQL, mariadb, mariadb102, mysql, mysql57
+from services.mysql_builds import DebianBuild
 from services.postgres import binaries
 from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
 from tests.integration.cdc.test_mysql import add_with_session_setting
 from tests.own_mysql import OwnMySQL, own_mysql
 from tests.own_pgbouncer import own_pgbouncer
-from tests.own_postgres import VERSION
 from tests.waiting import wait_until
 
 
@@ -43,30 +42,33 @@ def keyring(folder: Path) -> AbstractContextManager[OwnMySQL]:
 
     MySQL expects its manifest next to the executable and the keyring settings next to the plugin, so both are copied.
     """
-    server = mysql9(Layout.of_checkout())
+    server = mysql(Layout.of_checkout())
     binaries = server.build.fetch(server.layout)
-    loader, *arguments, program = binaries.command
-    for file in (loader, program, binaries.base / "lib/mysql/plugin/component_keyring_file.so"):
-        shutil.copy(file, folder)
-    for file in (loader, program):
-        (folder / f"{Path(file).name}.my").write_text('{"components": "file://component_keyring_file"}')
+    shutil.copy(binaries.plugins / "component_keyring_file.so", folder)
+    command = list(binaries.command)
+    for index in {0, len(command) - 1}:  # Debian's build starts with its dynamic loader.
+        command[index] = shutil.copy(command[index], str(folder))
+        Path(f"{command[index]}.my").write_text('{"components": "file://component_keyring_file"}')
     (folder / "component_keyring_file.cnf").write_text(json.dumps({"path": f"{folder}/keys", "read_only": False}))
-    command = [str(folder / Path(loader).name), *arguments, str(folder / Path(program).name)]
-    (folder / "start").write_text(f'exec {shlex.join(command)} "$@" --plugin-dir={folder}')
+    libraries = f"LD_LIBRARY_PATH={binaries.base}/lib"  # conda-forge's build looks for them next to its own folder.
+    (folder / "start").write_text(f'{libraries} exec {shlex.join(command)} "$@" --plugin-dir={folder}')
     build = SimpleNamespace(fetch=lambda _: replace(binaries, command=["/bin/sh", str(folder / "start")]))
     return own_mysql("--binlog-encryption=ON", kind=lambda _: replace(server, build=build))
 
 
 def file_key_management(folder: Path) -> AbstractContextManager[OwnMySQL]:
-    plugins = apt.unpack(Layout.of_checkout(), ["mariadb-server"], "mariadb-plugins") / "usr/lib/mysql/plugin"
+    server = mariadb(Layout.of_checkout())
+    assert isinstance(server.build, DebianBuild)
+    build = replace(server.build, package="mariadb-server")  # The core package has no plugins.
+    plugins = build.fetch(server.layout).plugins
     (folder / "keys").write_text(f"1;{'ab' * 32}\n")
     keys = ("--plugin-load-add=file_key_management", f"--file-key-management-filename={folder}/keys")
-    return own_mysql("--encrypt-binlog", f"--plugin-dir={plugins}", *keys, kind=mariadb)
+    return own_mysql("--encrypt-binlog", f"--plugin-dir={plugins}", *keys, kind=lambda _: replace(server, build=build))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("start_server", [keyring, file_key_management])
+@pytest.mark.parametrize("start_server", [keyring, file_key_management], ids=["mysql", "mariadb"])
 def test_encrypted_binary_log_is_supported(start_server: Callable[[Path], AbstractContextManager[OwnMySQL]]) -> None:
     with TemporaryDirectory() as folder:
         Path(folder).chmod(0o777)
@@ -109,7 +111,7 @@ def test_binary_log_problems_are_detected_on_mysql_5_7_and_mariadb(kind: Callabl
 
 @pytest.mark.long
 def test_restoring_a_dump_is_treated_as_a_lost_position(postgres_url: str) -> None:
-    programs, login = binaries(Layout.of_checkout(), VERSION), postgres_url.replace("+psycopg", "")
+    programs, login = binaries(Layout.of_checkout()), postgres_url.replace("+psycopg", "")
     with open_cdc_harness(postgres_url) as harness:
         harness.add(2)
         dump = subprocess.check_output([programs / "pg_dump", "--clean", login], timeout=60)

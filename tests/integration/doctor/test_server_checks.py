@@ -13,7 +13,7 @@ from pillarbox.doctor.sql import commits
 from pillarbox_lab.ports import port_is_free
 from services.apt import unpack
 from services.layout import Layout
-from services.postgres import BINARIES
+from services.postgres import binaries
 from tests.acceptance.processes import COMMAND as PILLARBOX
 from tests.integration.doctor.harness import DoctorHarness, on
 from tests.own_mysql import own_mysql
@@ -50,9 +50,8 @@ def test_postgres_settings_that_can_lose_commits_are_detected_and_fixed(
         doctor.assert_detects_and_fixes("durable-commits", "fail", "ALTER TABLE outbox_ready SET UNLOGGED")
         doctor.assert_verdict("connections", "pass")
         doctor.assert_verdict("replicas", "pass", "no replica")
-        with running(
-            BINARIES / "pg_receivewal", "--synchronous", "-D", tmp_path, "-d", server.url.replace("+psycopg", "")
-        ):
+        receiver = binaries(Layout.of_checkout()) / "pg_receivewal"
+        with running(receiver, "--synchronous", "-D", tmp_path, "-d", server.url.replace("+psycopg", "")):
             doctor.apply_fix(doctor.assert_verdict("replicas", "warn", "async", within=30))
             doctor.assert_verdict("replicas", "pass", "commits wait", within=30)
             with doctor.engine.connect() as connection:

@@ -1,7 +1,4 @@
-"""The example Django project, run in real processes. Django's own test runner runs ``django_project/cases``.
-
-To test another Django release, set ``PILLARBOX_TEST_DJANGO_PYTHON`` to an interpreter that has it installed.
-"""
+"""The example Django project, run in real processes. Django's own test runner runs ``django_project/cases``."""
 
 import json
 import os
@@ -28,7 +25,6 @@ from tests.waiting import wait_until
 
 EXAMPLE = ROOT / "examples" / "django"
 MANAGE = str(EXAMPLE / "manage.py")
-PYTHON = os.environ.get("PILLARBOX_TEST_DJANGO_PYTHON", sys.executable)
 PLACE_THREE = ("shell", "-c", "from shop.orders import place_order as p; p(1); p(2); p(3)")
 
 
@@ -54,7 +50,7 @@ class Project:
 
     def run(self, *arguments: str, status: int = 0) -> str:
         result = subprocess.run(
-            [PYTHON, *arguments], capture_output=True, text=True, timeout=200, **self._process_options()
+            [sys.executable, *arguments], capture_output=True, text=True, timeout=200, **self._process_options()
         )
         assert result.returncode == status, (result.stdout + result.stderr)[-6_000:]
         return result.stdout + result.stderr
@@ -70,7 +66,7 @@ class Project:
         self.run("-m", "pillarbox.testing.faults", "--kill-at", point, MANAGE, *arguments, status=-signal.SIGKILL)
 
     def running(self, *arguments: str, **options: Any) -> AbstractContextManager[subprocess.Popen[bytes]]:
-        return process([PYTHON, *arguments], **self._process_options(), **options)
+        return process([sys.executable, *arguments], **self._process_options(), **options)
 
     def _process_options(self) -> dict[str, Any]:
         path = [str(EXAMPLE), str(Path(__file__).parent / "django_project")]

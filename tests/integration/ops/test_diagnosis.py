@@ -244,7 +244,7 @@ def test_lock_is_reported_with_its_holder_and_the_suggested_statement_releases_i
             waiter.start()
         wait_until(lambda: "lock" in findings_by_cause(monitor) or time.sleep(0.2), 30, "the finding")
         (finding,) = (item for item in monitor.status().findings if item.cause == "lock")  # waiters are not reported
-        if outbox.dialect == "postgresql" or engine.dialect.server_version_info[0] == 9:
+        if outbox.dialect == "postgresql" or engine.dialect.server_version_info[0] in (8, 9):
             assert statement in finding.evidence[0]
         if finding.subject or lock_type == "rows":
             outbox.run(finding.commands[0])
