@@ -54,12 +54,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def find_databases(item: pytest.Item) -> set[str]:
     """Return the databases that a test's parameters and fixtures name, or else those that its module can start."""
+    if not item.get_closest_marker("integration"):
+        return set()
     parameters = re.findall(r"\w+", item.name.partition("[")[2])
     fixtures = [name.removesuffix("_url") for name in getattr(item, "fixturenames", ())]
     named = {SERVERS_BY_WORD[word] for word in (*parameters, *fixtures) if word in SERVERS_BY_WORD}
-    if named or not item.get_closest_marker("integration"):
-        return named
-    return {name for name in ("postgres", "mysql") if hasattr(getattr(item, "module", None), f"own_{name}")}
+    return named or {name for name in ("postgres", "mysql") if hasattr(getattr(item, "module", None), f"own_{name}")}
 
 
 def _start_server(config: pytest.Config, name: str, version: str) -> None:
