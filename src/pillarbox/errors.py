@@ -620,7 +620,9 @@ class EffectNotFoundError(OperationError, code="PB-047"):
 class DeadLetterNotFoundError(OperationError, code="PB-050"):
     """No dead letter has this event ID."""
 
-    fix = "Run `pillarbox dead-letters list` to see the dead letters."
+    fix = (
+        "For a consumer's dead letter, add --consumer NAME. Run `pillarbox dead-letters list` to see the dead letters."
+    )
 
 
 class PruneLockedError(OperationError, code="PB-070"):

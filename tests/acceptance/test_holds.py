@@ -12,6 +12,8 @@ from pillarbox.events.partitions import hash_of, partition_of
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
 
+NOTHING_HELD = "Nothing is held in the outbox. To list the holds of a consumer, add --consumer NAME.\n"
+
 
 class HeldShop(NamedTuple):
     """A shop with three events for order 7. The first is a dead letter, and the other two are held behind it."""
@@ -80,7 +82,7 @@ def test_holds_appear_in_status_and_in_the_list_with_their_reason(inline: Inline
     }
     table = inline.run("holds", "list", env=held.env).out
     assert all(part in table for part in (held.ids[0], "orders", "dead", "[no] such exchange"))
-    assert inline.run("holds", "list", "--destination", "others", env=held.env).out == "Nothing is held.\n"
+    assert inline.run("holds", "list", "--destination", "others", env=held.env).out == NOTHING_HELD
 
 
 def test_a_replayed_head_is_sent_first_and_the_others_follow_in_order(inline: Inline, held: HeldShop) -> None:
@@ -99,7 +101,7 @@ def test_release_lets_later_events_overtake_the_dead_letter(inline: Inline, held
     assert "released" in listed
     assert "unroutable" not in listed
     assert drain(inline, held.shop) == 2
-    assert inline.run("holds", "list", env=held.env).out == "Nothing is held.\n"
+    assert inline.run("holds", "list", env=held.env).out == NOTHING_HELD
     assert held.states() == ["DEAD", "SENT", "SENT"]
     assert held.published_ids() == held.ids[1:]
 

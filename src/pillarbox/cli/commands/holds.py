@@ -46,7 +46,7 @@ def list_holds(
                 partial(list_holds, destination=destination, limit=limit, key=key, consumer=consumer)
             )
         data = {"holds": [hold._asdict() for hold in page.keys], "total": page.total}
-        return Result(data, lambda: _render_holds(page), empty=not page.keys)
+        return Result(data, lambda: _render_holds(page, consumer is not None), empty=not page.keys)
 
     return combine(map_outboxes(select_databases(context, consumer), list_in_database))
 
@@ -133,10 +133,11 @@ def _action_result(count: int, verb: str) -> Result:
     return Result({verb: count}, lambda: message, ExitCode.OK if count else ExitCode.FAILED)
 
 
-def _render_holds(page: HeldPage) -> object:
+def _render_holds(page: HeldPage, is_consumer: bool) -> object:
     if not page.keys:
-        return "Nothing is held."
-    is_consumer = page.keys[0].consumer is not None
+        if is_consumer:
+            return "Nothing is held."
+        return "Nothing is held in the outbox. To list the holds of a consumer, add --consumer NAME."
     released = (
         "released: the consumer will process the waiting events"
         if is_consumer
