@@ -12,10 +12,13 @@ from tests.paths import ROOT
 DEPLOY = ROOT / "deploy"
 
 
+def program(name: str) -> Path:
+    """Return `prometheus` or `promtool` from Debian's package, which is unpacked into the download cache."""
+    return unpack(Layout.of_checkout(), ["prometheus"], "prometheus") / "usr" / "bin" / name
+
+
 def promtool(*arguments: str | Path) -> None:
-    """Run promtool from Debian's package, which is unpacked into the download cache."""
-    program = unpack(Layout.of_checkout(), ["prometheus"], "prometheus") / "usr" / "bin" / "promtool"
-    result = subprocess.run([program, *arguments], capture_output=True, text=True, timeout=60, check=False)
+    result = subprocess.run([program("promtool"), *arguments], capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
 
 

@@ -13,7 +13,7 @@ from sqlalchemy import create_engine, make_url
 
 from pillarbox.db.migrations import install, metadata
 
-_SECOND_REVISION = """
+SECOND_REVISION = """
 from sqlalchemy import Column, Integer
 
 from pillarbox.db import inspection
@@ -32,7 +32,7 @@ def add_second_revision(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None
     """Simulate a newer release, whose migration adds ``ADDED_COLUMNS`` to ``outbox_event`` and ``inbox_event``."""
     for part in install.PARTS:
         (tmp_path / part).mkdir()
-        (tmp_path / part / "v2_add_columns.py").write_text(_SECOND_REVISION.format(part=part))
+        (tmp_path / part / "v2_add_columns.py").write_text(SECOND_REVISION.format(part=part))
 
     def load_scripts(part: str) -> ScriptDirectory:
         packaged = str(Path(install.__file__).parent / part)
