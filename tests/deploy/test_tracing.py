@@ -86,7 +86,7 @@ def test_one_trace_leads_from_the_request_through_the_relay_to_the_handler(tmp_p
         orders.run([*launcher, sys.executable, "-c", REQUEST], **env, OTEL_SERVICE_NAME="shop")
 
         def find_complete_traces() -> list[Any]:
-            return [trace for trace in get_data(f"{api}/traces", {"service": "shop"}) if len(trace["spans"]) >= 3]
+            return [trace for trace in get_data(f"{api}/traces", {"service": "shop"}) or () if len(trace["spans"]) >= 3]
 
         (trace,) = wait_until(find_complete_traces, TIMEOUT, lambda: str([p.err for p in processes]), interval=0.5)
         for process in processes:
