@@ -13,11 +13,11 @@ from sqlalchemy import Engine, create_engine, insert, select, text
 from bench.__main__ import main, parser
 from bench.bulk import BulkSpec, bulk, insert_hold, make_ready
 from bench.chart import Bar, bar_chart
-from bench.commands import add, peers, sources
+from bench.commands import peers, sources
 from bench.commands.drain import Task, alternate_sides, format_table, summarize, verify
-from bench.commands.figures import reliable_results, render_charts, render_files, render_sections, replace_figures
+from bench.commands.figures import render_charts, render_files, render_sections, replace_figures
 from bench.commands.latency import latency_percentiles
-from bench.commands.steady import by_window
+from bench.commands.record import RESULTS, load_results
 from bench.counters import Counters, dedicated_account, difference, per_event
 from bench.fill import fill
 from bench.handlers.cases import CASES
@@ -26,7 +26,7 @@ from bench.machine import facts
 from bench.peers import KEYS, payload_of
 from bench.peers.queues import count_reordered, fresh_queue
 from bench.raw.loop import check_row_count
-from bench.runs import RUNS, SOURCES
+from bench.runs import RUNS
 from bench.servers import Broker, fresh_database, fresh_virtual_host, install_tables, wait_for_arrival
 from pillarbox import Event, Outbox
 from pillarbox.db.migrations.install import install
@@ -34,14 +34,6 @@ from pillarbox.db.schema import outbox_event, outbox_hold, outbox_ready, outbox_
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import UNORDERED, hash_of, partition_of
 
-SAME_IN_BOTH = (
-    outbox_event.c.event_type,
-    outbox_event.c.aggregate_type,
-    outbox_event.c.aggregate_id,
-    outbox_event.c.event_key,
-    outbox_event.c.destination,
-    outbox_event.c.content_type,
-)
 TASK = Task("mysql", "kafka", events=1000, batch=100, rounds=3)
 
 
@@ -143,57 +135,14 @@ class TestThroughput:
         assert "Consumer, SQS" in table
 
 
-class TestAdd:
-    def test_every_kind_of_transaction_is_measured(self, capsys: pytest.CaptureFixture[str]) -> None:
-        assert main(["add", "--database", "sqlite", "--transactions", "30", "--json"]) == 0
-
-        summary = json.loads(capsys.readouterr().out)
-        assert list(summary["p50_microseconds"]) == ["business", "raw", "add", "raw call", "add call"]
-        assert summary["transactions"] == 30
-
-    @pytest.mark.usefixtures("postgres_url")
-    def test_raw_inserts_write_the_same_rows_as_add(self) -> None:
-        with fresh_database("postgres") as url:
-            engine = create_engine(url)
-            install(engine, ["outbox"])
-            write_raw, write_with_add = add.write_raw(engine, {"text": "x"}), add.write_with_add(engine, {"text": "x"})
-            with engine.begin() as connection:
-                write_raw(connection, 7)
-                write_with_add(connection, 7)
-            with engine.connect() as connection:
-                events = connection.execute(select(*SAME_IN_BOTH).order_by(outbox_event.c.id)).fetchall()
-                work = connection.execute(select(outbox_ready.c.partition_no, outbox_ready.c.key_hash)).fetchall()
-            engine.dispose()
-
-        assert events[0] == events[1]
-        assert work[0] == work[1]
-
-    def test_overhead_is_the_difference_of_the_medians(self) -> None:
-        seconds = {"business": [0.001] * 3, "raw": [0.002] * 3, "add": [0.0025, 0.004, 0.004]}
-
-        summary = add.summarize(add.AddTask("mysql", 3), seconds)
-
-        assert summary["p50_microseconds"] == {"business": 1000, "raw": 2000, "add": 4000}
-        assert summary["added_microseconds"] == 2000.0
-        assert summary["ratio"] == 2.0
-        assert add.format_table(summary).splitlines()[-1] == "add costs 2,000.0 us more than raw, ratio 2.00"
-
-
 QUICK = {
     "latency": "--broker kafka --rate 50 --seconds 1 --rounds 1",
     "idle": "--seconds 1 --events 1 --rest 0.2",
-    "add": "--database sqlite --transactions 30",
-    "inbox": "--database sqlite --events 50 --batch 50 --rounds 1",
     "write": "--transactions 20",
     "history": "--sent 2000 --pending 500 --batch 100",
-    "relays": "--events 500 --batch 100 --rounds 1 --relays 1 2",
     "memory": "--pending 500",
-    "parked": "--events 300 --rounds 1",
-    "outage": "--events 500 --seconds 0.5",
-    "publish": "--messages 300 --batch 100 --rounds 1",
-    "steady": "--broker null --minutes 0.05 --rate 50",
 }
-SLOW = dict.fromkeys(("relays", "latency", "idle", "parked", "outage", "steady"), pytest.mark.long)
+SLOW = dict.fromkeys(("latency", "idle"), pytest.mark.long)
 
 
 class TestEachCommand:
@@ -287,12 +236,6 @@ class TestFigures:
             "events": 100,
         }
 
-    def test_steady_run_is_split_into_windows_by_commit_time(self) -> None:
-        commits = [(f"e{n}", n * 1_000_000) for n in range(100)]
-        seen = [(event_id, moment + (1 + n // 50) * 1_000_000) for n, (event_id, moment) in enumerate(commits)]
-
-        assert [window["p50"] for window in by_window(commits, seen, 4)] == [1.0, 1.0, 2.0, 2.0]
-
     def test_chart_is_valid_svg_with_a_dark_theme(self) -> None:
         svg = bar_chart("Rate", "Higher is better", {"MySQL & Kafka": [Bar("raw <loop>", 1200.4, highlighted=False)]})
 
@@ -305,24 +248,17 @@ class TestFigures:
 
         assert replace_figures(page.format("old"), {"idle": "new"}) == page.format("\n\nnew\n\n")
 
-    def test_throughput_chart_shows_the_most_recent_run_even_if_it_measured_no_latency(self) -> None:
-        def result(day: str, **figures: int) -> dict[str, object]:
-            servers = {"bench": "sources", "database": "mysql", "broker": "kafka"}
-            return servers | {"median": {"log": figures}, "machine": {"at": day}}
-
-        charts = render_charts(
-            {
-                "sources-mysql-kafka": result("2026-01-01", events_per_second=111, p50_ms=33),
-                "cdc-backlog-mysql": result("2026-02-01", events_per_second=222),
-            }
-        )
-
-        assert ">222<" in charts["benchmark-throughput.svg"]
-        assert ">33<" in charts["benchmark-latency.svg"]
+    def test_every_recorded_result_is_shown(self) -> None:
+        results = load_results()
+        assert {path.stem for path in RESULTS.iterdir()} == set(results)
+        shown = render_sections(results) | {"machine": ""}
+        for name in results:
+            others = {other: summary for other, summary in results.items() if other != name}
+            assert render_sections(others) | {"machine": ""} != shown, f"No page uses {name}."
 
     def test_documentation_shows_the_recorded_results(self) -> None:
         """If this fails, run ``python -m bench figures``."""
-        for path, content in render_files(reliable_results()).items():
+        for path, content in render_files(load_results()).items():
             assert path.read_text(encoding="utf-8") == content
 
 
@@ -413,7 +349,7 @@ class TestReport:
 
 
 class TestSources:
-    def test_medians_are_shown_and_checked_against_their_targets(self) -> None:
+    def test_medians_are_shown(self) -> None:
         rates = {"log": [500, 600, 400], "polling": [100, 300, 200], "tuned": [400, 400, 1]}
         lags = {"p50_ms": 4.0, "p99_ms": 9.0}
         rounds = {
@@ -421,30 +357,26 @@ class TestSources:
         }
         run = {"bench": "sources", "database": "mysql", "broker": "kafka", "machine": facts() | {"busy_before": 0.02}}
 
-        summary = run | sources.summarize(rounds)
+        summary = run | {"rounds": 3} | sources.summarize(rounds)
 
         assert "| MySQL → Kafka | Pillarbox, CDC | 500 | 4 | 9 |" in render_sections({"sources": summary})["senders"]
-        verdicts = [(target.measured(summary), target.is_met(summary)) for target in SOURCES[:2]]
-        assert verdicts == [(1.25, False), (2.5, True)]
 
 
 class TestHandlers:
-    def test_best_figure_is_bold_and_ratios_are_checked_in_the_right_direction(self) -> None:
+    def test_best_figure_is_bold(self) -> None:
         medians = {"Pillarbox, sync": 8.0, "Pillarbox, async": 1.0, "PgQueuer": 2.0}
-        summary = {"bench": "handlers", "median": medians, "machine": facts()}
+        summary = {"bench": "handlers", "median": medians, "rounds": {"PgQueuer": [2.0]}}
+        summary["machine"] = facts() | {"busy_before": 0.02}
 
         table = render_sections({"handlers-latency": summary, "handlers-empty": summary})["handlers"]
 
         assert "| 8.0 ms | **1.0 ms** | 2.0 ms | - | - |" in table
         assert "| **8** | 1 | 2 | - | - |" in table
-        targets = {benchmark.name: benchmark.targets for benchmark in RUNS}
-        assert [target.is_met(summary) for target in targets["handlers-latency"]] == [False, True]
-        assert [target.is_met(summary) for target in targets["handlers-empty"]] == [True, False]
 
     @pytest.mark.long
     @pytest.mark.timeout(600)
     @pytest.mark.usefixtures("postgres_url", "redis_url")
-    @pytest.mark.parametrize("case", ["latency", "wait", "connection", "wait-session", "retries-empty"])
+    @pytest.mark.parametrize("case", ["latency", "wait", "connection", "wait-session"])
     def test_every_contender_is_measured_and_shown(self, case: str, capsys: pytest.CaptureFixture[str]) -> None:
         sizes = "--rounds 1 --seconds 0.1 --sparse-events 1 --waiting 20"
         assert main(["handlers", case, *sizes.split(), "--json"]) == 0
@@ -452,7 +384,7 @@ class TestHandlers:
         summary = json.loads(capsys.readouterr().out)
         assert list(summary["median"]) == [contender.name for contender in CASES[case].contenders]
         sections = render_sections({f"handlers-{case}": summary})
-        assert sections["retries" if case.startswith("retries") else "handlers"].startswith("|")
+        assert sections["handlers"].startswith("|")
 
 
 class TestPeers:

@@ -38,22 +38,27 @@ SENDERS = {
     "polling": "Pillarbox, polling",
     "batching": "Debezium, large batches",
     "tuned": "Debezium, low latency",
-    "untuned": "Debezium, defaults",
 }
 CHINESE_SENDERS = {
     "log": "Pillarbox，CDC",
     "polling": "Pillarbox，轮询",
     "batching": "Debezium，大批次",
     "tuned": "Debezium，低延迟",
-    "untuned": "Debezium，默认配置",
 }
+KINDS_WITH_ROUNDS = {
+    "senders": "sources",
+    "takeover": "takeover",
+    "hand-written": "drain",
+    "consumers": "consume",
+    "handlers": "handlers",
+    "brokers": "throughput",
+}
+"""The kind of result in each section that states its number of rounds."""
 FAULTS = {
     "kill": "`kill -9`, with a second relay running",
     "restart": "`kill -9` and a restart, without its start-up time",
     "freeze": "A frozen process, with a second relay running",
 }
-MAX_IDLE_UTILIZATION = 0.15
-"""A result is left out if CPU utilization before the run was above this fraction."""
 
 Results = Mapping[str, Summary]
 Row = Sequence[str]
@@ -65,22 +70,17 @@ def add_parser(commands: Any) -> None:
 
 
 def run(_: argparse.Namespace) -> dict[str, Any]:
-    """Write the pages and the charts. Return their names, and the names of the results that were left out."""
-    results = reliable_results()
+    """Write the pages and the charts. Return their names."""
+    results = load_results()
     files = render_files(results)
     for path, text in files.items():
         path.write_text(text, encoding="utf-8")
     written = [str(path.relative_to(CHECKOUT)) for path in files]
-    return {
-        "bench": "figures",
-        "written": written,
-        "left_out": [name for name in load_results() if name not in results],
-    }
+    return {"bench": "figures", "written": written}
 
 
 def format_table(summary: Summary) -> str:
-    left_out = (f"left out, because the machine was busy: {name}" for name in summary["left_out"])
-    return "\n".join([*summary["written"], *left_out])
+    return "\n".join(summary["written"])
 
 
 def render_files(results: Results) -> dict[Path, str]:
@@ -100,18 +100,6 @@ def _readme_sections(results: Results, language: Literal["en", "zh"]) -> dict[st
         "peers": _table(*report.overview(results["peers"], language)) if "peers" in results else "",
         "handlers": _table(headings, rows) if rows else "",
     }
-
-
-def reliable_results() -> Results:
-    """Load the results that were recorded on an idle machine."""
-    return {name: summary for name, summary in load_results().items() if _busy_before(summary) <= MAX_IDLE_UTILIZATION}
-
-
-def _busy_before(summary: Summary) -> float:
-    """Return the CPU utilization before the run. For older results, estimate it from the load average."""
-    facts = summary["machine"]
-    used: float | None = facts.get("busy_before")
-    return min(facts["load_average_before"][0] / facts["cores"], 1.0) if used is None else used
 
 
 def replace_figures(text: str, sections: Mapping[str, str]) -> str:
@@ -134,11 +122,11 @@ def render_charts(results: Results) -> dict[str, str]:
                 for sender, label in labels.items()
                 if sender in summary["median"]
             ]
-            for summary in _debezium_comparisons(results, metric)
+            for summary in _of_kind(results, "sources")
         }
 
     charts = report.render_charts(results["peers"]) if "peers" in results else {}
-    if not _debezium_comparisons(results, "p50_ms"):
+    if not _of_kind(results, "sources"):
         return charts
     return charts | {
         "zh/benchmark-throughput.svg": bar_chart(
@@ -162,11 +150,10 @@ def render_charts(results: Results) -> dict[str, str]:
 
 def render_sections(results: Results) -> dict[str, str]:
     """Return the generated Markdown by section name."""
-    return {
+    sections = {
         "peers": _peers(results["peers"]) if "peers" in results else NOT_RECORDED,
-        "senders": _table(("Route", "Sender", "Events/s", "Median, ms", "p99, ms", "Recorded"), _senders(results)),
+        "senders": _table(("Route", "Sender", "Events/s", "Median, ms", "p99, ms"), _senders(results)),
         "idle": _table(("Database", "Relay, share of a core", "Database server, share of a core"), _idle(results)),
-        "wake-cost": _table(("Database", "Commits/s without waking", "With waking", "Ratio"), _wake_cost(results)),
         "takeover": _table(("Failure", "Database", "Median wait, s"), _takeover(results)),
         "consumers": _table(("Events per second", "Pillarbox", "Hand-written loop", "Ratio"), _consumers(results)),
         "writes": _table(
@@ -177,9 +164,22 @@ def render_sections(results: Results) -> dict[str, str]:
         "brokers": _table(("Events per second", "Pillarbox", "Hand-written loop", "Ratio"), _brokers(results)),
         "shards": _table(("", "One outbox", "32 outboxes"), _shards(results)),
         "handlers": _table(*handlers_report.overview(results, "en")),
-        "retries": _table(*handlers_report.retries(results)),
         "machine": _machine(results),
     }
+    for section, kind in KINDS_WITH_ROUNDS.items():
+        if counts := sorted({_count_rounds(summary) for summary in _of_kind(results, kind)}):
+            sections[section] += f"\n\nEach figure is the median of {' or '.join(map(str, counts))} rounds."
+    return sections
+
+
+def _count_rounds(summary: Summary) -> int:
+    match summary["bench"]:
+        case "handlers":
+            return min(map(len, summary["rounds"].values()))
+        case "takeover":
+            return len(summary["results"][0]["seconds"])
+        case _:
+            return int(summary["rounds"])
 
 
 def _table(headings: Row, rows: Iterable[Row]) -> str:
@@ -193,16 +193,6 @@ def _peers(summary: Summary) -> str:
     return "\n\n".join([*charts, _table(*report.overview(summary, "en")), report.describe_run(summary)])
 
 
-def _debezium_comparisons(results: Results, metric: str) -> list[Summary]:
-    """Return the most recent comparison with Debezium on each database, among those that measured ``metric``."""
-    latest = []
-    for database in ("postgres", "mysql"):
-        runs = (results.get(name) for name in (f"sources-{database}-kafka", f"cdc-backlog-{database}"))
-        if measured := [summary for summary in runs if summary and metric in summary["median"]["log"]]:
-            latest.append(max(measured, key=lambda summary: summary["machine"]["at"]))
-    return latest
-
-
 def _of_kind(results: Results, kind: str) -> list[Summary]:
     return [summary for summary in results.values() if summary["bench"] == kind]
 
@@ -213,26 +203,18 @@ def _route(summary: Summary) -> str:
 
 def _senders(results: Results) -> Iterator[Row]:
     for summary in _of_kind(results, "sources"):
-        if summary.get("replicas") == 1:
-            continue
-        route, day = _route(summary), summary["machine"]["at"][:10]
+        route = _route(summary)
         for sender, label in SENDERS.items():
             if median := summary["median"].get(sender):
                 keys = ("events_per_second", "p50_ms", "p99_ms")
-                yield route, label, *(f"{median[key]:,.0f}" if key in median else "-" for key in keys), day
-                route = day = ""
+                yield route, label, *(f"{median[key]:,.0f}" if key in median else "-" for key in keys)
+                route = ""
 
 
 def _idle(results: Results) -> Iterator[Row]:
     for summary in _of_kind(results, "idle"):
         shares = (summary["processor_share"], summary["server_processor_share"])
         yield SERVERS[summary["database"]], *("not measured" if share is None else f"{share:.1%}" for share in shares)
-
-
-def _wake_cost(results: Results) -> Iterator[Row]:
-    for summary in _of_kind(results, "wake-cost"):
-        rates = (f"{summary['commits_per_second'][side]:,.0f}" for side in ("without", "with"))
-        yield f"{SERVERS[summary['database']]}, {summary['writers']} writers", *rates, f"{summary['ratio']:.2f}"
 
 
 def _takeover(results: Results) -> Iterator[Row]:
@@ -293,7 +275,11 @@ def _machine(results: Results) -> str:
     machines = [summary["machine"] for summary in results.values()]
     processors = " or ".join(sorted({machine["processor"] for machine in machines}))
     days, facts = sorted(machine["at"][:10] for machine in machines), machines[0]
+    when = f"on {days[0]}" if days[0] == days[-1] else f"between {days[0]} and {days[-1]}"
+    commits = " and ".join(sorted({summary.get("commit", "unknown") for summary in results.values()}))
+    busy = max(machine["busy_before"] for machine in machines)
     return (
-        f"The results were recorded between {days[0]} and {days[-1]}, with {facts['cores']} cores ({processors}),"
+        f"The results were recorded {when} (commit: {commits}), with {facts['cores']} cores ({processors}),"
         f" {facts['memory_gib']} GiB of memory, Linux and Python {facts['python']}."
+        f" Before each run, the CPU was at most {busy:.0%} busy."
     )

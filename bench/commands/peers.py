@@ -85,7 +85,7 @@ def compare_latency(options: argparse.Namespace, broker: str) -> Summary:
 def compare_backlog(options: argparse.Namespace, broker: str) -> Summary:
     """Find the fastest tuning of any peer, and compare it with Pillarbox."""
     with write_backlogs((PILLARBOX, *PEERS), options.events, broker) as backlogs:
-        qualifying = []
+        qualifying: list[dict[str, Any]] = []
         for peer in PEERS:
             for settings in peer.tunings:
                 rate = backlogs[peer.name].sample_rate(settings, "quorum", options.qualifying_seconds)
@@ -99,7 +99,7 @@ def compare_backlog(options: argparse.Namespace, broker: str) -> Summary:
             rounds.append({name: backlogs[name].drain(settings, read_messages=not rounds) for name, settings in order})
             log_progress(f"backlog: {rounds[-1]}")
         seconds = options.qualifying_seconds
-        classic = [
+        classic: list[Round] = [
             {
                 name: {"events_per_second": backlogs[name].sample_rate(tuning, "classic", seconds)}
                 for name, tuning in order

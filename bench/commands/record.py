@@ -1,83 +1,106 @@
-"""Run the benchmarks that the documentation shows, and save each result as a JSON file."""
+"""Run the benchmarks that the documentation shows, and save each result as a JSON file.
+
+Without names, the command skips results that were recorded on an idle machine with the current ``src``. Run it again
+to continue after an interruption.
+"""
 
 from __future__ import annotations
 
 import argparse
 import json
-import shlex
 import subprocess
 import sys
 import time
-from pathlib import Path
+from contextlib import ExitStack
+from itertools import groupby
 from typing import Any
 
 from bench import machine
 from bench.processes.child import CHECKOUT
 from bench.runs import RUNS, Run, Summary
-from bench.servers import log_progress
+from bench.servers import find_server, log_progress
+from services.process import ServiceError
+from tests.kafka_connect import kafka_connect
 
 RESULTS = CHECKOUT / "bench" / "results"
+MAX_IDLE_UTILIZATION = 0.2
+IDLE_TIMEOUT = 10.0
 
 
 def add_parser(commands: Any) -> None:
-    parser: argparse.ArgumentParser = commands.add_parser("record", help="run named benchmarks and save the results")
-    parser.add_argument("names", nargs="*", help="names or name prefixes; omit to list the benchmarks")
-    parser.add_argument("--long", action="store_true", help="include benchmarks that take minutes")
-    parser.add_argument(
-        "--below", type=float, metavar="SHARE", help="before each run, wait for CPU utilization below this fraction"
+    parser: argparse.ArgumentParser = commands.add_parser(
+        "record", help="record the published results", description=__doc__
     )
+    parser.add_argument("names", nargs="*", help="names or name prefixes, as in bench/results; default: all")
     parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
     """Run each benchmark in a separate process. A failure does not stop the remaining ones."""
-    prefixes = tuple(set(options.names) - {benchmark.name for benchmark in RUNS})
-    chosen = [benchmark for benchmark in RUNS if benchmark.name in options.names or benchmark.name.startswith(prefixes)]
-    failed = []
-    for benchmark in chosen:
-        if benchmark.long and not options.long and benchmark.name not in options.names:
-            continue
-        if options.below is not None:
-            wait_for_idle_cpu(options.below)
-        if not record_result(benchmark):
-            failed.append(benchmark.name)
-    listed = [] if options.names else [[benchmark.name, benchmark.arguments, benchmark.long] for benchmark in RUNS]
-    return {"bench": "record", "failed": failed, "runs": listed}
+    if not _is_source_unchanged_since("HEAD"):
+        raise SystemExit("src has uncommitted changes. Commit them, so that the results can name their commit.")
+    if options.names:
+        chosen = [benchmark for benchmark in RUNS if benchmark.name.startswith(tuple(options.names))]
+        if not chosen:
+            raise SystemExit(f"No run has such a name. The names are: {', '.join(entry.name for entry in RUNS)}")
+    else:
+        chosen = [benchmark for benchmark in RUNS if not _is_current(benchmark)]
+    log_progress(f"{len(chosen)} runs, about {sum(benchmark.seconds for benchmark in chosen) / 60:.0f} minutes")
+    outcomes = {}
+    for needs_connect, group in groupby(chosen, key=lambda benchmark: benchmark.needs_kafka_connect):
+        with ExitStack() as stack:
+            try:
+                if needs_connect:
+                    stack.enter_context(kafka_connect(find_server("kafka").url))
+            except (ServiceError, RuntimeError) as error:
+                outcomes |= {benchmark.name: f"FAILED to start Kafka Connect: {error}" for benchmark in group}
+                continue
+            for benchmark in group:
+                outcomes[benchmark.name] = record_result(benchmark)
+                log_progress(f"== {benchmark.name}: {outcomes[benchmark.name]}")
+    return {"bench": "record", "outcomes": outcomes}
 
 
-def wait_for_idle_cpu(share: float, timeout: float = 900.0) -> None:
-    """Wait until CPU utilization is below ``share``. On timeout, print a warning and return."""
-    deadline = time.monotonic() + timeout
-    while (now := machine.busy(3.0)) >= share:
-        if time.monotonic() > deadline:
-            log_progress(f"CPU utilization is still {now:.0%}; the next result is measured on a busy machine")
-            return
-
-
-def record_result(benchmark: Run) -> bool:
-    """Run a benchmark and write its result to ``bench/results``. Return False if it fails."""
+def record_result(benchmark: Run) -> str:
+    """Run a benchmark and write its result to ``bench/results``. Return a line that describes the outcome."""
     log_progress(f"== {benchmark.name}: {benchmark.arguments}")
-    command = [sys.executable, "-m", "bench", *shlex.split(benchmark.arguments), "--json"]
+    started_at = time.monotonic()
+    while (busy := machine.busy(1.0)) > MAX_IDLE_UTILIZATION and time.monotonic() < started_at + IDLE_TIMEOUT:
+        log_progress(f"waiting, because the CPU is {busy:.0%} busy")
+    command = [sys.executable, "-m", "bench", *benchmark.arguments.split(), "--json"]
     process = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False, cwd=CHECKOUT)
+    duration = f"{time.monotonic() - started_at:.0f} s (estimate: {benchmark.seconds} s)"
     if process.returncode:
-        return False
+        return f"FAILED after {duration}"
     summary = json.loads(process.stdout)
-    RESULTS.mkdir(exist_ok=True)
+    summary["commit"] = _git("rev-parse", "--short=8", "HEAD").stdout.strip()
+    summary["machine"]["busy_before"] = busy
     (RESULTS / f"{benchmark.name}.json").write_text(json.dumps(summary, indent=1) + "\n")
-    for target in benchmark.targets:
-        sign = ">=" if target.at_least else "<="
-        met = "met" if target.is_met(summary) else "MISSED"
-        log_progress(f"   {target.metric}: {target.measured(summary):g} ({sign} {target.limit:g}) {met}")
-    return True
+    return duration if busy <= MAX_IDLE_UTILIZATION else f"{duration}, but the CPU was {busy:.0%} BUSY"
 
 
-def load_results(folder: Path = RESULTS) -> dict[str, Summary]:
+def _is_current(benchmark: Run) -> bool:
+    path = RESULTS / f"{benchmark.name}.json"
+    if not path.exists():
+        return False
+    summary = json.loads(path.read_text())
+    was_idle = summary["machine"]["busy_before"] <= MAX_IDLE_UTILIZATION
+    return bool(was_idle and summary.get("commit") and _is_source_unchanged_since(summary["commit"]))
+
+
+def _is_source_unchanged_since(commit: str) -> bool:
+    return _git("diff", "--quiet", commit, "--", "src").returncode == 0
+
+
+def _git(*arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["git", *arguments], capture_output=True, text=True, check=False, cwd=CHECKOUT)
+
+
+def load_results() -> dict[str, Summary]:
     """Load the recorded results by name, in the order of ``RUNS``."""
-    paths = ((benchmark.name, folder / f"{benchmark.name}.json") for benchmark in RUNS)
-    return {name: json.loads(path.read_text()) for name, path in paths if path.exists()}
+    return {benchmark.name: json.loads((RESULTS / f"{benchmark.name}.json").read_text()) for benchmark in RUNS}
 
 
 def format_table(summary: dict[str, Any]) -> str:
-    """Format the list of benchmarks and the failures."""
-    lines = [f"{name:26} {'long ' if long else '     '} {arguments}" for name, arguments, long in summary["runs"]]
-    return "\n".join([*lines, *(f"failed: {name}" for name in summary["failed"])])
+    lines = [f"{name:26} {outcome}" for name, outcome in summary["outcomes"].items()]
+    return "\n".join([*lines, "To update the documentation, run: python -m bench figures"])

@@ -47,7 +47,7 @@ POLLERS: Final = ("polling", "raw")
 COLUMNS: Final = ("events_per_second", "p50_ms", "p99_ms", "sender_cpu_us", "database_cpu_us", "broker_cpu_us")
 WRITERS: Final = 16  # Enough to sustain the rate when a commit takes 10 ms.
 WARM_UP: Final = 0.5  # Seconds of writing that are excluded from the results.
-JVM_WARM_UP_ROUNDS: Final = 5  # Debezium becomes faster with each of its first rounds.
+JVM_WARM_UP_BACKLOGS: Final = 3  # Debezium becomes faster while the JVM compiles it.
 
 Figures = dict[str, float]
 
@@ -79,8 +79,10 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         if rounds.keys() & DEBEZIUM:
             runner = SideRunner(options, broker, stack.enter_context(kafka_connect(broker.url)))
             server_details["versions"] |= VERSIONS
-            for _ in range(JVM_WARM_UP_ROUNDS):
-                log_progress(f"warm-up: {runner.measure(next(side for side in DEBEZIUM if side in sides))}")
+            sizes = {"events": options.events * JVM_WARM_UP_BACKLOGS, "seconds": 0}
+            warm_up = SideRunner(argparse.Namespace(**vars(options) | sizes), broker, runner.connect)
+            for side in (side for side in DEBEZIUM if side in sides):
+                log_progress(f"warm-up, {side}: {warm_up.measure(side)}")
         for number in range(options.rounds):
             for side in (sides * 2)[number % len(sides) :][: len(sides)]:
                 rounds[side].append(runner.measure(side))

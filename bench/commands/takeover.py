@@ -155,7 +155,7 @@ def _add_events(engine: Engine, *, scheduled: bool = False) -> None:
     outbox, available_at = Outbox(), datetime.now(UTC) + timedelta(seconds=0.5) if scheduled else None
     with engine.begin() as connection:
         for key in range(KEYS):
-            event = Event({}, type="order.created", aggregate=("order", key))
+            event: Event[dict[str, str]] = Event({}, type="order.created", aggregate=("order", key))
             outbox.add(connection, event, to="bench", available_at=available_at)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal
 
-from bench.handlers.cases import CASES, MANY_WAITING, NONE_WAITING
+from bench.handlers.cases import CASES
 from bench.runs import Summary
 
 LABELS = {
@@ -18,7 +18,6 @@ LABELS = {
 }
 TITLES = {"en": "Database broker on PostgreSQL", "zh": "PostgreSQL 上的数据库消息队列"}
 CHINESE_NAMES = {"Pillarbox, sync": "Pillarbox，同步", "Pillarbox, async": "Pillarbox，异步"}
-RETRY_LABELS = {"retries-session": "Sync, INSERT through a session", "retries-empty": "Async, empty"}
 
 Row = Sequence[str]
 
@@ -34,15 +33,6 @@ def overview(results: Mapping[str, Summary], language: Literal["en", "zh"]) -> t
         cells[best] = f"**{cells[best]}**"
         rows.append((LABELS[case][language], *(cells.get(name, "-") for name in names)))
     return (TITLES[language], *(CHINESE_NAMES.get(name, name) if language == "zh" else name for name in names)), rows
-
-
-def retries(results: Mapping[str, Summary]) -> tuple[Row, list[Row]]:
-    """Return the headings and rows of a table with the rates with and without events that wait for a retry."""
-    rows: list[Row] = []
-    for case, medians in _medians(results, RETRY_LABELS):
-        none, many = medians[NONE_WAITING], medians[MANY_WAITING]
-        rows.append((RETRY_LABELS[case], f"{none:,.0f}", f"{many:,.0f}", f"{many / none:.2f}"))
-    return ("Handler", "Events/s without waiting events", "With waiting events", "Ratio"), rows
 
 
 def _medians(results: Mapping[str, Summary], cases: Mapping[str, object]) -> Iterator[tuple[str, dict[str, float]]]:

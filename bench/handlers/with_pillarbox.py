@@ -79,7 +79,12 @@ def _sync_handler(worker: Worker) -> Callable[..., Any]:
         connection.exec_driver_sql(DRIVER_SQL, (event.payload["number"],))
         record(event.payload)
 
-    return {None: handle, "session": handle_with_session, "connection": handle_with_connection}[worker.insert]
+    handlers: dict[str | None, Callable[..., Any]] = {
+        None: handle,
+        "session": handle_with_session,
+        "connection": handle_with_connection,
+    }
+    return handlers[worker.insert]
 
 
 def _async_handler(worker: Worker) -> Callable[..., Any]:
@@ -100,4 +105,9 @@ def _async_handler(worker: Worker) -> Callable[..., Any]:
         await connection.exec_driver_sql(DRIVER_SQL, (event.payload["number"],))
         record(event.payload)
 
-    return {None: handle, "session": handle_with_session, "connection": handle_with_connection}[worker.insert]
+    handlers: dict[str | None, Callable[..., Any]] = {
+        None: handle,
+        "session": handle_with_session,
+        "connection": handle_with_connection,
+    }
+    return handlers[worker.insert]

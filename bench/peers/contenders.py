@@ -61,11 +61,7 @@ PEERS = (
         "txoutbox",
         "txoutbox",
         "outbox WHERE status = 'pending'",
-        (
-            _tune_txoutbox(500, ordered=True),
-            _tune_txoutbox(2000, ordered=False),
-            _tune_txoutbox(500, ordered=False, workers=2),
-        ),
+        (_tune_txoutbox(2000, ordered=False), _tune_txoutbox(500, ordered=False, workers=2)),
     ),
     Contender(
         "faststream-outbox",
@@ -89,8 +85,8 @@ def install_peers() -> dict[str, str]:
     if not installed.exists() or installed.read_text() != locked:
         log_progress(f"installing the peers into {ENVIRONMENT}")
         venv.create(ENVIRONMENT, clear=True, symlinks=True)
-        pip = [sys.executable, "-m", "pip", "--quiet", "--python", PEER_PYTHON, "install"]
-        options = ["--require-hashes", "--only-binary", ":all:", "--requirement", LOCK_FILE]
+        pip = [sys.executable, "-m", "pip", "--quiet", "--python", str(PEER_PYTHON), "install"]
+        options = ["--require-hashes", "--only-binary", ":all:", "--requirement", str(LOCK_FILE)]
         subprocess.run([*pip, *options], stdout=sys.stderr, check=True, timeout=INSTALL_TIMEOUT)
         installed.write_text(locked)
     return dict(re.findall(r"^([\w-]+)==(\S+)", locked, re.MULTILINE))

@@ -47,7 +47,7 @@ async def relay(database: str, broker: str, queue: str, settings: dict[str, Any]
 
     @rabbit.publisher(routing_key=queue, persist=True, mandatory=True)
     @outbox.subscriber(queue, **settings)
-    async def forward(body: dict) -> dict:
+    async def forward(body: dict[str, Any]) -> dict:
         return body
 
     await rabbit.start()
