@@ -61,7 +61,8 @@ jobs:
     # The test servers need Debian 12, and root to install its packages.
     container:
       image: python:3.11-bookworm
-      options: --init
+      # Buildah and mmdebstrap mount file systems.
+      options: --init ${{ matrix.part == 'deploy' && '--privileged' || '' }}
     env:
       PILLARBOX_REQUIRE_SERVICES: "1"
     steps:

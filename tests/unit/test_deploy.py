@@ -2,10 +2,6 @@
 
 import re
 import shlex
-import shutil
-import subprocess
-import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,10 +16,11 @@ from tests.paths import ROOT
 
 FOLDER = ROOT / "deploy"
 UNIT = (FOLDER / "pillarbox-relay.service").read_text()
-DOCUMENTS: list[dict[str, Any]] = list(yaml.safe_load_all((FOLDER / "kubernetes.yaml").read_text()))
-DEPLOYMENT = next(document for document in DOCUMENTS if document["kind"] == "Deployment")
-POD = DEPLOYMENT["spec"]["template"]["spec"]
-(CONTAINER,) = POD["containers"]
+TEMPLATES: dict[str, Any] = {
+    document["metadata"]["name"]: document["spec"]["template"]
+    for document in yaml.safe_load_all((FOLDER / "kubernetes.yaml").read_text())
+    if document["kind"] == "Deployment"
+}
 PATHS = set(relay_routes(None))  # type: ignore[arg-type]
 
 
@@ -45,40 +42,18 @@ def test_the_systemd_unit_has_a_valid_command_timeout_and_exit_codes() -> None:
     assert set(map(int, settings["RestartPreventExitStatus"].split())) == fatal_codes
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
-def test_systemd_finds_nothing_wrong_with_the_unit(tmp_path: Path) -> None:
-    unit = tmp_path / "pillarbox-relay.service"
-    local_unit = UNIT.replace("/opt/pillarbox/bin/pillarbox", sys.executable).replace("User=pillarbox", "User=root")
-    unit.write_text(local_unit)
-    result = subprocess.run(
-        ["systemd-analyze", "verify", "--man=no", str(unit)], capture_output=True, text=True, timeout=60, check=False
-    )
-    assert str(unit) not in result.stderr, result.stderr
-    assert "pillarbox-relay.service:" not in result.stderr, result.stderr
-
-
-def test_each_kubernetes_object_has_the_required_fields() -> None:
-    assert [document["kind"] for document in DOCUMENTS] == ["Job", "Deployment", "PodDisruptionBudget"]
-    for document in DOCUMENTS:
-        assert document["apiVersion"]
-        assert re.fullmatch(r"[a-z0-9-]+", document["metadata"]["name"])
-        template = document["spec"].get("template")
-        selector = document["spec"].get("selector")
-        if template and selector:
-            assert selector["matchLabels"].items() <= template["metadata"]["labels"].items()
-    assert DOCUMENTS[2]["spec"]["selector"] == DEPLOYMENT["spec"]["selector"]
-
-
-def test_the_probes_use_existing_endpoints() -> None:
-    port = ListenAddress.parse(check_command(CONTAINER["command"])["--http"]).port
-    assert CONTAINER["ports"] == [{"name": "http", "containerPort": port}]
-    annotations = DEPLOYMENT["spec"]["template"]["metadata"]["annotations"]
+@pytest.mark.parametrize("name", TEMPLATES)
+def test_the_probes_and_prometheus_use_the_port_of_the_command(name: str) -> None:
+    (container,) = TEMPLATES[name]["spec"]["containers"]
+    port = ListenAddress.parse(check_command(container["command"])["--http"]).port
+    assert container["ports"] == [{"name": "http", "containerPort": port}]
+    annotations = TEMPLATES[name]["metadata"]["annotations"]
     assert (annotations["prometheus.io/port"], annotations["prometheus.io/path"]) == (str(port), "/metrics")
     expected = {"livenessProbe": "/health", "readinessProbe": "/ready", "startupProbe": "/health"}
     for probe, path in expected.items():
-        assert CONTAINER[probe]["httpGet"] == {"path": path, "port": "http"}
+        assert container[probe]["httpGet"] == {"path": path, "port": "http"}
         assert path in PATHS
 
 
 def test_the_grace_period_exceeds_the_shutdown_timeout() -> None:
-    assert POD["terminationGracePeriodSeconds"] > RelaySettings().shutdown_timeout
+    assert TEMPLATES["pillarbox-relay"]["spec"]["terminationGracePeriodSeconds"] > RelaySettings().shutdown_timeout

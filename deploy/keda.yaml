@@ -1,0 +1,22 @@
+# Scales the consumer of kubernetes.yaml on its lag. Needs KEDA, and a Prometheus that scrapes the metrics process.
+# Replace the address of Prometheus, and `stock` with your consumer's name.
+apiVersion: keda.sh/v1alpha1
+kind: ScaledObject
+metadata:
+  name: pillarbox-consumer
+spec:
+  scaleTargetRef: {name: pillarbox-consumer}
+  # Do not scale to zero. Only a running consumer retries failed events, and `consumer-down` would be reported.
+  minReplicaCount: 1
+  # On Kafka, processes beyond the number of partitions receive no messages.
+  maxReplicaCount: 8
+  triggers:
+    - type: prometheus
+      metadata:
+        serverAddress: http://prometheus.monitoring:9090
+        # The relays and the metrics process report the same values, so `max` counts each source once.
+        query: sum(max by (source) (pillarbox_subscription_ready_events{consumer="stock"}))
+        # One process for every 500 waiting events.
+        threshold: "500"
+        # If the metric is missing, keep the current number of processes. By default, KEDA would assume a lag of 0.
+        ignoreNullValues: "false"
