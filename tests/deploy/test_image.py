@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox_lab.ports import free_port
-from services import conda
+from services import apt, conda
 from services.cache import kept
 from services.layout import Layout
 from services.process import run
@@ -31,9 +31,9 @@ class Buildah:
     """Buildah with its own storage. Its containers use the host's network and process IDs."""
 
     def __init__(self, folder: Path) -> None:
-        installation = conda.unpack(Layout.of_checkout(), "buildah=1.43", "buildah-1.43")
-        self.command = [str(installation / "bin" / "buildah"), "--storage-driver=vfs"]
-        self.command += [f"--root={folder / 'storage'}", f"--runroot={folder / 'run'}"]
+        if missing := apt.missing([apt.Package("buildah", command="buildah"), apt.MMDEBSTRAP]):
+            apt.install(missing, Layout.of_checkout())
+        self.command = ["buildah", "--storage-driver=vfs", f"--root={folder}/storage", f"--runroot={folder}/run"]
 
     def __call__(self, *arguments: str | Path) -> str:
         result = subprocess.run([*self.command, *arguments], capture_output=True, text=True, timeout=900)
