@@ -238,10 +238,14 @@ class EffectCaller:
     def _resolve_doubt(self, effect: EffectKey, previous: EffectRecord, in_doubt: InDoubt) -> EffectRecord | None:
         """Return the outcome of the previous attempt, or None if the call should be repeated."""
         if isinstance(in_doubt, Manual):
-            self._record_failure(effect, previous.claim, "unknown", previous.error or "crashed or interrupted")
+            cause = previous.error or "crashed or interrupted"
+            self._record_failure(effect, previous.claim, "unknown", cause)
             raise EffectInDoubtError(
-                f"The outcome of the step {effect.step!r} of event {effect.event_id} is unknown.",
-                fix=f"Check the service, run `pillarbox effects resolve {effect.id}`, and replay the event.",
+                f"The outcome of the step {effect.step!r} of event {effect.event_id} is unknown ({cause}).",
+                fix=(
+                    f"Check the service. If the call had no effect, run `pillarbox effects resolve {effect.id}"
+                    " --not-done --reason TEXT`. Otherwise, use `--done JSON`. Then replay the event."
+                ),
             )
         if isinstance(in_doubt, SameKey):
             return None

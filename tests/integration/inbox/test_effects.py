@@ -100,7 +100,7 @@ def test_ambiguous_error_leaves_the_effect_in_doubt(effects: Effects) -> None:
     provider = Provider(TimeoutError("no answer"), {"id": 8})
     with pytest.raises(TimeoutError):
         effects.call(event, "charge", provider)
-    with pytest.raises(EffectInDoubtError, match="pillarbox effects resolve"):
+    with pytest.raises(EffectInDoubtError, match=r"\(TimeoutError: no answer\).*effects resolve \S+ --not-done"):
         effects.call(event, "charge", provider)
     with pytest.raises(EffectInDoubtError, match="counts as not done after 60 s"):
         effects.call(event, "charge", provider, in_doubt=Lookup(lambda key: None, wait=60.0))
