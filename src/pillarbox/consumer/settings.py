@@ -21,8 +21,12 @@ MessageAction = Literal["dead_letter", "skip", "raise"]
 KeyAction = Literal["hold", "skip"]
 """Whether a failed event blocks the later events of its key."""
 
-DEFAULT_RETRY: Final = RetryPolicy(base=2.0, cap=3600.0, max_attempts=25)
-"""7 hours on average and 14 at most. Job queues retry for weeks, but a failed job does not block other jobs."""
+DEFAULT_RETRY: Final = RetryPolicy(base=2.0, cap=600.0, max_attempts=90)
+"""7 hours on average and 14 at most.
+
+Job queues retry for weeks and wait for hours between attempts, but a failed job does not block other jobs. Here, the
+cap is also the time for which a key can stay blocked after the cause of its failure is gone.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,8 +114,8 @@ class FailurePolicy:
     consumer's statistics. ``"raise"`` stops the consumer with an error and does not acknowledge the message.
 
     Args:
-        retry: The backoff and the number of attempts before an event is dead-lettered. Defaults to 25 attempts, with
-            delays that double from 2 seconds to an hour. With jitter, that is 7 hours on average and 14 at most.
+        retry: The backoff and the number of attempts before an event is dead-lettered. Defaults to 90 attempts, with
+            delays that double from 2 seconds to 10 minutes. With jitter, that is 7 hours on average and 14 at most.
         on_failure: With ``"hold"`` (the default), later events with the same key from the same topic or queue wait
             for a failed event, even after it has become a dead letter. With ``"skip"``, they do not wait.
         on_error: Maps exception classes to ``"retry"``, ``"dead_letter"`` (without a retry) or ``"drop"``
