@@ -174,23 +174,27 @@ class GroupMember:
         else:
             self._report_lost_partitions()
 
-    def read_end_offsets(self) -> dict[int, tuple[Any, ...]]:
+    def read_end_offsets(self, *, with_messages: bool = False) -> dict[int, tuple[Any, ...]]:
         """Find out where the changed partitions end. Give up all if the database contradicts this member's offsets.
 
         After a restore or a failover that has lost messages, their offsets are used again. A member that trusted its
         memory would skip the new messages.
 
         Returns:
-            By partition ID, the row of each message that is the only unacknowledged one. This saves a round trip.
+            With ``with_messages``, the row of each message that is the only unacknowledged one of its partition, by
+            partition ID. This saves a round trip.
         """
         changed = {self._changed.pop() for _ in range(len(self._changed))} & self.assignments.keys()
         if not changed:
             return {}
+        is_single = (
+            "m.partition_id = p.id"
+            " AND m.message_offset = CASE WHEN p.next_offset = o.next_offset + 1 THEN o.next_offset END"
+        )
         found = self._database.query(
             "SELECT o.next_offset, p.next_offset, p.id, m.message_offset, m.message_key, m.headers, m.payload"
             " FROM outbox_broker_offset o JOIN outbox_broker_partition p ON p.id = o.partition_id"
-            " LEFT JOIN outbox_broker_message m ON m.partition_id = p.id"
-            " AND m.message_offset = CASE WHEN p.next_offset = o.next_offset + 1 THEN o.next_offset END"
+            f" LEFT JOIN outbox_broker_message m ON {is_single if with_messages else '1 = 0'}"
             f" WHERE o.consumer = ? AND {self._database.dialect.id_in(changed, 'o.partition_id')} AND o.owner = ?",
             self.consumer,
             self.id,

@@ -168,7 +168,8 @@ class DatabaseSource:
 
     def _read_messages(self, count: int) -> list[IncomingMessage]:
         """Read about ``count`` messages. The partitions take turns, so that a busy one cannot starve the others."""
-        single_rows = self._member.read_end_offsets()
+        # After a timeout or large messages, `count` is small. One message of each partition could then be too much.
+        single_rows = self._member.read_end_offsets(with_messages=count >= _READ_COUNT)
         behind = [part for part in self._member.readable() if part.next_offset < part.end_offset]
         if not behind:
             return []
