@@ -17,7 +17,8 @@ from confluent_kafka import OFFSET_END, TopicPartition
 from confluent_kafka.admin import NewTopic
 from sqlalchemy import NullPool, create_engine, make_url
 
-from pillarbox import Event, Outbox
+from pillarbox import ConsumerSettings, Event, Outbox
+from pillarbox.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER, required_uptime
 from tests.acceptance.incidents import Deployment, Incident, until
 from tests.acceptance.processes import Started
 from tests.acceptance.shop import Shop
@@ -239,8 +240,11 @@ def event_that_kills_the_consumer(deployment: ConsumerDeployment) -> Incident:
         deployment.supervise()
 
     def fix() -> None:
+        # After each crash, the claim must expire, and the next process must have run for long enough.
+        lease = ConsumerSettings().lease
+        waiting = sum(max(lease, required_uptime(count + 1, lease)) for count in range(CRASHES_BEFORE_DEAD_LETTER))
         dead = "inbox_parked WHERE state = 'DEAD'"
-        until(lambda: deployment.supervise() or deployment.count(dead), "the dead letter", 300)
+        until(lambda: deployment.supervise() or deployment.count(dead), "the dead letter", waiting + 120)
         deployment.fix_handler()
 
     return Incident("consumer-down", "keeps crashing", fix, then="consumer-dead-letters")

@@ -6,6 +6,7 @@ import re
 import signal
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
@@ -49,12 +50,33 @@ class OwnerHistory:
         return sum(counts) == PARTITIONS and max(counts) - min(counts) <= 1
 
 
+@contextmanager
+def delayed_renewal(harness: RelayHarness) -> Iterator[None]:
+    """Keep the relay "a" in the transaction that renews its leases.
+
+    On PostgreSQL, a working relay settles and renews in a single statement. It opens a transaction only if that
+    statement is late.
+    """
+    is_renewing = (
+        "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        " AND starts_with(query, 'UPDATE outbox_partition SET leased_until')"
+    )
+    with harness.database.engine.begin() as connection:
+        connection.exec_driver_sql(
+            "SELECT 1 FROM outbox_partition WHERE owner = 'a' ORDER BY partition_no LIMIT 1 FOR UPDATE"
+        )
+        wait_until(lambda: harness.rows(is_renewing), 10, "a renewal of the leases")
+        yield
+
+
 def freeze(relay: Started, harness: RelayHarness, *, inside_transaction: bool) -> None:
     """Stop the relay's process at a moment when it holds, or does not hold, a lock on one of its partitions."""
+    is_postgres = harness.database.engine.dialect.name == "postgresql"
 
     def frozen_at_that_moment() -> bool:
-        relay.process.send_signal(signal.SIGSTOP)
-        os.waitpid(relay.process.pid, os.WUNTRACED)
+        with delayed_renewal(harness) if inside_transaction and is_postgres else nullcontext():
+            relay.process.send_signal(signal.SIGSTOP)
+            os.waitpid(relay.process.pid, os.WUNTRACED)
         numbers = [str(partition.number) for partition in harness.partitions() if partition.owner == "a"]
         sql = f"SELECT 1 FROM outbox_partition WHERE partition_no IN ({', '.join(numbers)}) FOR UPDATE SKIP LOCKED"
         if (len(harness.rows(sql)) < len(numbers)) == inside_transaction:

@@ -28,6 +28,7 @@ SCENARIOS = {
     "a rebalance": initial_state(1, failures=1, rebalances=1),
     "an expired lease": initial_state(1, failures=1, expiries=1, renewals=1),
 }
+LARGE = (pytest.mark.long, pytest.mark.timeout(900))
 LARGE_SCENARIOS = {
     "a crash behind a failure": initial_state(3, failures=1, crashes=1),
     "a rebalance behind a failure": initial_state(2, failures=1, rebalances=1),
@@ -39,9 +40,7 @@ LARGE_SCENARIOS = {
 
 
 @pytest.mark.parametrize("atomic", [True, False], ids=["in a transaction", "without a transaction"])
-@pytest.mark.parametrize(
-    "scenario", [*SCENARIOS, *(pytest.param(name, marks=pytest.mark.long) for name in LARGE_SCENARIOS)]
-)
+@pytest.mark.parametrize("scenario", [*SCENARIOS, *(pytest.param(name, marks=LARGE) for name in LARGE_SCENARIOS)])
 def test_no_interleaving_violates_an_invariant(scenario: str, atomic: bool) -> None:
     result = check_model((SCENARIOS | LARGE_SCENARIOS)[scenario], Algorithm(atomic))
     assert not result.violation, result.path
