@@ -24,7 +24,8 @@ RESULTS = ROOT / ".cache" / "long"
 class Part:
     """The long tests whose ID starts with ``tests/`` and one of ``prefixes``. The longest prefix of all parts wins.
 
-    A part should take less than 30 minutes on two cores. Tests that need both cores themselves get one worker.
+    A part should take less than 30 minutes on two cores. Tests that need both cores themselves get one worker, and
+    tests that mostly wait get four.
     """
 
     prefixes: Sequence[str]
@@ -50,18 +51,18 @@ SERVER_SETUPS = [
     for name in ("cdc/test_failover", "cdc/test_mysql_filters", "cdc/test_servers", "relay/test_clusters")
 ]
 
-SOAK_PAIRS = [
-    *("mysql-database", "mysql-kafka"),
-    *("postgres-database", "postgres-rabbitmq", "postgres-redis", "postgres-sqs", "postgres-webhooks"),
-]
+SOAK = "crash/test_soak.py::test_one_minute_of_kills_and_server_restarts"
+LAB_MATRIX = "integration/lab/test_real_servers.py::test_full_matrix"
 CDC_ROUNDS = "integration/cdc/test_order.py::test_500_rounds_with_processes_that_are_killed_and_stopped"
 PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "other": Part([""]),
+    "models": Part(["unit/inbox/test_parking_model.py", "unit/relay/test_model.py"]),
     "conformance": Part(["conformance/"]),
     "storage": Part([f"integration/{name}/" for name in ("db", "inbox", "ops", "outbox", "retention")]),
     "brokers": Part(["integration/brokers/", "integration/schemas/"]),
     "relay": Part(["integration/relay/"]),
     "consumer": Part(["integration/consumer/"]),
+    "long-handler": Part(["integration/consumer/test_very_long_handler.py"], workers=1),
     "frameworks": Part(["integration/frameworks/", "integration/test_other_versions.py"]),
     "django-6": NoxPart("django"),
     "postgres-18": VersionPart("postgres=18"),
@@ -70,7 +71,7 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "mariadb-11.8": VersionPart("mariadb=11.8"),
     "dashboard": Part(["integration/dashboard/", "integration/doctor/"]),
     "acceptance": Part(["acceptance/"]),
-    "incidents": Part(["acceptance/test_incidents.py", "acceptance/test_consumer_incidents.py"]),
+    "incidents": Part(["acceptance/test_incidents.py", "acceptance/test_consumer_incidents.py"], workers=4),
     "examples": Part(["acceptance/test_alarms_example.py", "acceptance/test_orders_example.py"], workers=1),
     "reconcile": Part(["acceptance/test_reconcile.py"]),
     "crash": Part(["crash/"]),
@@ -79,20 +80,16 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "cdc": Part(["integration/cdc/"]),
     "cdc-crashes": Part(["integration/cdc/test_crashes.py", "integration/cdc/test_failover.py"]),
     "cdc-ordering": Part(["integration/cdc/test_order.py"]),
-    **{
-        f"cdc-500-{database}": Part([f"{CDC_ROUNDS}[{database}]"], workers=1)
-        for database in ("postgres", "mysql", "mysql57", "mariadb", "mariadb102")
-    },
+    "cdc-500": Part([CDC_ROUNDS]),
     "debezium": Part(["integration/cdc/debezium/"], workers=1),
     "lab": Part(["integration/lab/"], workers=1),
-    "lab-matrix": Part(["integration/lab/test_real_servers.py"], workers=1),
+    "lab-mysql-kafka": Part([f"{LAB_MATRIX}_on_mysql_and_kafka_with_debezium_and_rocketmq"], workers=1),
+    "lab-postgres-rabbitmq": Part([f"{LAB_MATRIX}_on_postgresql_and_rabbitmq"], workers=1),
     "deploy": Part(["deploy/"], workers=1),
     "bench": Part(["test_bench.py"], workers=1),
     "soak": Part(["crash/test_soak.py"], workers=1),
-    **{
-        f"soak-{pair}": Part([f"crash/test_soak.py::test_ten_minutes_of_kills[{pair}-"], workers=1)
-        for pair in SOAK_PAIRS
-    },
+    "soak-log": Part([f"{SOAK}[log-"], workers=1),
+    "soak-ten-minutes": Part(["crash/test_soak.py::test_ten_minutes_of_kills_and_server_restarts"], workers=1),
 }
 
 

@@ -18,11 +18,13 @@ jobs:
       matrix:
         part:
           - other
+          - models
           - conformance
           - storage
           - brokers
           - relay
           - consumer
+          - long-handler
           - frameworks
           - django-6
           - postgres-18
@@ -40,24 +42,16 @@ jobs:
           - cdc
           - cdc-crashes
           - cdc-ordering
-          - cdc-500-postgres
-          - cdc-500-mysql
-          - cdc-500-mysql57
-          - cdc-500-mariadb
-          - cdc-500-mariadb102
+          - cdc-500
           - debezium
           - lab
-          - lab-matrix
+          - lab-mysql-kafka
+          - lab-postgres-rabbitmq
           - deploy
           - bench
           - soak
-          - soak-mysql-database
-          - soak-mysql-kafka
-          - soak-postgres-database
-          - soak-postgres-rabbitmq
-          - soak-postgres-redis
-          - soak-postgres-sqs
-          - soak-postgres-webhooks
+          - soak-log
+          - soak-ten-minutes
     # The test servers need Debian 12, and root to install its packages.
     container:
       image: python:3.11-bookworm

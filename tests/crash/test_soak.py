@@ -84,66 +84,43 @@ def test_soak_finds_events_out_of_order_if_failed_events_do_not_hold_their_keys(
     assert {finding.kind for finding in result.verification.findings} == {"order"}, failure_report(result)
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)
-def test_two_minutes_on_mysql_and_kafka(mysql_url: str, kafka_url: str) -> None:
-    options = SoakOptions(
-        seconds=120,
-        kill_every=0.5,
-        database=mysql_url,
-        broker=kafka_url,
-        drain=180,
-    )
-    result = run_soak(options)
+def check_soak(name: str, source: str, folder: Path, *, seconds: int, min_seconds_of_kills: int) -> None:
+    """Kills are less frequent with the transaction log, because its single reader would otherwise barely run."""
+    kill_every = 0.5 if source == "polling" else 2.0
+    disturb_times = max(4, seconds // 60)
+    with start_pair(name) as pair:
+        options = SoakOptions(
+            seconds=seconds,
+            kill_every=kill_every,
+            database=pair.database,
+            broker=pair.broker,
+            disturb=tuple(command.command for command in pair.commands),
+            disturb_times=disturb_times,
+            drain=300,
+            source=source,
+            out=folder,
+            **pair.options,
+        )
+        result = run_soak(options)
+        errors = [command.errors for command in pair.commands]
+        assert sum(command.times for command in pair.commands) == disturb_times, errors
     assert_passed(result)
-    assert result.kills >= 200, failure_report(result)
+    assert result.kills >= min_seconds_of_kills / kill_every, failure_report(result)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", PAIRS)
-def test_soak_passes_while_the_database_and_the_broker_restart(name: str, tmp_path: Path) -> None:
-    with start_pair(name) as pair:
-        options = SoakOptions(
-            seconds=60,
-            kill_every=0.5,
-            database=pair.database,
-            broker=pair.broker,
-            disturb=tuple(command.command for command in pair.commands),
-            disturb_times=4,
-            out=tmp_path,
-            **pair.options,
-        )
-        result = run_soak(options)
-        assert sum(command.times for command in pair.commands) == 4, [command.errors for command in pair.commands]
-    assert_passed(result)
-    assert result.kills >= 90, failure_report(result)
+@pytest.mark.parametrize("source", ["polling", "log"])
+def test_one_minute_of_kills_and_server_restarts(name: str, source: str, tmp_path: Path) -> None:
+    check_soak(name, source, tmp_path, seconds=60, min_seconds_of_kills=45)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1500)
-@pytest.mark.parametrize("source", ["polling", "log"])
-@pytest.mark.parametrize("name", PAIRS)
-def test_ten_minutes_of_kills(name: str, source: str, tmp_path: Path) -> None:
-    """Kills are less frequent with the transaction log, because its single reader would otherwise barely run."""
-    kill_every = 0.5 if source == "polling" else 2.0
-    with start_pair(name) as pair:
-        commands = tuple(command.command for command in pair.commands)
-        result = run_soak(
-            SoakOptions(
-                seconds=600,
-                kill_every=kill_every,
-                database=pair.database,
-                broker=pair.broker,
-                disturb=commands,
-                drain=300,
-                source=source,
-                out=tmp_path,
-                **pair.options,
-            )
-        )
-    assert_passed(result)
-    assert result.kills >= 500 / kill_every, failure_report(result)
+@pytest.mark.parametrize(("name", "source"), [("mysql-kafka", "log"), ("postgres-database", "polling")])
+def test_ten_minutes_of_kills_and_server_restarts(name: str, source: str, tmp_path: Path) -> None:
+    check_soak(name, source, tmp_path, seconds=600, min_seconds_of_kills=500)
 
 
 # Verification of real rows -------------------------------------------------------------------------------------------

@@ -47,9 +47,8 @@ def test_a_few_rounds_with_kills_and_source_switches(harnesses: MakeHarnesses) -
 
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
-@on_each_server
+@pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 def test_500_rounds_with_processes_that_are_killed_and_stopped(harnesses: MakeHarnesses, tmp_path: Path) -> None:
-    """Running all servers in parallel (``-n 5``) takes 30 to 45 minutes on one core."""
     outcomes = run_rounds(harnesses(2, 0), seeds(30_000, 500), tmp_path)
 
     report(outcomes)

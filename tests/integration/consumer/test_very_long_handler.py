@@ -1,9 +1,5 @@
-"""A handler without a transaction outlasts the timeouts of the database and of the brokers, with default settings.
+"""A handler without a transaction outlasts the timeouts of the database and of the brokers, with default settings."""
 
-Run it with ``PILLARBOX_LONG_HANDLER_SECONDS=900 pytest -m long tests/integration/consumer/test_very_long_handler.py``.
-"""
-
-import os
 import time
 from contextlib import ExitStack, closing
 
@@ -17,7 +13,7 @@ from tests.conformance.test_consumer_rabbitmq import Rabbit
 from tests.conformance.test_database_broker import DatabaseUnderTest
 from tests.waiting import wait_until
 
-SECONDS = float(os.environ.get("PILLARBOX_LONG_HANDLER_SECONDS", "0"))
+SECONDS = 900
 
 
 class Deployment:
@@ -46,7 +42,6 @@ class Deployment:
 
 @pytest.mark.long
 @pytest.mark.timeout(SECONDS + 300)
-@pytest.mark.skipif(not SECONDS, reason="set PILLARBOX_LONG_HANDLER_SECONDS to the handler's duration")
 def test_very_long_handler_completes_once_on_each_broker(
     postgres_url: str, rabbitmq_url: str, request: pytest.FixtureRequest
 ) -> None:

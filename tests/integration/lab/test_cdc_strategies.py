@@ -38,14 +38,14 @@ def test_cell_is_skipped_with_a_reason_if_logical_replication_is_off() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
-def test_cdc_strategies_have_no_ghost_messages_or_losses(database_url: str, kafka_url: str) -> None:
+def test_cdc_strategies_have_no_ghost_messages_or_losses_on_postgresql(postgres_url: str, kafka_url: str) -> None:
+    """The full matrix in ``test_real_servers.py`` covers MySQL."""
     options = {
         "kafka_via": read_settings()["PILLARBOX_TEST_KAFKA_VIA"],
         "debezium": Connect(Layout.of_checkout()).home(),
     }
 
-    run = run_lab(LabOptions(database_url, kafka_url, strategies=("S6", "S6d"), rounds=6, **options))
+    run = run_lab(LabOptions(postgres_url, kafka_url, strategies=("S6", "S6d"), rounds=6, **options))
 
     assert_expected_outcomes(run)
     assert sum(cell.ran for cell in run.cells) == 14

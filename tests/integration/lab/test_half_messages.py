@@ -1,7 +1,5 @@
 """Runs strategy S7 on a real RocketMQ server, which is started for these tests only."""
 
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -10,48 +8,25 @@ from pillarbox_lab.errors import LabError
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import Outcome
-from pillarbox_lab.ports import port_is_free
 from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 from pillarbox_lab.sandboxes.reservations import reserve_name
 from pillarbox_lab.sandboxes.rocketmq_admin import create_topic, delete_topic, list_topics, parse_endpoints
-from services.layout import Layout
-from services.rocketmq import GRPC, RocketMQ
+from services.rocketmq import RocketMQ
 from tests.integration.lab.test_real_servers import assert_expected_outcomes
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-PORT_OFFSETS = range(GRPC + 1)
 
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[RocketMQ]:
-    first_port = next(base for base in range(27_000, 27_500, 10) if all(port_is_free(base + n) for n in PORT_OFFSETS))
-    with tempfile.TemporaryDirectory(prefix="pillarbox-rocketmq-") as name:
-        folder = Path(name)
-        folder.chmod(0o755)
-        rocketmq = RocketMQ(Layout(folder, folder, Layout.of_checkout().cache, first_port))
-        try:
-            rocketmq.start()
-            yield rocketmq
-        finally:
-            rocketmq.end()
-
-
-@pytest.fixture
-def url(server: RocketMQ) -> str:
-    return server.settings()["PILLARBOX_TEST_ROCKETMQ"]
-
-
-def test_server_listens_only_on_localhost(server: RocketMQ) -> None:
-    process = Path(f"/proc/{server.parts()['rocketmq'].pid()}")
+def test_server_listens_only_on_localhost(rocketmq: RocketMQ) -> None:
+    process = Path(f"/proc/{rocketmq.parts()['rocketmq'].pid()}")
     open_files = {descriptor.resolve().name for descriptor in (process / "fd").iterdir()}
     lines = [line.split() for table in process.glob("net/tcp*") for line in table.read_text().splitlines()]
     listening = {line[1].partition(":")[0] for line in lines if line[3] == "0A" and f"socket:[{line[9]}]" in open_files}
     assert listening == {"0100007F"}
 
 
-def test_half_message_survives_every_fault_except_long_downtime(postgres_url: str, url: str) -> None:
-    run = run_lab(LabOptions(postgres_url, strategies=("S7",), rounds=3, parallel=3, rocketmq=url))
+def test_half_message_survives_every_fault_except_long_downtime(postgres_url: str, rocketmq_url: str) -> None:
+    run = run_lab(LabOptions(postgres_url, strategies=("S7",), rounds=3, parallel=3, rocketmq=rocketmq_url))
 
     assert_expected_outcomes(run)
     cells = {cell.key.window: cell for cell in run.cells if cell.ran}
@@ -65,18 +40,18 @@ def test_half_message_survives_every_fault_except_long_downtime(postgres_url: st
     assert cells["W3"].after["half_messages"] >= 6
     assert cells["B5"].count(Outcome.LOSS) == cells["B5"].after["given_up"] == 3
     assert cells["B5"].after["check_backs"] == 3 * 15
-    assert not [name for name in list_topics(parse_endpoints(url).broker) if name.startswith("pillarbox_lab_")]
+    assert not [name for name in list_topics(parse_endpoints(rocketmq_url).broker) if name.startswith("pillarbox_lab_")]
 
 
-def test_leftover_topic_is_removed_and_foreign_topic_is_rejected(url: str) -> None:
-    broker = parse_endpoints(url).broker
+def test_leftover_topic_is_removed_and_foreign_topic_is_rejected(rocketmq_url: str) -> None:
+    broker = parse_endpoints(rocketmq_url).broker
     with reserve_name("rocketmq", "W2-S7") as leftover:
         create_topic(broker, leftover.name)
         leftover.cleanup_failed = True
     create_topic(broker, "pillarbox_lab_theirs")
 
-    assert leftover.name in remove_leftovers(None, url)
+    assert leftover.name in remove_leftovers(None, rocketmq_url)
     assert leftover.name not in list_topics(broker)
     with pytest.raises(LabError, match="pillarbox_lab_theirs"):
-        check_name_conflicts(None, url)
+        check_name_conflicts(None, rocketmq_url)
     delete_topic(broker, "pillarbox_lab_theirs")

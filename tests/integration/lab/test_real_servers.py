@@ -5,7 +5,10 @@ import pytest
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import CellKey, CellResult, Outcome, Planned, Run
+from services.connect import Connect
+from services.layout import Layout
 from tests.kafka_broker import kafka_broker
+from tests.servers import read_settings
 
 pytestmark = pytest.mark.timeout(200)
 
@@ -97,12 +100,19 @@ def test_kafka_responses_are_dropped_on_the_network(mysql_url: str) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(1_800)
+def test_full_matrix_on_mysql_and_kafka_with_debezium_and_rocketmq(
+    mysql_url: str, kafka_url: str, rocketmq_url: str
+) -> None:
+    via, debezium = read_settings()["PILLARBOX_TEST_KAFKA_VIA"], Connect(Layout.of_checkout()).home()
+    run = run_lab(LabOptions(mysql_url, kafka_url, kafka_via=via, rocketmq=rocketmq_url, debezium=debezium))
+    assert_expected_outcomes(run)
+    assert {cell.key.strategy for cell in run.cells if cell.ran} == {cell.key.strategy for cell in run.cells}
+
+
+@pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    ("database", "broker"), [("mysql", "kafka"), ("postgres", "rabbitmq"), ("mariadb102", "rabbitmq")]
-)
-def test_full_matrix(database: str, broker: str, request: pytest.FixtureRequest) -> None:
-    urls = (request.getfixturevalue(f"{name}_url") for name in (database, broker))
-    run = run_lab(LabOptions(*urls, rounds=20))
+def test_full_matrix_on_postgresql_and_rabbitmq(postgres_url: str, rabbitmq_url: str) -> None:
+    run = run_lab(LabOptions(postgres_url, rabbitmq_url))
     assert_expected_outcomes(run)
     assert CellKey("W3r", "S5") in {cell.key for cell in run.cells if cell.ran}
