@@ -21,6 +21,8 @@ from tests.servers import DATABASES, look_for
 
 CHOICES = [f"{server}={version}" for server, known in versions.VERSIONS.items() for version in known]
 SERVERS_BY_WORD = {name: name for name in ("sqlite", *DATABASES)} | {"galera": "mariadb", "group_replication": "mysql"}
+SERVER_IN_SOURCE = re.compile(r'(?:own_|request, ")(postgres|mysql)\b')
+"""Matches ``own_mysql()``, and calls such as ``require_server(request, "mysql")``."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -53,13 +55,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def find_databases(item: pytest.Item) -> set[str]:
-    """Return the databases that a test's parameters and fixtures name, or else those that its module can start."""
+    """Return the databases that a test's parameters and fixtures name, or else those that its module asks for."""
     if not item.get_closest_marker("integration"):
         return set()
     parameters = re.findall(r"\w+", item.name.partition("[")[2])
     fixtures = [name.removesuffix("_url") for name in getattr(item, "fixturenames", ())]
     named = {SERVERS_BY_WORD[word] for word in (*parameters, *fixtures) if word in SERVERS_BY_WORD}
-    return named or {name for name in ("postgres", "mysql") if hasattr(getattr(item, "module", None), f"own_{name}")}
+    return named or set(SERVER_IN_SOURCE.findall(item.path.read_text()))
 
 
 def _start_server(config: pytest.Config, name: str, version: str) -> None:

@@ -49,6 +49,16 @@ def test_relay_recovers_from_a_dropped_slot_an_advanced_slot_and_a_changed_publi
     assert len(harness.arrived) == harness.added
 
 
+def test_events_added_while_the_publication_was_missing_are_published_in_order(harness: CdcHarness) -> None:
+    configure(harness, "client_min_messages", "error")  # PostgreSQL 18 reports the missing publication as a warning.
+    harness.sql(f"ALTER PUBLICATION {harness.slot} RENAME TO other")
+    harness.add(2)
+    harness.sql(f"ALTER PUBLICATION other RENAME TO {harness.slot}")
+    harness.add(2)
+
+    assert_loss_is_reported_and_recovered(harness, "cannot be read: .*publication")
+
+
 def test_column_with_the_wrong_type_is_reported(harness: CdcHarness) -> None:
     harness.sql(f"ALTER PUBLICATION {harness.slot} SET TABLE outbox_event", view.DROP)
     for kind in ("bigint", "int"):

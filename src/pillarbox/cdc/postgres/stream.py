@@ -43,7 +43,10 @@ _RESPONSE_TIMEOUT: Final = 20.0
 _SILENCE_TIMEOUT: Final = 45.0  # Reconnect after this long without data, unless the server's WAL sender is busy.
 _STATUS_INTERVAL: Final = 1.0
 _MIN_RECONNECT_INTERVAL: Final = 30.0  # The minimum time between two reconnections that advance the slot.
-_OPTIONS: Final = "-c wal_sender_timeout=60s -c statement_timeout=0 -c idle_in_transaction_session_timeout=0"
+_OPTIONS: Final = (
+    "-c wal_sender_timeout=60s -c statement_timeout=0 -c idle_in_transaction_session_timeout=0"
+    " -c client_min_messages=warning"
+)
 _DATA, _KEEPALIVE = b"wk"
 _STATUS_MESSAGE: Final = struct.Struct(">cQQQq?")
 _POSTGRES_EPOCH: Final = 946_684_800  # 2000-01-01 as a Unix time.
@@ -88,6 +91,8 @@ class PostgresStream:
         }
         overrides |= {"replication": "database", "client_encoding": "utf8"}
         self._connection = psycopg_connection.connect(_RESPONSE_TIMEOUT, autocommit=True, **parameters | overrides)
+        self._skip_warning: str | None = None
+        self._connection.add_notice_handler(self._record_warning)
         self._libpq = self._connection.pgconn
         self._pid = self._libpq.backend_pid
         self._slot = slot
@@ -190,6 +195,8 @@ class PostgresStream:
             if not size and total_bytes:  # libpq reads only a few KiB at a time, so the socket may have more data.
                 self._libpq.consume_input()
                 size, data = get_message(1)
+            if self._skip_warning:
+                raise LogPositionLostError(f"The slot {self._slot} cannot be read: {self._skip_warning}.")
             if size < 0:
                 self._expect(ExecStatus.COPY_BOTH)
             if size <= 0:
@@ -202,6 +209,14 @@ class PostgresStream:
                 # No unread event was committed before this LSN. Advance to it, so an idle outbox does not retain WAL.
                 self._offset = max(self._offset, int.from_bytes(data[1:9]))
         return total_bytes
+
+    def _record_warning(self, notice: psycopg.errors.Diagnostic) -> None:
+        """Record that the server skips changes because their publication did not exist when they were made.
+
+        Before PostgreSQL 18, this was an error. libpq calls this method before it returns any later message.
+        """
+        if notice.sqlstate in _POSITION_LOST_CODES:
+            self._skip_warning = notice.message_primary
 
     def _start_streaming(self) -> None:
         options = f"proto_version '1', publication_names '{self._slot}', binary 'true'"
