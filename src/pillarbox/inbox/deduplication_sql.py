@@ -127,7 +127,8 @@ class _Inserter(ABC):
     def __init__(self, dialect: Dialect) -> None:
         self._now = dialect.now
         self._row = f"(?, ?, {dialect.now})"
-        self._insert_sql = f"{_INSERT_INTO} VALUES {self._row}"
+        self._insert_values = f"{dialect.no_snapshot_check}{_INSERT_INTO} VALUES"
+        self._insert_sql = f"{self._insert_values} {self._row}"
 
     def insert(self, connection: Connection, consumer: str, event_id: str) -> bool:
         return self._try_insert(connection, self._insert_sql, (consumer, event_id))
@@ -175,7 +176,7 @@ class _Inserter(ABC):
             raise
 
     def _build_multi_row_insert(self, consumer: str, ids: list[str]) -> tuple[str, tuple[str, ...]]:
-        sql = f"{_INSERT_INTO} VALUES {', '.join([self._row] * len(ids))}"
+        sql = f"{self._insert_values} {', '.join([self._row] * len(ids))}"
         return sql, tuple(value for event_id in ids for value in (consumer, event_id))
 
     def _insert_separately(self, connection: Connection, consumer: str, ids: list[str]) -> set[str]:

@@ -71,7 +71,8 @@ def cancel_scheduled(executor: Executor, dialect_name: str, event_id: UUID | str
     keys = sorted(map(tuple, keys))
     # The first update only locks the rows, and shows whether a relay has moved one of them since the query. SELECT FOR
     # UPDATE would not do that on SQLite.
-    lock = f"UPDATE outbox_parked SET error_at = {dialect_of(dialect_name).now} {_WHERE_ROW}"
+    dialect = dialect_of(dialect_name)
+    lock = f"{dialect.no_snapshot_check}UPDATE outbox_parked SET error_at = {dialect.now} {_WHERE_ROW}"
     if len(keys) != count_destinations(more_destinations) or not all(executor.execute_count(lock, key) for key in keys):
         return CancelResult.TOO_LATE
     for key in keys:

@@ -48,6 +48,7 @@ def test_switch_to_polling_waits_for_a_transaction_with_log_only_events(harness:
 
 
 @pytest.mark.matrix("each_case")
+@pytest.mark.parametrize("database_name", ["postgres", "mysql", "mariadb"], indirect=True)
 def test_writer_that_missed_the_switch_to_polling_still_creates_a_ready_row(
     harness: CdcHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -173,7 +173,7 @@ def test_inbox_record_is_inserted_before_pending_orm_changes_are_flushed(engine:
         assert inbox.once(session, f"{name}-a")
         assert inbox.once_each(session, [f"{name}-b"]) == [f"{name}-b"]
         assert order.id is None
-    record_inserts = [index for index, sql in enumerate(statements) if sql == "INSERT INTO inbox_event"]
+    record_inserts = [index for index, sql in enumerate(statements) if sql.endswith("INSERT INTO inbox_event")]
     assert len(record_inserts) == 2
     assert max(record_inserts) < statements.index("INSERT INTO orders")
 

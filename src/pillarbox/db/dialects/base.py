@@ -95,6 +95,9 @@ class Dialect(ABC):
         begin: The statement that starts a READ COMMITTED transaction on a relay's connection in autocommit mode.
         placeholder: The parameter marker of the synchronous drivers.
         straight_join: The SELECT modifier that joins tables in the order in which they are listed.
+        no_snapshot_check: The prefix of a statement in the application's transaction that must work on the newest
+            committed rows. Without it, MariaDB 11.6.2 and later roll back a REPEATABLE READ transaction that locks a
+            row which is newer than its snapshot.
         version_query: The query for the server's version.
         has_server: False if the database is a file that the process opens itself. Such a database has one isolation
             level, no failover, and no transaction log that a relay could read.
@@ -113,6 +116,7 @@ class Dialect(ABC):
     placeholder = "%s"
     begin = "BEGIN"
     straight_join = ""
+    no_snapshot_check = ""
     has_server = True
     has_row_locks = True
     has_transactional_ddl = True

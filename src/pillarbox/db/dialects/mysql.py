@@ -22,6 +22,7 @@ class MysqlDialect(Dialect):
     now = "UTC_TIMESTAMP(6)"
     version_query = "SELECT VERSION()"
     straight_join = " STRAIGHT_JOIN"
+    no_snapshot_check = "/*M!110602 SET STATEMENT innodb_snapshot_isolation = OFF FOR */ "
     has_transactional_ddl = False
     has_utf8mb3 = True
     has_binary_log = True

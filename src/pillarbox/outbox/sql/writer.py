@@ -31,7 +31,8 @@ MODE_REFRESH_INTERVAL: Final = 60.0
 """How long a mode that is not log-only is cached, in seconds."""
 
 _SELECT_MODE: Final = "SELECT mode FROM outbox_meta WHERE singleton = 1"
-_MYSQL_SELECT_LATEST_MODE: Final = f"{_SELECT_MODE} LOCK IN SHARE MODE"  # A locking read bypasses the snapshot.
+# A locking read bypasses the snapshot.
+_MYSQL_SELECT_LATEST_MODE: Final = f"{MYSQL.no_snapshot_check}{_SELECT_MODE} LOCK IN SHARE MODE"
 _PG_SNAPSHOT_AGE: Final = (
     "CASE WHEN current_setting('transaction_isolation') = 'read committed' THEN 0"
     " ELSE EXTRACT(EPOCH FROM clock_timestamp() - transaction_timestamp()) END"
@@ -44,7 +45,9 @@ _PG_MARK_NAME: Final = "'pillarbox.log_only_' || CAST(CAST('outbox_event' AS reg
 _PG_MARK: Final = f"COALESCE(current_setting({_PG_MARK_NAME}, true), '')"
 _PG_ADVANCE_MARK: Final = f"set_config({_PG_MARK_NAME}, CASE {_PG_MARK} WHEN '' THEN 'first' ELSE 'more' END, true)"
 _PG_CLEAR_FIRST_MARK: Final = f"SELECT set_config({_PG_MARK_NAME}, replace({_PG_MARK}, 'first', ''), true)"
-_MYSQL_LOCK_MODE: Final = "SELECT mode, DATABASE() FROM outbox_meta WHERE singleton = 1 LOCK IN SHARE MODE"
+_MYSQL_LOCK_MODE: Final = (
+    f"{MYSQL.no_snapshot_check}SELECT mode, DATABASE() FROM outbox_meta WHERE singleton = 1 LOCK IN SHARE MODE"
+)
 
 
 def _pg_mode_is_current(mode: str) -> str:
