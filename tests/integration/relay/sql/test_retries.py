@@ -74,6 +74,8 @@ def test_persistent_lock_conflict_raises_database_busy_error(
 @pytest.mark.matrix("each_case_and_database")
 def test_both_transactions_of_a_deadlock_succeed(outbox: SqlOutbox) -> None:
     first, second = sorted(outbox.add([event(key=str(n)) for n in range(2)]))
+    with outbox.engine.connect() as connection:
+        partitions = {row.id: row.partition_no for row in connection.exec_driver_sql("SELECT * FROM outbox_ready")}
     both_hold_one = threading.Barrier(2, timeout=10)
     tries: list[int] = []
 
@@ -81,7 +83,9 @@ def test_both_transactions_of_a_deadlock_succeed(outbox: SqlOutbox) -> None:
         def work(connection: Connection) -> None:
             tries.append(order[0])
             for number in order:
-                connection.exec_driver_sql(f"UPDATE outbox_ready SET attempts = attempts + 1 WHERE id = {number}")
+                # Use the primary key. On MariaDB 11, a scan would wait for the other thread's row.
+                row = f"partition_no = {partitions[number]} AND id = {number} AND destination_no = 0"
+                connection.exec_driver_sql(f"UPDATE outbox_ready SET attempts = attempts + 1 WHERE {row}")
                 if number == order[0] and tries.count(number) == 1:
                     both_hold_one.wait()
 
