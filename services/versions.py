@@ -15,5 +15,8 @@ def read_selection() -> dict[str, str]:
 
 
 def get_version(server: str) -> str:
-    """Return the selected version of a server, or its default."""
+    """Return the selected version of a server, or its default.
+
+    Do not call this while a conftest.py is imported, because pytest may not have read its options yet.
+    """
     return read_selection().get(server, VERSIONS[server][0])

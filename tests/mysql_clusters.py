@@ -19,7 +19,7 @@ from services import apt
 from services.layout import Layout, user_for
 from services.mysql import mariadb, mysql
 from services.mysql_builds import Binaries, DebianBuild
-from tests.own_mysql import RESET_BINARY_LOGS, OwnMySQL, own_mysql
+from tests.own_mysql import OwnMySQL, get_reset_statement, own_mysql
 from tests.waiting import wait_until
 
 # Galera's state snapshot transfer as a local copy, which needs neither rsync nor the client programs.
@@ -109,7 +109,7 @@ def group_replication() -> Iterator[list[OwnMySQL]]:
             )
             nodes.append(stack.enter_context(own_mysql(*options)))
             nodes[-1].execute(
-                RESET_BINARY_LOGS,  # A member must not have transactions that the group lacks.
+                get_reset_statement(),  # A member must not have transactions that the group lacks.
                 f"SET GLOBAL group_replication_bootstrap_group = {number == 1}",
                 "START GROUP_REPLICATION USER='pillarbox', PASSWORD='pillarbox'",
             )

@@ -19,7 +19,6 @@ from services.mysql import MySQL, mysql
 from services.versions import get_version
 
 SMALL_MIB = 8
-RESET_BINARY_LOGS = "RESET MASTER" if get_version("mysql") == "8.0" else "RESET BINARY LOGS AND GTIDS"
 OPTIONS = (
     "--innodb-buffer-pool-size=32M",
     "--innodb-redo-log-capacity=16M",
@@ -29,6 +28,11 @@ OPTIONS = (
     "--innodb-flush-log-at-trx-commit=2",
     "--sync-binlog=0",
 )
+
+
+def get_reset_statement() -> str:
+    """Return the statement that deletes the binary logs and GTIDs on the selected version of MySQL."""
+    return "RESET MASTER" if get_version("mysql") == "8.0" else "RESET BINARY LOGS AND GTIDS"
 
 
 class OwnMySQL:

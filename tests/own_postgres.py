@@ -17,10 +17,6 @@ import psycopg
 from pillarbox_lab.ports import free_port
 from services.layout import Layout, user_for
 from services.postgres import binaries
-from services.versions import get_version
-
-VERSION = int(get_version("postgres"))
-"""The major version, unless a test asks for one."""
 
 OPTIONS = {
     "listen_addresses": "127.0.0.1",
@@ -116,7 +112,9 @@ class OwnPostgres:
 
 
 @contextmanager
-def own_postgres(primary: OwnPostgres | None = None, version: int = VERSION, **options: str) -> Iterator[OwnPostgres]:
+def own_postgres(
+    primary: OwnPostgres | None = None, version: int | None = None, **options: str
+) -> Iterator[OwnPostgres]:
     """Start a temporary server, which takes about two seconds. Raise FileNotFoundError if it is not installed."""
     programs = binaries(Layout.of_checkout(), version)
     if not (programs / "initdb").exists():

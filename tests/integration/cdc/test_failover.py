@@ -13,7 +13,7 @@ from services.mysql import MySQL, mariadb, mysql, mysql57
 from services.versions import get_version
 from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
 from tests.integration.cdc.test_postgres import NEXT_SEGMENT, configure
-from tests.own_mysql import RESET_BINARY_LOGS, own_mysql
+from tests.own_mysql import get_reset_statement, own_mysql
 from tests.own_postgres import OwnPostgres, own_postgres
 from tests.waiting import wait_until
 
@@ -25,7 +25,7 @@ CHANGE_MASTER = (
 CHANGE_SOURCE = CHANGE_MASTER.replace("MASTER_", "SOURCE_").replace("MASTER", "REPLICATION SOURCE")
 REPLICATION_STATEMENTS = {
     mysql: (
-        RESET_BINARY_LOGS,
+        get_reset_statement(),
         CHANGE_SOURCE + "SOURCE_AUTO_POSITION=1, GET_SOURCE_PUBLIC_KEY=1",
         "START REPLICA",
     ),

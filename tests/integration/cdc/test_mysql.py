@@ -12,7 +12,7 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.status_view import STATUS_WITHOUT_ROWS
 from pillarbox.errors import LogMisconfiguredError
 from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
-from tests.own_mysql import RESET_BINARY_LOGS
+from tests.own_mysql import get_reset_statement
 from tests.waiting import wait_until
 
 
@@ -40,7 +40,7 @@ def test_relay_recovers_when_the_log_is_purged_or_reset_before_it_was_read(harne
     assert_loss_is_reported_and_recovered(harness, "purged before it was read")
 
     harness.add(2)
-    harness.sql(RESET_BINARY_LOGS)
+    harness.sql(get_reset_statement())
     assert_loss_is_reported_and_recovered(harness, "RESET")
     assert len(harness.arrived) == harness.added
 

@@ -15,10 +15,11 @@ from pillarbox.cdc.switching import use_log
 from pillarbox.db import status_view as view
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import LogMisconfiguredError, LogPositionLostError
+from services.versions import get_version
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, metric
 from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
-from tests.own_postgres import VERSION, OwnPostgres, own_postgres
+from tests.own_postgres import OwnPostgres, own_postgres
 from tests.waiting import wait_until
 
 NEXT_SEGMENT = ("SELECT pg_logical_emit_message(true, 'other', '')", "SELECT pg_switch_wal()")
@@ -37,11 +38,10 @@ def configure(harness: CdcHarness, name: str, value: str) -> None:
 
 
 def test_relay_recovers_from_a_dropped_slot_an_advanced_slot_and_a_changed_publication(harness: CdcHarness) -> None:
-    restriction = "TABLE outbox_event (id, event_id)" if VERSION >= 15 else "(publish = 'truncate')"
     for statement, evidence in {
         f"SELECT pg_drop_replication_slot('{harness.slot}')": "does not exist",
         f"SELECT pg_replication_slot_advance('{harness.slot}', pg_current_wal_lsn())": "Another client has read it",
-        f"ALTER PUBLICATION {harness.slot} SET {restriction}": "omits inserts or columns",
+        f"ALTER PUBLICATION {harness.slot} SET TABLE outbox_event (id, event_id)": "omits inserts or columns",
     }.items():
         harness.add(2)
         harness.sql(statement)
@@ -175,7 +175,7 @@ def test_statements_suggested_by_init_are_sufficient(postgres_url: str) -> None:
     with open_cdc_harness(postgres_url, log=False) as harness:
         harness.sql("CREATE ROLE humble LOGIN", "GRANT ALL ON ALL TABLES IN SCHEMA public TO humble")
         harness.url = harness.url.replace("pillarbox@", "humble@")
-        arguments = "boolean, text, text" + ", boolean" * (VERSION >= 17)
+        arguments = "boolean, text, text" + ", boolean" * (int(get_version("postgres")) >= 17)
         harness.sql(f"REVOKE EXECUTE ON FUNCTION pg_logical_emit_message({arguments}) FROM PUBLIC")
         for message in ("no REPLICATION privilege; humble may not mark", "may not create the publication"):
             with pytest.raises(LogMisconfiguredError, match=message) as error:

@@ -166,7 +166,7 @@ def test_the_binlog_connection_keeps_the_tls_options_of_mysqlclient(
         first_row(as_pymysql_engine(relay_engine(distrusting)))
 
 
-@pytest.mark.parametrize("database_name", ["mariadb"], indirect=True)
+@pytest.mark.parametrize("database_name", ["mariadb102"], indirect=True)  # MariaDB 11 generates a certificate.
 def test_mysql_drivers_refuse_a_server_without_tls(database_url: str) -> None:
     with pytest.raises(exc.OperationalError, match="SSL is required"):
         first_row(relay_engine(f"{database_url}?ssl=true"))
