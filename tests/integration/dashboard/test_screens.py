@@ -15,6 +15,7 @@ from pillarbox.dashboard import Dashboard, User, overview
 from pillarbox.dashboard.cache import QueryCache
 from pillarbox.dashboard.translation import Translator
 from pillarbox.db.queries.backlog import MinuteStats
+from pillarbox.inbox import parking
 from pillarbox.ops.facts import Backlog, Facts, Finding
 from pillarbox.ops.status import Status
 from tests.acceptance.incidents import APPLICATION, until
@@ -86,6 +87,17 @@ def test_unavailable_systems_are_reported_and_the_rest_is_still_shown(dashboard:
     for page in map(overview_page.go, SCREENS):
         assert page.assert_text("PB-004").status == 200
         assert "hush" not in page.response.text
+
+
+def test_headline_names_a_consumer_whose_events_wait_for_a_retry(dashboard: DashboardHarness) -> None:
+    failure = parking.Failure("ConnectionRefusedError", 9, 600.0)
+    failed = parking.NewEvent(parking.hash_key("orders", "a"), "e1", "orders", "0/1", "a", {}, b"{}", failure)
+    with dashboard.engine.begin() as connection:
+        parking.park(connection, "stock", [failed], {})
+        connection.exec_driver_sql("UPDATE inbox_parked SET parked_at = '2020-01-01 00:00:00.000'")
+
+    (headline,) = re.findall(r"<h1.*?</h1>", dashboard.open().response.text, re.S)
+    assert "is retrying 1 event" in headline
 
 
 def test_graphs_mark_the_start_of_the_problem() -> None:
