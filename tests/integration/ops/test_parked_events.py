@@ -115,6 +115,15 @@ def test_an_event_behind_a_dead_letter_is_critical_and_counts_as_lag_that_no_wor
     assert Monitor(stock.outbox.engine).status().facts.consumers[0].ready == 2
 
 
+def test_an_effect_in_doubt_must_be_resolved_before_its_dead_letter_is_replayed(stock: Stock) -> None:
+    for number in range(5):
+        stock.park(f"e{number}", Failure("EffectInDoubtError", 1, None, cause="effect-in-doubt"), key=str(number))
+    stock.park("held", None, key="0")
+    findings = stock.findings()
+    for cause in ("consumer-held-keys", "consumer-failing", "consumer-dead-letters"):
+        assert findings[cause].advice.startswith("Resolve the external effect"), cause
+
+
 def test_a_long_retry_is_lag_but_only_overdue_events_mean_that_the_consumer_is_behind(stock: Stock) -> None:
     stock.park("e1", RETRY)
     stock.run(f"UPDATE inbox_parked SET parked_at = {LONG_AGO}")

@@ -21,6 +21,8 @@ MIN_PARKED_IN_A_ROW: Final = 5
 CAUSES_QUOTING_HANDLERS: Final = ("consumer-failing", "consumer-held-keys", "consumer-dead-letters", "consumer-retries")
 """The evidence of these findings consists of handlers' errors, which can contain payloads."""
 
+_RESOLVE_EFFECT: Final = gettext("Resolve the external effect if it is still in doubt, then replay the events.")
+
 
 def check_parked_events(facts: Facts) -> Iterator[Finding]:
     for parked in facts.parked:
@@ -59,11 +61,14 @@ def _check_limits(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
 
 def _report_failing(parked: ParkedFacts, facts: Facts) -> Finding:
     oldest = max(group.age for group in parked.groups)
+    advice = gettext("Fix the handler or the service that it calls, then run the events again.")
+    if _has_effect_in_doubt(parked) and not parked.count("RETRY"):
+        advice = _RESOLVE_EFFECT
     return Finding(
         "consumer-failing",
         "critical",
         gettext("Consumer {name!r} fails every event", name=parked.consumer),
-        _choose_advice(parked, gettext("Fix the handler or the service that it calls, then run the events again.")),
+        _choose_advice(parked, advice),
         _list_repair_commands(parked, facts),
         [*dict.fromkeys(filter(None, parked.errors.values()))],
         since=facts.now - timedelta(seconds=min(oldest, parked.since_success or oldest)),
@@ -100,10 +105,7 @@ def _check_dead_letters(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
             parked.count("DEAD"),
             name=parked.consumer,
         )
-        if parked.causes.get("DEAD") == "effect-in-doubt":
-            advice = gettext("Resolve the external effect if it is still in doubt, then replay the events.")
-        else:
-            advice = gettext("Inspect the dead letters, fix the handler, then replay them.")
+        advice = gettext("Inspect the dead letters, fix the handler, then replay them.")
         yield _build_finding("consumer-dead-letters", "warning", title, advice, "DEAD", dead, parked, facts)
 
 
@@ -118,6 +120,8 @@ def _build_finding(
     facts: Facts,
 ) -> Finding:
     """Build a finding about the `affected` events, whose cause is the failed events in `state`."""
+    if state == "DEAD" and _has_effect_in_doubt(parked):
+        advice = _RESOLVE_EFFECT
     return Finding(
         cause,
         severity,
@@ -130,6 +134,10 @@ def _build_finding(
         keys=max(group.keys for group in affected),
         subject=parked.consumer,
     )
+
+
+def _has_effect_in_doubt(parked: ParkedFacts) -> bool:
+    return parked.causes.get("DEAD") == "effect-in-doubt"
 
 
 def _choose_advice(parked: ParkedFacts, default: str) -> str:
