@@ -216,7 +216,7 @@ class PostgresStream:
         Before PostgreSQL 18, this was an error. libpq calls this method before it returns any later message.
         """
         if notice.sqlstate in _POSITION_LOST_CODES:
-            self._skip_warning = notice.message_primary
+            self._skip_warning = f"{notice.message_primary}. {notice.message_detail or ''}".rstrip(". ")
 
     def _start_streaming(self) -> None:
         options = f"proto_version '1', publication_names '{self._slot}', binary 'true'"
