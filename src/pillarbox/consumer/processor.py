@@ -6,6 +6,7 @@ message with its processing state. ``job.queue`` is the queue of all jobs with t
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -58,7 +59,7 @@ from pillarbox.errors import (
 )
 from pillarbox.events.limits import MAX_NAME_LENGTH
 from pillarbox.inbox.parking import Failure, hash_event_id, hash_key
-from pillarbox.text.logs import get_logger
+from pillarbox.text.logs import LogRateLimiter, get_logger
 
 _log = get_logger("pillarbox.consumer")
 
@@ -100,6 +101,8 @@ class Processor:
         self._outage = outage
         self._monotonic = monotonic
         self._lease = lease
+        self._traceback_limiter = LogRateLimiter()
+        self._traceback_lock = threading.Lock()
 
     def process(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[JobOutcome]:
         """Return the next step for each job, in order. Interrupts such as KeyboardInterrupt roll back and propagate."""
@@ -280,9 +283,17 @@ class Processor:
         if failure.delay is None:
             _log.error("consumer %s: %s failed %d times", self._name, job.incoming, failure.attempts, exc_info=error)
         else:
-            template = "consumer %s: %s failed (attempt %d), retrying in %.1f s"
-            _log.warning(template, self._name, job.incoming, failure.attempts, failure.delay, exc_info=error)
+            template = "consumer %s: %s failed (attempt %d), retrying in %.1f s: %s"
+            exc_info = error if self._should_log_traceback(job, error) else None
+            _log.warning(
+                template, self._name, job.incoming, failure.attempts, failure.delay, failure.error, exc_info=exc_info
+            )
         return Park(failure, self._wait_without_attempt(job, failure.error) if may_be_outage else None)
+
+    def _should_log_traceback(self, job: Job, error: Exception) -> bool:
+        """Allow one traceback per minute for similar failures. Otherwise an outage of a service floods the log."""
+        with self._traceback_lock:
+            return self._traceback_limiter.allow((job.incoming.source, type(error)), self._monotonic()) is not None
 
     def _wait_without_attempt(self, job: Job, reason: str) -> Failure:
         """Return a failure that the event did not cause. Its delay grows with the time that it has been parked."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,13 +15,9 @@ from pillarbox.relay.health import RelayStats
 from pillarbox.relay.leases import Rebalancer
 from pillarbox.relay.retries import Decision
 from pillarbox.relay.store import Hold, Parked, Progress, Sent, SentParked, Settlement, SettleResult, Store
-from pillarbox.text.logs import get_logger
+from pillarbox.text.logs import LogRateLimiter, get_logger
 
 log = get_logger("pillarbox.relay")
-
-LOG_REPEAT_INTERVAL: Final = 60.0
-MAX_LOG_SUBJECTS: Final = 1_000
-"""How many kinds of log lines `LogRateLimiter` remembers. With more kinds, a line may be logged again too early."""
 
 _LOG_LEVELS: Final = {"HELD": logging.DEBUG, "RETRY": logging.INFO, "DEAD": logging.ERROR}
 _RETRY_DELAY: Final = 0.2  # Seconds between attempts to settle while the database is unavailable.
@@ -180,30 +176,3 @@ class Settler:
 def _cap_below_remaining(row_id: int, remaining_id: int | None) -> int:
     """Limit ``row_id`` so that it is below ``remaining_id``, the first row that stays in ``outbox_ready``."""
     return row_id if remaining_id is None else min(row_id, remaining_id - 1)
-
-
-class LogRateLimiter:
-    """Allows one log line per minute for each subject, a value that identifies similar lines. Not thread-safe.
-
-    >>> limiter = LogRateLimiter()
-    >>> [limiter.allow("no exchange", now) for now in (0.0, 1.0, 2.0, 61.0)]
-    [0, None, None, 2]
-    """
-
-    def __init__(self) -> None:
-        self._subjects: dict[Hashable, tuple[float, int]] = {}  # (time of the last line, lines suppressed since)
-
-    def allow(self, subject: Hashable, now: float) -> int | None:
-        """Return None to suppress the line. Otherwise return how many lines were suppressed since the last one."""
-        logged_at, suppressed = self._subjects.get(subject, (None, 0))
-        if logged_at is not None and now - logged_at < LOG_REPEAT_INTERVAL:
-            self._subjects[subject] = (logged_at, suppressed + 1)
-            return None
-        if logged_at is None and len(self._subjects) >= MAX_LOG_SUBJECTS:
-            self._subjects = {
-                key: entry for key, entry in self._subjects.items() if now - entry[0] < LOG_REPEAT_INTERVAL
-            }
-            if len(self._subjects) >= MAX_LOG_SUBJECTS:
-                self._subjects.clear()
-        self._subjects[subject] = (now, 0)
-        return suppressed

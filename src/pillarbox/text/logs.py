@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import logging
 import traceback
+from collections.abc import Hashable
 from typing import Final
 
 from pillarbox.text.masking import MAX_TEXT, mask_text, printable
+
+LOG_REPEAT_INTERVAL: Final = 60.0
+MAX_LOG_SUBJECTS: Final = 1_000
+"""How many kinds of log lines `LogRateLimiter` remembers. With more kinds, a line may be logged again too early."""
 
 _MAX_TRACEBACK_LINES: Final = 400
 
@@ -41,3 +46,30 @@ def safe_traceback(error: BaseException) -> str:
     # Limit the lines of each part, so that one long exception message cannot displace the rest of the traceback.
     lines = [line for part in parts for line in mask_text(part).rstrip("\n").split("\n", _MAX_TRACEBACK_LINES // 10)]
     return "\n".join(f"  | {printable(line)}" for line in lines[-_MAX_TRACEBACK_LINES:])
+
+
+class LogRateLimiter:
+    """Allows one log line per minute for each subject, a value that identifies similar lines. Not thread-safe.
+
+    >>> limiter = LogRateLimiter()
+    >>> [limiter.allow("no exchange", now) for now in (0.0, 1.0, 2.0, 61.0)]
+    [0, None, None, 2]
+    """
+
+    def __init__(self) -> None:
+        self._subjects: dict[Hashable, tuple[float, int]] = {}  # (time of the last line, lines suppressed since)
+
+    def allow(self, subject: Hashable, now: float) -> int | None:
+        """Return None to suppress the line. Otherwise return how many lines were suppressed since the last one."""
+        logged_at, suppressed = self._subjects.get(subject, (None, 0))
+        if logged_at is not None and now - logged_at < LOG_REPEAT_INTERVAL:
+            self._subjects[subject] = (logged_at, suppressed + 1)
+            return None
+        if logged_at is None and len(self._subjects) >= MAX_LOG_SUBJECTS:
+            self._subjects = {
+                key: entry for key, entry in self._subjects.items() if now - entry[0] < LOG_REPEAT_INTERVAL
+            }
+            if len(self._subjects) >= MAX_LOG_SUBJECTS:
+                self._subjects.clear()
+        self._subjects[subject] = (now, 0)
+        return suppressed

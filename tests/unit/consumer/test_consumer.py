@@ -113,6 +113,29 @@ def test_a_stop_does_not_wait_for_a_retry_that_is_due_later(harness: ConsumerHar
     assert [row.state for row in harness.parked(consumer)] == ["RETRY"]
 
 
+def test_similar_failures_are_logged_with_their_error_but_only_one_traceback(
+    harness: ConsumerHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.text.logs.LOG_REPEAT_INTERVAL", FOREVER)
+    consumer = harness.consumer(retry=RetryPolicy(base=0.01, cap=0.01))
+    errors = [KeyError("name"), ConnectionError("refused"), ConnectionError("refused")]
+
+    @consumer.on("thing.happened")
+    def handle(event: Received[Thing], session: Session) -> None:
+        if errors:
+            raise errors.pop()
+
+    harness.send(harness.message())
+    with consumer.start() as running:
+        running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
+    records = [record for record in caplog.records if "failed (attempt" in record.getMessage()]
+    assert [(record.getMessage().partition(" s: ")[2], bool(record.exc_info)) for record in records] == [
+        ("ConnectionError: refused", True),
+        ("ConnectionError: refused", False),
+        ("KeyError: 'name'", True),
+    ]
+
+
 def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: pytest.LogCaptureFixture) -> None:
     consumer = harness.recording_consumer(unknown_type_wait=0)
     harness.send(*[harness.message(event_type="something.else") for _ in range(5)])

@@ -11,7 +11,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import Relay
-from pillarbox.relay.settling import LOG_REPEAT_INTERVAL, MAX_LOG_SUBJECTS, LogRateLimiter
+from pillarbox.text.logs import LOG_REPEAT_INTERVAL, MAX_LOG_SUBJECTS, LogRateLimiter
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.relay.test_relay import make_relay, message, messages, running, settings
