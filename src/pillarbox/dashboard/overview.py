@@ -112,8 +112,7 @@ def build_history(status: Status) -> History:
         return Graph(current, max(*by_minute, current), points)
 
     def build_rate_graph(counts: Counter[datetime]) -> Graph:
-        current = (counts[minutes[-2]] + counts[minutes[-1]]) / (60 + facts.now.second)
-        return build_graph([counts[minute] / 60 for minute in minutes], current)
+        return build_graph([counts[minute] / 60 for minute in minutes], _current_rate(counts, facts.now))
 
     oldest_age, dead_count = status.oldest_age or 0.0, facts.count("DEAD")
     # No statistics are written while no relay runs. To fill such gaps, take the event that is the oldest now, and
@@ -142,6 +141,18 @@ def build_history(status: Status) -> History:
         handled=build_rate_graph(handled),
         failed=build_rate_graph(failed),
     )
+
+
+def measure_handled_rate(facts: Facts) -> float:
+    """Return the events that all consumers apply per second. Events that fail or are parked do not count."""
+    handled, _ = _count_handler_outcomes(facts)
+    return _current_rate(handled, facts.now)
+
+
+def _current_rate(counts: Counter[datetime], now: datetime) -> float:
+    """Return the rate per second over the current and the previous minute."""
+    minute = now.replace(second=0, microsecond=0)
+    return (counts[minute - _MINUTE] + counts[minute]) / (60 + now.second)
 
 
 def _count_handler_outcomes(facts: Facts) -> tuple[Counter[datetime], Counter[datetime]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from pillarbox.dashboard.overview import measure_handled_rate
 from pillarbox.ops.facts import LATE_SECONDS
 from pillarbox.ops.status import Status
 from pillarbox.text.i18n import gettext, ngettext
@@ -54,7 +55,7 @@ def build_pipeline(status: Status) -> list[Stage]:
     lags = [consumer.in_broker for consumer in facts.consumers if consumer.in_broker is not None]
     lags += [finding.events or 0 for finding in findings if finding.cause == "destination-unconsumed"]
     instances = [consumer.instances for consumer in by_name.values() if consumer.instances is not None]
-    rates = [consumer.rate for consumer in by_name.values() if consumer.rate is not None]
+    has_heartbeats = any(consumer.heartbeats for consumer in facts.consumers)
     relays = "Debezium" if facts.mode == "debezium" else _running(len(facts.active_relays()))
     return [
         Stage(gettext("Application"), _per_second(facts.write_rate)),
@@ -76,7 +77,7 @@ def build_pipeline(status: Status) -> list[Stage]:
         Stage(gettext("Consumers"), _running(sum(instances)) if instances else None, severities.get("consumers", "")),
         Stage(
             gettext("Handlers"),
-            _per_second(sum(rates)) if rates else None,
+            _per_second(measure_handled_rate(facts)) if has_heartbeats else None,
             severities.get("handlers", ""),
             is_waiting="handlers" in severities and facts.count_parked("RETRY", "HELD") > 0,
         ),

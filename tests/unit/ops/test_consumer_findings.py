@@ -8,7 +8,7 @@ import pytest
 
 from pillarbox.brokers import Subscription
 from pillarbox.dashboard.pipeline import build_pipeline
-from pillarbox.inbox.heartbeats import Heartbeat, Report, RunningHandler
+from pillarbox.inbox.heartbeats import Heartbeat, Minute, Report, RunningHandler
 from pillarbox.ops.consumer_health import combine
 from pillarbox.ops.diagnose.consumers import check_consumer_health
 from pillarbox.ops.facts import Facts
@@ -115,3 +115,10 @@ def test_the_pipeline_marks_the_stage_that_fails_and_the_stage_where_events_wait
     stages = build_pipeline(Status([*check_consumer_health(facts)], {}, frozenset(), facts))
     assert [(stage.label, stage.value) for stage in stages if stage.is_waiting] == [("Broker", "300 events")]
     assert [(stage.label, stage.value) for stage in stages if stage.severity] == [("Consumers", "0 running")]
+
+
+@pytest.mark.parametrize(("handled", "is_idle"), [(0, True), (120, False)])
+def test_the_pipeline_does_not_count_parked_events_as_handled(handled: int, is_idle: bool) -> None:
+    facts = facts_of([beat(rate=5.0, history=[Minute(30, handled, failed=300)])], group(1))
+    handlers = build_pipeline(Status([], {}, frozenset(), facts))[-1]
+    assert (handlers.value == "0 per second") is is_idle
