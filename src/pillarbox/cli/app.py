@@ -158,5 +158,8 @@ def _load_application(path: str) -> Application:
 
     pillarbox = import_object(path)
     if not isinstance(pillarbox, Pillarbox):
-        raise ObjectImportError(f"{path} is a {type(pillarbox).__name__}, not a Pillarbox.")
+        raise ObjectImportError(
+            f"{path} is a {type(pillarbox).__name__}, not a Pillarbox.",
+            fix="Name the variable that holds your Pillarbox(...) object, for example --app shop:pillarbox.",
+        )
     return Application(pillarbox._settings(), lambda: pillarbox.consumers)
