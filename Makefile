@@ -60,10 +60,10 @@ services-down: $(VENV)/.dev  ## Stop the databases and brokers, and keep their d
 bench: $(VENV)/.dev  ## Run a benchmark on real servers; ARGS=--help lists the benchmarks
 	@$(PY) -m services run -- $(PY) -m bench $(ARGS)
 
-long: $(VENV)/.dev  ## Run the slow tests in parts, skipping parts that have passed; PARTS="crash relay" picks some
+long: $(VENV)/.browser $(VENV)/.docs  ## Run the slow tests in parts, skipping parts that have passed; PARTS="crash relay" picks some
 	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m services run -- $(PY) -m tests.long $(PARTS) --pytest $(ARGS)
 
-browser: $(VENV)/.browser docs  ## Test the dashboard, its accessibility and the site's search in Chromium
+browser: $(VENV)/.browser $(VENV)/.docs  ## Test the dashboard, its accessibility and the site's search in Chromium
 	@$(PY) -m services run -- $(PY) -m pytest -m long tests/integration/dashboard tests/docs/test_search.py $(ARGS)
 
 screenshots: $(VENV)/.browser  ## Take the dashboard screenshots in docs/images (about 5 minutes)

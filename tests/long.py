@@ -69,6 +69,7 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "mysql-8.4": VersionPart("mysql=8.4"),
     "mariadb-11.8": VersionPart("mariadb=11.8"),
     "dashboard": Part(["integration/dashboard/", "integration/doctor/"]),
+    "browser": Part(["integration/dashboard/test_browser.py", "docs/test_search.py"], workers=1),
     "acceptance": Part(["acceptance/"]),
     "incidents": Part(["acceptance/test_incidents.py", "acceptance/test_consumer_incidents.py"]),
     "examples": Part(["acceptance/test_alarms_example.py", "acceptance/test_orders_example.py"], workers=1),

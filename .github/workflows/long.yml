@@ -30,6 +30,7 @@ jobs:
           - mysql-8.4
           - mariadb-11.8
           - dashboard
+          - browser
           - acceptance
           - incidents
           - examples
@@ -73,4 +74,6 @@ jobs:
           init-shell: none
       # The checkout belongs to another user than the container's.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - if: matrix.part == 'browser'
+        run: apt-get update && apt-get install -y --no-install-recommends chromium fonts-inter fonts-noto-cjk
       - run: make long PARTS=${{ matrix.part }}

@@ -1,5 +1,7 @@
 """The search box of the built site, in a real Chromium. Run these tests with `make browser`."""
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -10,14 +12,14 @@ import pytest
 
 from docs_build.paths import SITE
 from tests.integration.dashboard.chromium import DESKTOP, chromium
+from tests.paths import ROOT
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
 def page() -> Iterator[Any]:
-    if not SITE.exists():
-        pytest.skip("`make browser` builds the site")
+    subprocess.run([sys.executable, "-m", "docs_build"], cwd=ROOT, check=True, timeout=600)
     handler = partial(SimpleHTTPRequestHandler, directory=SITE)
     with chromium() as browser, ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         Thread(target=server.serve_forever, daemon=True).start()

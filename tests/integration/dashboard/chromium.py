@@ -7,8 +7,6 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
-import pytest
-
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page
 
@@ -19,9 +17,10 @@ ZOOMED = {"width": 640, "height": 400}
 
 @contextmanager
 def chromium() -> Iterator[Browser]:
-    sync_playwright = pytest.importorskip("playwright.sync_api", reason="`make browser` installs it").sync_playwright
+    from playwright.sync_api import sync_playwright  # `make test` imports this module without Playwright.
+
     program = shutil.which("chromium")
-    assert program, "apt-get install chromium fonts-inter fonts-noto-cjk"
+    assert program, "Chromium is not on the PATH. Run: apt-get install chromium fonts-inter fonts-noto-cjk"
     with (
         sync_playwright() as driver,
         closing(driver.chromium.launch(executable_path=program, args=["--disable-gpu"])) as browser,
