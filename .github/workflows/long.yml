@@ -66,6 +66,11 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - if: matrix.part == 'deploy' # It builds Jaeger.
+        uses: actions/setup-go@v6
+        with:
+          go-version: stable
+          cache: false
       # The checkout belongs to another user than the container's.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: make long PARTS=${{ matrix.part }}
