@@ -6,7 +6,7 @@ import asyncio
 import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
 from datetime import datetime
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, overload
@@ -30,7 +30,7 @@ from pillarbox.db.errors import mask_database_url
 from pillarbox.errors import ConfigError, InvalidConsumerError
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event
-from pillarbox.frameworks.flask import FlaskMiddleware, explain_missing_app_context
+from pillarbox.frameworks.flask import FlaskMiddleware
 from pillarbox.outbox import AsyncOutbox, CancelResult, Queued
 from pillarbox.outbox.drafts import Routes
 from pillarbox.relay import Relay, RelaySettings
@@ -470,7 +470,7 @@ class Pillarbox:
     def _configured_database(self) -> Database:
         if not callable(self._database):
             return self._database
-        with self._flask.app.app_context() if self._flask else explain_missing_app_context():
+        with self._flask.app.app_context() if self._flask else nullcontext():
             return _validate_database(self._database())
 
     def _consumer_database(self) -> Database:

@@ -7,22 +7,6 @@ from contextlib import contextmanager
 from typing import Any
 
 from pillarbox.consumer import HandlerCall
-from pillarbox.errors import ConfigError
-
-
-@contextmanager
-def explain_missing_app_context() -> Iterator[None]:
-    """Replace Flask's error for ``db.engine`` without an application, which does not mention ``init_app``."""
-    try:
-        yield
-    except RuntimeError as error:
-        if "outside of application context" not in str(error):
-            raise
-        raise ConfigError(
-            "The database function needs a Flask application, but pillarbox.init_app(app) has not been called.",
-            fix="Call pillarbox.init_app(app) in create_app(). For commands, name a module that calls create_app()"
-            " and imports your Pillarbox object, for example --app wsgi:pillarbox.",
-        ) from error
 
 
 class FlaskMiddleware:

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, Pillarbox, Received
-from pillarbox.errors import ConfigError, InvalidHandlerError
+from pillarbox.errors import InvalidHandlerError
 from pillarbox.testing import OutboxRecorder
 
 
@@ -74,12 +74,6 @@ def test_handlers_and_middleware_use_the_latest_application(tmp_path: Path, pill
         pillarbox_outbox.deliver_to(consumer)
     assert names == ["second"] * 3
     engine.dispose()
-
-
-def test_the_error_names_init_app_if_the_application_factory_has_not_run() -> None:
-    db = SQLAlchemy()
-    with pytest.raises(ConfigError, match=r"init_app\(app\) has not been called"):
-        Pillarbox(lambda: db.engine, broker="database").install()
 
 
 def test_a_handler_that_does_not_match_an_engine_created_later_is_refused_at_the_start() -> None:
