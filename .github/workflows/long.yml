@@ -18,11 +18,13 @@ jobs:
       matrix:
         part:
           - other
+          - models
           - conformance
           - storage
           - brokers
           - relay
           - consumer
+          - long-handler
           - frameworks
           - django-6
           - postgres-18
@@ -30,6 +32,7 @@ jobs:
           - mysql-8.4
           - mariadb-11.8
           - dashboard
+          - browser
           - acceptance
           - incidents
           - examples
@@ -40,24 +43,16 @@ jobs:
           - cdc
           - cdc-crashes
           - cdc-ordering
-          - cdc-500-postgres
-          - cdc-500-mysql
-          - cdc-500-mysql57
-          - cdc-500-mariadb
-          - cdc-500-mariadb102
+          - cdc-500
           - debezium
           - lab
-          - lab-matrix
+          - lab-mysql-kafka
+          - lab-postgres-rabbitmq
           - deploy
           - bench
           - soak
-          - soak-mysql-database
-          - soak-mysql-kafka
-          - soak-postgres-database
-          - soak-postgres-rabbitmq
-          - soak-postgres-redis
-          - soak-postgres-sqs
-          - soak-postgres-webhooks
+          - soak-log
+          - soak-ten-minutes
     # The test servers need Debian 12, and root to install its packages.
     container:
       image: python:3.11-bookworm
@@ -72,6 +67,13 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - if: matrix.part == 'deploy' # It builds Jaeger.
+        uses: actions/setup-go@v6
+        with:
+          go-version: stable
+          cache: false
       # The checkout belongs to another user than the container's.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - if: matrix.part == 'browser'
+        run: apt-get update && apt-get install -y --no-install-recommends chromium fonts-inter fonts-noto-cjk
       - run: make long PARTS=${{ matrix.part }}
