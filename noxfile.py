@@ -49,7 +49,8 @@ def django(session: nox.Session) -> None:
     session.run("python", "-c", "import django.tasks; print('Django', django.__version__)")
     keywords = "django or test_guides or test_webhook_guide or test_the_integrations_accept or test_lazy_annotations"
     arguments = ["-n", "4", "--dist", "worksteal", "-m", "not fault", "-k", keywords, *session.posargs]
-    session.run("pytest", *arguments, env={"PYTHONDONTWRITEBYTECODE": None})
+    files = sorted(path for path in Path("tests").rglob("test_*.py") if "django" in path.read_text())
+    session.run("pytest", *arguments, *files, env={"PYTHONDONTWRITEBYTECODE": None})
 
 
 @nox.session(default=False, venv_backend="uv")
