@@ -11,6 +11,7 @@ from pillarbox.cdc.switching import use_log
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.status_view import STATUS_WITHOUT_ROWS
 from pillarbox.errors import LogMisconfiguredError
+from services.versions import get_version
 from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
 from tests.own_mysql import get_reset_statement
 from tests.waiting import wait_until
@@ -35,7 +36,7 @@ def test_relay_recovers_when_the_log_is_purged_or_reset_before_it_was_read(harne
     harness.add(1)
     assert harness.drain() == [1, 2, 3]
     harness.add(2)
-    newest = harness.sql("FLUSH BINARY LOGS", "SHOW BINARY LOG STATUS")[0][0]
+    newest = harness.sql("FLUSH BINARY LOGS", "SHOW BINARY LOGS")[-1][0]
     wait_until(lambda: len(harness.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
     assert_loss_is_reported_and_recovered(harness, "purged before it was read")
 
@@ -53,8 +54,10 @@ def test_different_log_file_with_the_same_name_is_not_read(harness: CdcHarness) 
 
 
 def test_tagged_gtids_are_passed_to_a_new_primary_after_their_binary_log_has_expired(harness: CdcHarness) -> None:
+    if get_version("mysql") == "8.0":
+        pytest.skip("GTIDs have tags since MySQL 8.3")
     harness.sql("SET gtid_next = 'AUTOMATIC:mysqlsh'", "CREATE TABLE long_ago (n INT)", "SET gtid_next = 'AUTOMATIC'")
-    newest = harness.sql("FLUSH BINARY LOGS", "SHOW BINARY LOG STATUS")[0][0]
+    newest = harness.sql("FLUSH BINARY LOGS", "SHOW BINARY LOGS")[-1][0]
     harness.add()
     harness.drain()  # a short run, which has to store the GTIDs too
     wait_until(lambda: len(harness.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
