@@ -32,6 +32,7 @@ jobs:
           - mysql-8.4
           - mariadb-11.8
           - dashboard
+          - browser
           - acceptance
           - incidents
           - examples
@@ -66,6 +67,13 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - if: matrix.part == 'deploy' # It builds Jaeger.
+        uses: actions/setup-go@v6
+        with:
+          go-version: stable
+          cache: false
       # The checkout belongs to another user than the container's.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - if: matrix.part == 'browser'
+        run: apt-get update && apt-get install -y --no-install-recommends chromium fonts-inter fonts-noto-cjk
       - run: make long PARTS=${{ matrix.part }}
