@@ -6,12 +6,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 import pytest
-from sqlalchemy import NullPool, create_engine, exc
+from sqlalchemy import NullPool, create_engine, exc, text
 
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.queries import backlog, incidents, orphans
 from pillarbox.db.queries.backlog import OTHER_DESTINATIONS
 from pillarbox.db.queries.event_rows import delete_events
@@ -62,6 +63,23 @@ def test_broker_outage_finding_has_the_relays_reason_and_start_time(outbox: SqlO
     assert "broker-unavailable" not in findings_by_cause(monitor)
     with pytest.raises(ConfigError, match="cannot be closed manually"):
         Transactions(outbox.engine).write(lambda c: acknowledge(c, "orphans", by="ada", reason="", resolved=True))
+
+
+def test_a_crashed_relay_does_not_date_the_finding_if_another_relay_ran_later(
+    outbox: SqlOutbox, monitor: Monitor
+) -> None:
+    outbox.relay("crashed")
+    with outbox.engine.begin() as connection:
+        minute_ago = dialect_of(connection).now_plus("-60")
+        connection.execute(text(f"UPDATE outbox_relay SET alive_until = {minute_ago}"))
+        connection.execute(text(f"UPDATE outbox_partition SET leased_until = {minute_ago}"))
+    finding = findings_by_cause(monitor)["no-relay"]
+    assert finding.since is not None
+    assert "the lease of relay crashed expired" in finding.evidence[0]
+    outbox.relay("successor").leave()
+    assert column(outbox, "SELECT relay_id FROM outbox_relay") == ["crashed"]
+    finding = findings_by_cause(monitor)["no-relay"]
+    assert (finding.since, finding.evidence) == (None, ["no relay is registered"])
 
 
 def test_a_scheduled_event_is_late_once_its_time_has_passed(outbox: SqlOutbox, monitor: Monitor) -> None:

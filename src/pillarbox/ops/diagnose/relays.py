@@ -117,9 +117,11 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
         for relay in unresponsive[:3]
     ]
     if len(unresponsive) == len(active):
+        # A relay that stops normally deletes its registration. An expired registration therefore shows when
+        # publishing stopped only if no other relay has taken over its partitions since then.
+        last_owner = [relay for relay in facts.relays if relay.partitions][:1]
         expired = [
-            f"the lease of relay {relay.relay_id} expired at {relay.alive_until:%F %T} UTC"
-            for relay in facts.relays[:1]
+            f"the lease of relay {relay.relay_id} expired at {relay.alive_until:%F %T} UTC" for relay in last_owner
         ]
         if last_run and not active:
             seconds, interval = facts.age(last_run.ended_at), last_run.interval
@@ -131,7 +133,7 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
             gettext("Start a relay. If one is already running, its log shows why it cannot reach this database."),
             commands=["pillarbox relay"],
             evidence=evidence or expired or ["no relay is registered"],
-            since=since or next((relay.alive_until for relay in facts.relays), None),
+            since=since or next((relay.alive_until for relay in last_owner), None),
         )
         yield _with_backlog_size(finding, facts)
         return
