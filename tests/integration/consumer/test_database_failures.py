@@ -106,13 +106,16 @@ def test_outage_between_events_does_not_count_as_an_attempt(proxied: ProxiedData
 @pytest.mark.parametrize("atomic", [True, False], ids=["in a transaction", "without a transaction"])
 def test_outage_during_a_handler_does_not_count_as_an_attempt(proxied: ProxiedDatabase, atomic: bool) -> None:
     consumer = proxied.harness.consumer(database=proxied.engine, retry=RetryPolicy(max_attempts=1))
-    attempts = list[int]()
+    attempts, write_ended = list[int](), threading.Event()
 
     def handle(event: Received[Thing], session: Session) -> None:
         attempts.append(1)
         if len(attempts) == 1:
             proxied.proxy.refuse()
-        write_effect(session, event.id, "ann@example.org")
+        try:
+            write_effect(session, event.id, "ann@example.org")
+        finally:
+            write_ended.set()
 
     def handle_with_own_session(event: Received[Thing]) -> None:
         with Session(proxied.engine) as session, session.begin():
@@ -121,7 +124,8 @@ def test_outage_during_a_handler_does_not_count_as_an_attempt(proxied: ProxiedDa
     consumer.on("thing.happened")(handle if atomic else handle_with_own_session)
     proxied.harness.send(proxied.harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: attempts and consumer.health().problems, WAIT)
+        # Another thread of the consumer can report the outage before the handler has tried to write.
+        running.wait_until(lambda: write_ended.is_set() and consumer.health().problems, WAIT)
         assert "ann@example.org" not in str(consumer.health()), "health checks must not quote a handler's values"
         proxied.proxy.heal()
         proxied.harness.wait_until_finished(running, consumer, 1)
