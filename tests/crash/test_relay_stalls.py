@@ -52,21 +52,23 @@ class OwnerHistory:
 
 @contextmanager
 def delayed_renewal(harness: RelayHarness) -> Iterator[None]:
-    """Keep the relay "a" in the transaction that renews its leases.
+    """Keep the relay "a" in a transaction that renews its leases.
 
-    On PostgreSQL, a working relay settles and renews in a single statement. It opens a transaction only if that
-    statement is late.
+    On PostgreSQL, a working relay settles and renews with single statements. It needs a transaction to renew only if
+    it must also register again.
     """
-    is_renewing = (
-        "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+    renewals = (
+        "SELECT wait_event_type FROM pg_stat_activity WHERE datname = current_database() AND state = 'active'"
         " AND starts_with(query, 'UPDATE outbox_partition SET leased_until')"
     )
     with harness.database.engine.begin() as connection:
         connection.exec_driver_sql(
             "SELECT 1 FROM outbox_partition WHERE owner = 'a' ORDER BY partition_no LIMIT 1 FOR UPDATE"
         )
-        wait_until(lambda: harness.rows(is_renewing), 10, "a renewal of the leases")
+        harness.execute("DELETE FROM outbox_relay WHERE relay_id = 'a'")
+        wait_until(lambda: ("Lock",) in harness.rows(renewals), 10, "a renewal of the leases")
         yield
+    wait_until(lambda: not harness.rows(renewals), 10, "the end of the renewal's statement")
 
 
 def freeze(relay: Started, harness: RelayHarness, *, inside_transaction: bool) -> None:
