@@ -215,7 +215,8 @@ class PostgresStream:
 
         Before PostgreSQL 18, this was an error. libpq calls this method before it returns any later message.
         """
-        if notice.sqlstate in _POSITION_LOST_CODES:
+        # Waiting for a standby causes a warning with the same SQLSTATE, and the text depends on the server's language.
+        if notice.sqlstate in _POSITION_LOST_CODES and notice.source_file == "pgoutput.c":
             self._skip_warning = f"{notice.message_primary}. {notice.message_detail or ''}".rstrip(". ")
 
     def _start_streaming(self) -> None:
