@@ -9,7 +9,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import Connection, Engine, event, select, text, update
+from sqlalchemy import Connection, Engine, event, inspect, select, text, update
 
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.db.dialects import POSTGRES
@@ -221,6 +221,9 @@ def test_parking_does_not_read_all_parked_events_with_a_plan_for_an_empty_table(
             parking.park(connection, consumer, [NewEvent(KEY + number, f"e-{number}", "orders", "", "k", {}, b"")])
         sql = "SELECT pg_stat_get_xact_tuples_returned('inbox_parked_state'::regclass)"
         assert connection.scalar(text(sql)) == 0
+        # For an empty table, the other indexes cost as little, and the choice depends on the server's version.
+        for constraint in (inspect(connection).get_pk_constraint("inbox_parked")["name"], "inbox_parked_event"):
+            connection.execute(text(f"ALTER TABLE inbox_parked DROP CONSTRAINT {constraint}"))  # never committed
         parking.read_usage(connection, consumer)
-        assert connection.scalar(text(sql)) >= count, "counting must still use the index"
+        assert connection.scalar(text(sql)) >= count, "counting must be able to use the partial index"
         connection.invalidate()
