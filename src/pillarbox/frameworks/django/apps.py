@@ -15,7 +15,7 @@ from sqlalchemy import Connection, text
 
 from pillarbox.db.dialects import dialect_of
 from pillarbox.frameworks.django import conf, outbox, relays
-from pillarbox.frameworks.django.checks import check_databases, check_settings
+from pillarbox.frameworks.django.checks import check_databases, check_databases_by_default, check_settings
 from pillarbox.frameworks.django.transactions import atomic_engine, borrow_connection
 
 
@@ -27,6 +27,7 @@ class PillarboxConfig(AppConfig):
     def ready(self) -> None:
         checks.register(check_settings, "pillarbox")
         checks.register(check_databases, "pillarbox", checks.Tags.database)
+        checks.register(check_databases_by_default)
         connection_created.connect(outbox.install_mysql_guard)
         for connection in connections.all(initialized_only=True):
             outbox.install_mysql_guard(connection)

@@ -49,14 +49,20 @@ def check_settings(**_: Any) -> list[checks.CheckMessage]:
 
 def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[checks.CheckMessage]:
     """Check the tables and transaction support. Do nothing during ``migrate``, which will create the tables."""
-    command = sys.argv[1:2]
-    if command == ["migrate"] or not (databases or command == ["check"]):
+    if not databases or sys.argv[1:2] == ["migrate"]:
         return []
     try:
-        aliases = [alias for alias in _find_aliases_in_use() if not databases or alias in databases]
+        aliases = [alias for alias in _find_aliases_in_use() if alias in databases]
     except PillarboxError:
         return []  # check_settings reports this error.
     return [message for alias in aliases for message in _check_transactions_and_tables(alias)]
+
+
+def check_databases_by_default(**_: Any) -> list[checks.CheckMessage]:
+    """Check all databases if ``manage.py check`` names none. Django 6.1 then skips checks with the tag ``database``."""
+    if sys.argv[1:2] != ["check"] or any(argument.startswith("--database") for argument in sys.argv):
+        return []
+    return check_databases(list(connections))
 
 
 def _find_aliases_in_use() -> list[str]:
