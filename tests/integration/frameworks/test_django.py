@@ -164,13 +164,16 @@ def test_kills_of_producer_relay_and_consumer_leave_one_reservation_for_each_ord
     project.killed_at("consumer.after-handler", "pillarbox", "consume")
     assert (count(database_url, "shop_reservation"), count(database_url, "inbox_event")) == (0, 0)
     project.killed_at("consumer.after-commit", "pillarbox", "consume")
-    assert (count(database_url, "shop_reservation"), count(database_url, "inbox_event")) == (1, 1)
+    # Other workers may have committed too, even all five events. The next process therefore gets three new ones.
+    assert count(database_url, "shop_reservation") == count(database_url, "inbox_event") >= 1
+    project.manage(*PLACE_THREE)
+    project.manage("pillarbox", "relay", "--until-empty")
     with project.running(MANAGE, "pillarbox", "consume", "stock", "--json", stdout=subprocess.PIPE) as consumer:
-        wait_until(lambda: count(database_url, "inbox_event") == 5, interval=0.1)
+        wait_until(lambda: count(database_url, "inbox_event") == 8, interval=0.1)
         consumer.terminate()
         assert json.loads(consumer.communicate(timeout=30)[0])["duplicates"] >= 1
-    assert count(database_url, "shop_reservation") == 5
-    assert count(database_url, "shop_order WHERE id IN (SELECT order_id FROM shop_reservation)") == 5
+    assert count(database_url, "shop_reservation") == 8
+    assert count(database_url, "shop_order WHERE id IN (SELECT order_id FROM shop_reservation)") == 8
 
 
 @pytest.mark.long
