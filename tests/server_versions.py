@@ -78,6 +78,6 @@ def _start_server(config: pytest.Config, name: str, version: str) -> None:
     config.add_cleanup(server.process.kill)
     server.start()
     os.environ.update(server.settings())
-    found = look_for(name, server.settings())
-    if not found.version.startswith(f"{version}."):
-        raise pytest.UsageError(f"Selected {name} {version}, but the server reports: {found.version or found.problem}")
+    probe = look_for(name, server.settings())
+    if not probe.version.startswith(f"{version}."):
+        raise pytest.UsageError(f"Selected {name} {version}, but the server reports: {probe.version or probe.problem}")
