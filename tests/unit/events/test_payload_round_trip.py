@@ -18,6 +18,7 @@ from django.utils.functional import lazystr
 from django.utils.safestring import mark_safe
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from packaging.version import Version
 from pydantic import BaseModel, ConfigDict, Field, SecretStr
 from sqlalchemy.orm import registry
 
@@ -227,8 +228,19 @@ def test_a_class_with_a_content_type_that_consumers_do_not_decode_is_refused() -
         deliver(Card(1), content_type="application/avro")
 
 
+NEEDS_DECIMAL_KEYS = pytest.mark.skipif(
+    Version(msgspec.__version__) < Version("0.23"), reason="older versions of msgspec reject every Decimal key"
+)
+
+
 @pytest.mark.parametrize(
-    "keys", [(17, "17"), (UUID(int=1), str(UUID(int=1))), (Currency.EUR, "EUR"), (Decimal("1.5"), "1.5")]
+    "keys",
+    [
+        (17, "17"),
+        (UUID(int=1), str(UUID(int=1))),
+        (Currency.EUR, "EUR"),
+        pytest.param((Decimal("1.5"), "1.5"), marks=NEEDS_DECIMAL_KEYS),
+    ],
 )
 @pytest.mark.parametrize("wrap", [dict, lambda value: [value], lambda value: make_model(dict)(amount=value)])
 def test_keys_that_become_the_same_string_are_rejected_in_a_dict_payload(keys: tuple[Any, ...], wrap: Any) -> None:
