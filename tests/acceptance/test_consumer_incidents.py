@@ -65,9 +65,11 @@ def test_incident_is_diagnosed_alerted_and_resolved(
         assert not findings()
         if incident := cause_incident(deployment):
             started_at = time.monotonic()
-            wait_until(lambda: findings(incident.cause, incident.expected_text), 60, incident.cause, interval=1)
+            # A finding can disappear again for a few seconds, until a heartbeat shows that no event has succeeded.
+            finding, *_ = wait_until(
+                lambda: findings(incident.cause, incident.expected_text), 60, incident.cause, interval=1
+            )
             log.append(f"diagnosed after {time.monotonic() - started_at:.1f} s")
-            finding = findings(incident.cause, incident.expected_text)[0]
             log.append(run("status", *deployment.options).out)
 
             exporter = deployment.start("metrics", *HTTP_ON_ANY_PORT, *deployment.options)

@@ -85,10 +85,10 @@ def test_only_a_lasting_problem_is_a_finding(case: str) -> None:
     assert {f"{finding.cause} {finding.severity}" for finding in findings} == {expected} - {""}
 
 
-def test_a_silent_consumer_with_a_read_only_database_is_not_told_to_start() -> None:
-    for members, title in (1, "The database of consumer 'stock' is read-only"), (0, "is not running"):
-        (finding,) = check_consumer_health(replace(facts_of([beat(25)], group(members)), read_only=["shop"]))
-        assert title in finding.title
+@pytest.mark.parametrize("members", [1, 0])
+def test_a_read_only_database_is_reported_before_and_after_the_consumer_leaves_the_broker(members: int) -> None:
+    (finding,) = check_consumer_health(replace(facts_of([beat(25)], group(members)), read_only=["shop"]))
+    assert finding.title == "Consumer 'stock' sends no heartbeat, and its database is read-only"
 
 
 @pytest.mark.parametrize(

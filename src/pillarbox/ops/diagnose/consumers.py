@@ -153,13 +153,16 @@ def _check_crashing(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
 
 
 def _check_read_only(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
-    # Without a member, the consumer may simply be down while `status` reads from a replica.
-    if consumer.running or not consumer.members or not consumer.heartbeats:
+    # A consumer that cannot write leaves the broker, so the broker does not show whether its process is still running.
+    if consumer.running or not consumer.heartbeats:
         return None
     if (last := consumer.heartbeats[0]).report.stopped or last.database not in facts.read_only:
         return None
-    title = gettext("The database of consumer {name!r} is read-only", name=consumer.name)
-    advice = gettext("Make the database writable, or give the consumer the primary's URL. No event is lost.")
+    title = gettext("Consumer {name!r} sends no heartbeat, and its database is read-only", name=consumer.name)
+    advice = gettext(
+        "Make the database writable, or give the consumer the primary's URL. No event is lost."
+        " If the consumer already uses the primary, check that it is running."
+    )
     evidence = [f"{last.database} rejects writes, and {last.instance} sent its last heartbeat {age(last.age)} ago"]
     return _build_finding("consumer-down", "critical", title, advice, evidence, last.age, consumer, facts)
 
