@@ -83,12 +83,15 @@ def consume_all(cell: RunningCell, strategies: Sequence[str]) -> None:
 
 
 def _drain_and_stop(cell: RunningCell, strategy: str, process: Process) -> None:
-    """Wait until all messages are acknowledged, then stop the consumer gracefully."""
+    """Wait until all messages are acknowledged and none is parked, then stop the consumer gracefully."""
     name = cell.consumer_name(strategy)
 
     def is_drained() -> bool:
         _check_running(cell, process)
         position = cell.broker.consumer_position(name)
+        # The broker is read first, because a consumer parks an event before it acknowledges the message.
+        if cell.database.count_parked(name):
+            return False
         if "lag" in position:  # A topic reports its lag, and a queue reports its ready messages.
             return bool(position["lag"] == 0)
         last_activity = process.reached[-1].at if process.reached else process.started_at

@@ -22,6 +22,7 @@ from pillarbox.db.connections.engines import BEGIN_OPTION, relay_engine
 from pillarbox.db.errors import ErrorKind, classify_error, parse_url, translate_error
 from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.migrations.install import install
+from pillarbox.db.schema import inbox_parked
 from pillarbox.errors import InvalidUrlError
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox_lab.alarms import (
@@ -111,6 +112,11 @@ class DatabaseSandbox:
         """Count how many of these events the consumer has applied at least once."""
         condition = lab_notification.c.event_id.in_(list(event_ids)) & (lab_notification.c.consumer == consumer)
         query = select(func.count(lab_notification.c.event_id.distinct())).where(condition)
+        return self._read(lambda _, consumers: consumers.scalar(query) or 0)
+
+    def count_parked(self, consumer: str) -> int:
+        """Count the events that the consumer has acknowledged to the broker, and will still run."""
+        query = select(func.count()).where(inbox_parked.c.consumer == consumer, inbox_parked.c.state != "DEAD")
         return self._read(lambda _, consumers: consumers.scalar(query) or 0)
 
     def settings(self) -> Mapping[str, Any]:
