@@ -9,6 +9,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
+from itertools import cycle
 from typing import Any
 
 import pytest
@@ -187,8 +188,8 @@ def test_event_can_be_found_with_the_keyboard_and_copied(new_page: Any, dashboar
     assert f"{utc + timedelta(hours=5.5):%T} {utc:%R} UTC" in page.inner_text(".rows time")
 
 
-@pytest.mark.parametrize("database", ["postgres", "mysql"])
-@pytest.mark.parametrize("cause_incident", INCIDENTS)
+# The databases take turns, because tests/acceptance/test_incidents.py diagnoses each incident on both.
+@pytest.mark.parametrize(("cause_incident", "database"), [*zip(INCIDENTS, cycle(["postgres", "mysql"]))])
 def test_incident_is_shown_and_resolved_in_the_dashboard(
     cause_incident: Callable[[Deployment], Incident],
     database: str,
@@ -210,7 +211,7 @@ def test_incident_is_shown_and_resolved_in_the_dashboard(
         page.goto(process.out.split()[-1])
         card = f"#{incident.cause}-1"
         wait_for(card, incident.expected_text.replace("'", ""))
-        page.click(f"{card} >> text=Acknowledge")
+        page.locator(card).get_by_role("link", name="Acknowledge", exact=True).click()
         submit(page, "looking")
         wait_for(card, "Acknowledged by ann")
         save_screenshot(page, f"{cause_incident.__name__}-{database}")
