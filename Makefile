@@ -76,7 +76,7 @@ lock: $(VENV)/.dev  ## Upgrade the pinned dependencies in requirements/*.txt
 
 clean:  ## Stop the servers and delete their data, .venv and the caches (downloads are kept)
 	@if [ -x $(PY) ]; then $(PY) -m services wipe; fi
-	@rm -rf $(VENV) build dist site .cache .nox htmlcov .coverage .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	@rm -rf $(VENV) build dist site .cache .long .nox htmlcov .coverage .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Each target installs only the sets of packages that it needs. The stamp of a set is a copy of its lock file.

@@ -1,6 +1,6 @@
 """``python -m tests.long``: run the long tests in named parts, as ``make long`` does.
 
-The result of each part is stored in ``.cache/long``. A part that has passed on the current code is not run again, so an
+The result of each part is stored in ``.long``. A part that has passed on the current code is not run again, so an
 interrupted run continues where it stopped.
 """
 
@@ -17,7 +17,7 @@ import pytest
 
 from tests.paths import ROOT
 
-RESULTS = ROOT / ".cache" / "long"
+RESULTS = ROOT / ".long"  # not in .cache, which a build of the documentation empties
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,7 +162,7 @@ def read_result(name: str) -> Result | None:
 
 def run_parts(names: Sequence[str]) -> bool:
     """Run the parts that have not passed on the current code, even after a failure. Return whether all passed."""
-    RESULTS.mkdir(parents=True, exist_ok=True)
+    RESULTS.mkdir(exist_ok=True)
     all_passed = True
     for name in names:
         code, last = identify_code(), read_result(name)
