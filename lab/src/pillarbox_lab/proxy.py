@@ -364,6 +364,7 @@ class FaultProxy:
             program = ctypes.create_string_buffer(_DROP_EVERYTHING)
             self._filtered |= {side for each in self._connections for side in (each.client, each.server) if side}
             for endpoint in self._filtered:
+                endpoint.set_option(socket.SO_KEEPALIVE, struct.pack("i", 0))  # Probes would reach the peer.
                 endpoint.set_option(_SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program)))
 
     def _start_blackhole(self) -> None:
@@ -401,7 +402,12 @@ class FaultProxy:
 
     def _heal(self) -> None:
         while self._filtered:
-            self._filtered.pop().set_option(_SO_DETACH_FILTER, struct.pack("i", 0))
+            endpoint = self._filtered.pop()
+            endpoint.set_option(_SO_DETACH_FILTER, struct.pack("i", 0))
+            # The filter may have dropped the peer's reset. Without a probe, the proxy would never notice that, and
+            # would answer the other side's keepalive probes forever.
+            endpoint.set_option(socket.TCP_KEEPIDLE, struct.pack("i", 1), level=socket.IPPROTO_TCP)
+            endpoint.set_option(socket.SO_KEEPALIVE, struct.pack("i", 1))
         for proxied in list(self._connections):
             if proxied.lost_data:
                 proxied.cut()
@@ -441,10 +447,10 @@ class Endpoint:
                 return
             await asyncio.sleep(0.001)
 
-    def set_option(self, option: int, value: bytes) -> None:
+    def set_option(self, option: int, value: bytes, *, level: int = socket.SOL_SOCKET) -> None:
         """Set a socket option, unless the socket is closed."""
         if (connection := self.writer.get_extra_info("socket")).fileno() >= 0:
-            connection.setsockopt(socket.SOL_SOCKET, option, value)
+            connection.setsockopt(level, option, value)
 
     def reset(self) -> None:
         reset_on_close(self.writer.get_extra_info("socket"))

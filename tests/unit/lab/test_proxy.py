@@ -15,7 +15,7 @@ import pytest
 
 from pillarbox.errors import ListenError
 from pillarbox_lab.errors import ProxyClosedError
-from pillarbox_lab.proxy import FaultProxy, ProxiedConnection
+from pillarbox_lab.proxy import FaultProxy, ProxiedConnection, reset_on_close
 from tests.waiting import wait_until
 
 TIMEOUT = 20.0  # seconds to wait for something that must happen
@@ -211,6 +211,18 @@ def test_dropped_packets_let_tcp_timeouts_expire_and_other_connections_continue_
     assert raised.value.errno == errno.ETIMEDOUT
     proxy.heal()
     assert receive(client, 5) == b"order"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a packet filter")
+def test_after_healing_the_server_learns_that_its_client_ended_while_packets_were_dropped(
+    client: socket.socket, proxy: FaultProxy, echo: EchoServer
+) -> None:
+    """Otherwise a database would keep the client's transaction open, with its locks."""
+    proxy.drop_packets()
+    reset_on_close(client)
+    client.close()  # Unlike a FIN, a reset is not sent again.
+    proxy.heal()
+    wait_until(lambda: echo.endings == ["reset"], TIMEOUT)
 
 
 def test_healing_keeps_a_connection_that_lost_no_data(client: socket.socket, proxy: FaultProxy) -> None:

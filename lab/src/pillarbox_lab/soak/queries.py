@@ -36,7 +36,8 @@ _SENT_SQL = (
 _INBOX_SQL = "SELECT event_id FROM inbox_event WHERE consumer = :consumer"
 _APPLIED_SQL = "SELECT event_id FROM lab_notification WHERE consumer = :consumer ORDER BY id"
 _CALLS_SQL = "SELECT event_id, process, called_at FROM soak_call ORDER BY id"
-_CONSUMER_PARKED_SQL = "SELECT event_id, state FROM inbox_parked"
+# A report shows only the first findings. Those should be the events that the others wait for.
+_CONSUMER_PARKED_SQL = "SELECT event_id, state FROM inbox_parked ORDER BY state = 'HELD', parked_at"
 _REPLAYS_SQL = "SELECT COUNT(*) FROM inbox_repair"
 
 
