@@ -68,6 +68,7 @@ class Service:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(400)
 def test_an_order_reaches_the_consumer_and_the_dashboard(postgres_url: str, rabbitmq4_url: str, tmp_path: Path) -> None:
     (application,) = re.findall(r"^COPY (\S+/) \./$", DOCKERFILE, re.M)
     folder = shutil.copytree(ROOT / application, tmp_path / "app")
