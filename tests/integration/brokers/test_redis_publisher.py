@@ -269,6 +269,8 @@ def test_write_that_is_applied_after_its_timeout_only_adds_duplicates(server: Ow
         wait_until(time_out_during_the_write)
         with closing(open_publisher(server.url, timeout=60)) as publisher:
             resend(publisher.publish, sent)
+        # A reply to the closed client would reset the connection, possibly before Redis has read the EXEC command.
+        proxy.drop_responses()
         proxy.thaw()
         wait_until(lambda: server.client.xlen("orders") == 8, what="the late write")
     assert server.streams.ids("orders") == [item.event_id for item in sent + sent[:2]]
