@@ -2,14 +2,16 @@
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import pytest
 from sqlalchemy.orm import Session
 
 from pillarbox import Received
+from pillarbox.brokers.database import group
 from pillarbox.brokers.database.source import DatabaseSource
+from pillarbox.brokers.database.topics import PARTITIONS
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerError, InvalidUrlError
@@ -39,8 +41,19 @@ def test_two_members_share_the_partitions_and_apply_everything_once(harness: Con
 
 
 @pytest.mark.long
-def test_a_handler_may_take_longer_than_the_lease(harness: ConsumerHarness) -> None:
-    entered, runs = threading.Event(), list[int]()
+@pytest.mark.parametrize("moves", [False, True], ids=["the partition stays", "the partition moves"])
+def test_a_handler_may_take_longer_than_the_lease(
+    harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch, moves: bool
+) -> None:
+    """If the partition moves, the new member gets the message after one lease, and the inbox prevents a second run."""
+    entered, runs, joined = threading.Event(), list[int](), list[str]()
+
+    def assign_all_to_one(member: str, members: Collection[str]) -> range:
+        """The real distribution depends on the members' random IDs."""
+        joined.extend(set(members) - set(joined))
+        return range(PARTITIONS if member == joined[-1 if moves else 0] else 0)
+
+    monkeypatch.setattr(group, "share_of", assign_all_to_one)
     first, second = (harness.consumer("shared", broker_options={"lease": 3.0}) for _ in range(2))
 
     def slow(event: Received[Thing], session: Session) -> None:
@@ -55,9 +68,10 @@ def test_a_handler_may_take_longer_than_the_lease(harness: ConsumerHarness) -> N
     with first.start() as running:
         assert entered.wait(5)
         with second.start():
-            running.wait_until(lambda: first.stats.acknowledged == 1, 60)
+            running.wait_until(lambda: (first.stats.acknowledged, second.stats.acknowledged) == (1, int(moves)), 60)
     assert runs == [1]
-    assert (second.stats.received, first.stats.revoked) == (0, 0)
+    assert len(harness.effects()) == 1
+    assert (second.stats.received, first.stats.revoked) == (int(moves), 0)
 
 
 def test_an_unusable_sqlite_file_is_reported_at_startup(tmp_path: Path) -> None:
