@@ -73,9 +73,10 @@ class LogRecorder:
         self.kinds: dict[int, tuple[Any, bytes]] = {}
         self._kind_offset = 0 if harness.url.startswith("postgresql") else 4
 
-    def _decode_and_record(self, data: bytes) -> Any:
+    def _decode_and_record(self, data: bytes, **options: bool) -> Any:
+        """The MySQL decoder calls itself with an option when it has read the last part of a large message."""
         self.kinds[data[self._kind_offset]] = (copy.copy(self.stream._decoder), data)
-        if decoded := self.decode(data):
+        if decoded := self.decode(data, **options):
             self.last, self._decoder_after_last = data, copy.copy(self.stream._decoder)
         return decoded
 
@@ -166,6 +167,7 @@ def test_a_row_does_not_get_the_values_of_a_similar_earlier_row(harness: CdcHarn
     names = ("event_type", "aggregate_type", "aggregate_id", "key", "content_type", "destination", "routing_key")
     variants = [usual._replace(**{name: text}) for name in names for text in ("xy", "é", "", "xyz", "x" * 255)]
     variants += [usual._replace(headers=f'{{"d":"{text}"}}') for text in ("x", "x" * 257, "x" * 65_537)]
+    variants += [usual._replace(payload=bytes(2_000_000))]  # It arrives in several parts.
     variants += [usual._replace(schema_version=2), usual._replace(occurred_at=when.replace(second=1, microsecond=2))]
     sent = [item._replace(event_id=str(uuid.uuid4())) for variant in variants * 2 for item in (usual, variant)]
     recorder = LogRecorder(harness)
