@@ -2,17 +2,38 @@
 
 import threading
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from random import Random
 
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.relay import RelaySettings
 from pillarbox.relay import Relay
+from pillarbox.relay.store import CrashDetector
 from pillarbox.relay.wakeup.watcher import CommitWatcher
 from tests.property.broker import Broker, FaultyPublisher, random_fault_rates
 from tests.property.faults import FaultInjector, FaultyStore, SuspendedClock
 from tests.property.harnesses import Harness
 from tests.property.rounds import FaultKind
+
+
+class KillableDetector:
+    """A crash detector that a simulated crash can stop from another thread, even while the relay is starting it."""
+
+    def __init__(self, detector: CrashDetector) -> None:
+        self._detector = detector
+        self._lock = threading.Lock()
+        self._is_stopped = False
+
+    def start(self, on_relays_changed: Callable[[], None], renew_now: Callable[[], None]) -> None:
+        with self._lock:
+            if not self._is_stopped:
+                self._detector.start(on_relays_changed, renew_now)
+
+    def stop(self) -> None:
+        with self._lock:
+            self._is_stopped = True
+            self._detector.stop()
 
 
 class ThreadRelay:
@@ -31,6 +52,7 @@ class ThreadRelay:
         clock = SuspendedClock(self._injector) if self._suspends else None
         detector = getattr(real_store, "crash_detector", None)
         if detector is not None:
+            detector = KillableDetector(detector)
             self._injector.on_death = detector.stop  # The connections of a killed process close.
         engine = getattr(getattr(real_store, "_polling_store", real_store), "_engine", None)  # None in memory
         create_watcher = None if engine is None else partial(CommitWatcher, engine)
