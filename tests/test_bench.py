@@ -106,9 +106,9 @@ class TestDrain:
 
 
 class TestConsume:
+    @pytest.mark.long
     @pytest.mark.parametrize(
-        ("database", "broker"),
-        [("postgres", "nats"), ("mysql", "rabbitmq"), pytest.param("postgres", "kafka", marks=pytest.mark.long)],
+        ("database", "broker"), [("postgres", "nats"), ("mysql", "rabbitmq"), ("postgres", "kafka")]
     )
     def test_consumer_and_raw_loop_read_the_backlog_of_a_real_broker(
         self, capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest, database: str, broker: str

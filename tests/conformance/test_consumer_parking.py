@@ -29,10 +29,8 @@ class TestParking(InMemoryBroker, ParkingConformance, WithoutTransactionConforma
         return str(request.param)
 
 
-@pytest.mark.matrix("once")
+@pytest.mark.long
 class TestParkingOnOtherDatabases(TestParking):
-    """In CI, each test runs once, and the databases take turns."""
-
     @pytest.fixture(scope="class", params=[name for name in DATABASES if name not in MAIN_DATABASES])
     @classmethod
     def database_name(cls, request: pytest.FixtureRequest) -> str:

@@ -155,6 +155,7 @@ def test_invalid_records_are_isolated_among_a_thousand(
     )
 
 
+@pytest.mark.long
 def test_two_invalid_records_reject_the_whole_topic_if_all_are_invalid(
     broker: KafkaBroker, open_kafka: OpenKafka
 ) -> None:

@@ -25,6 +25,8 @@ from tests.publisher_pump import OrderedPump
 from tests.rabbitmq_broker import QUEUE
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.long  # because they start their own RabbitMQ node
+
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[OwnRabbitMQ]:
@@ -100,7 +102,6 @@ def test_renewed_certificates_are_used_for_the_next_connection(node: OwnRabbitMQ
         assert isinstance(publisher.publish([message(QUEUE)])[0], Confirmed), "the last valid CA must be reused"
 
 
-@pytest.mark.long
 def test_graceful_restart_under_load_only_delays_messages(node: OwnRabbitMQ, ca: Path) -> None:
     """As in a package upgrade, the node closes its connections with code 320 and is unavailable for some seconds."""
     publisher = open_publisher(node.tls(ca=ca), timeout=4)

@@ -103,6 +103,7 @@ def app(environ, start_response):
 """
 
 
+@pytest.mark.long
 def test_gunicorn_with_preload_runs_a_relay_per_worker_and_refuses_the_preloaded_one(
     urls: tuple[str, str], tmp_path: Path
 ) -> None:
