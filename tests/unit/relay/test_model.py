@@ -124,7 +124,10 @@ def test_model_check_fails_without_this_rule(rule: str) -> None:
         (BATCHES_OF_TWO, to_be_written("AAB", stalls=1, failures=1)),
         (BATCHES_OF_TWO, to_be_written("AAB", disconnects=1, failures=1)),
         (Algorithm(), to_be_written("AAB", stalls=1, failures=1, rollbacks=1)),
-        (Algorithm(kinds="RPV"), written("AA", "B", stalls=2, kills=1, failures=2, operators=1)),
+        # Two stalls, a crash and two failures together have 12 million states, which need 11 GB of memory.
+        (Algorithm(kinds="RPV"), written("AA", "B", stalls=1, kills=1, failures=2, operators=1)),
+        (Algorithm(kinds="RPV"), written("AA", "B", stalls=2, kills=0, failures=2, operators=1)),
+        (Algorithm(kinds="RPV"), written("AA", "B", stalls=2, kills=1, failures=1, operators=1)),
     ],
 )
 def test_larger_scenarios(algorithm: Algorithm, start: State) -> None:

@@ -26,12 +26,13 @@ def explore(
     steps: Callable[[State], Iterable[tuple[str, State]]],
     check: Callable[[State], str],
     is_good_end: Callable[[State], bool],
-    limit: int = 2_000_000,
+    limit: int = 5_000_000,
 ) -> SearchResult:
     """Explore all states that are reachable from ``start``.
 
     ``check`` returns the violation in a state, or an empty string. In addition, every state must be able to reach a
-    valid final state, which is a state without further steps that satisfies ``is_good_end``.
+    valid final state, which is a state without further steps that satisfies ``is_good_end``. The search fails
+    after ``limit`` states, because each of them needs about 1 kB of memory.
     """
     indexes = {start: 0}
     states = [start]
