@@ -87,7 +87,8 @@ def install_peers() -> dict[str, str]:
         venv.create(ENVIRONMENT, clear=True, symlinks=True)
         pip = [sys.executable, "-m", "pip", "--quiet", "--python", str(PEER_PYTHON), "install"]
         options = ["--require-hashes", "--only-binary", ":all:", "--requirement", str(LOCK_FILE)]
-        subprocess.run([*pip, *options], stdout=sys.stderr, check=True, timeout=INSTALL_TIMEOUT)
+        # A test may have replaced sys.stderr with an object that has no file descriptor.
+        subprocess.run([*pip, *options], stdout=sys.__stderr__, check=True, timeout=INSTALL_TIMEOUT)
         installed.write_text(locked)
     return dict(re.findall(r"^([\w-]+)==(\S+)", locked, re.MULTILINE))
 
