@@ -165,6 +165,6 @@ def new_relay_id(name: str | None = None) -> str:
 
     The name defaults to the host name.
     """
-    suffix = f"-{os.getpid()}-{secrets.token_hex(3)}"
+    suffix = f"-{os.getpid()}-{secrets.token_hex(5)}"
     name = name or socket.gethostname().encode("ascii", "replace").decode().replace(" ", "_")
     return name[: 64 - len(suffix)] + suffix
