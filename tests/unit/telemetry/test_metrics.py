@@ -148,6 +148,7 @@ def test_timed_out_query_does_not_delay_detecting_the_end_of_an_outage() -> None
     wait_until(lambda: not cache._refreshing, 30, "the query to finish")
     clock.advance(15)
     wait_until(lambda: cache.latest().backlog, 30, "the next query")
+    wait_until(lambda: not cache._refreshing, 30, "the next query to finish")
 
 
 def test_unavailable_database_counts_as_a_refresh_error() -> None:
