@@ -470,8 +470,17 @@ class Pillarbox:
     def _configured_database(self) -> Database:
         if not callable(self._database):
             return self._database
-        with self._flask.app.app_context() if self._flask else nullcontext():
-            return _validate_database(self._database())
+        try:
+            with self._flask.app.app_context() if self._flask else nullcontext():
+                database = self._database()
+        except RuntimeError as error:  # Flask and Flask-SQLAlchemy raise this when there is no application.
+            reason = str(error).partition("\n")[0].rstrip(".")
+            raise ConfigError(
+                f"The function that returns the database failed: {reason}.",
+                fix="Create the engine before Pillarbox needs it. With Flask, the module that you pass to --app must "
+                "call your application factory, and the factory must call db.init_app() and pillarbox.init_app().",
+            ) from error
+        return _validate_database(database)
 
     def _consumer_database(self) -> Database:
         """Return the database for consumers.

@@ -246,8 +246,6 @@ class ConsumerRuntime:
         """
         try:
             return self.is_async()
-        except PillarboxError:
-            raise
         except Exception:  # noqa: BLE001 - the application's function can raise anything
             self._unchecked_handlers.append(function)
             return is_async_function(function)

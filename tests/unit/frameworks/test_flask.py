@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, Pillarbox, Received
-from pillarbox.errors import InvalidHandlerError
+from pillarbox.errors import ConfigError, InvalidHandlerError
 from pillarbox.testing import OutboxRecorder
 
 
@@ -51,6 +51,14 @@ def test_writes_through_db_session_commit_and_roll_back_with_the_inbox_record(
         db.engine.dispose()
 
 
+def test_error_explains_that_the_application_factory_was_not_called() -> None:
+    db = SQLAlchemy()
+    pillarbox = Pillarbox(lambda: db.engine, broker="database")
+    with pytest.raises(ConfigError, match="Working outside of application context") as raised:
+        pillarbox.install()
+    assert "call your application factory" in raised.value.how_to_fix
+
+
 def test_handlers_and_middleware_use_the_latest_application(tmp_path: Path, pillarbox_outbox: OutboxRecorder) -> None:
     db, names = SQLAlchemy(), list[str]()
     pillarbox = Pillarbox(lambda: db.engine, broker="database")
@@ -82,4 +90,12 @@ def test_a_handler_that_does_not_match_an_engine_created_later_is_refused_at_the
     stock.on("order.placed")(lambda _: None)
     state.engine = create_async_engine("sqlite+aiosqlite://")
     with pytest.raises(InvalidHandlerError, match="async, but not both"):
+        stock.run()
+
+
+def test_a_database_function_that_returns_none_is_refused_only_at_the_start() -> None:
+    state = SimpleNamespace(engine=None)
+    stock = Pillarbox(lambda: state.engine, broker="database").consumer("stock", sources=["orders"])
+    stock.on("order.placed")(lambda _: None)
+    with pytest.raises(ConfigError, match="got NoneType"):
         stock.run()
