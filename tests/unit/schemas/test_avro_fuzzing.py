@@ -42,7 +42,10 @@ def damage(value: bytes, random: Random) -> Iterator[bytes]:
         yield value[:start] + insert + value[start + random.choice([0, 1, 1, 1, 2, len(value)]) :]
 
 
-@pytest.mark.parametrize("seeds", [range(100), pytest.param(range(100, 5_000), marks=pytest.mark.long)])
+MORE_SEEDS = [pytest.param(range(first, first + 700), marks=pytest.mark.long) for first in range(100, 5_000, 700)]
+
+
+@pytest.mark.parametrize("seeds", [range(100), *MORE_SEEDS])
 def test_a_damaged_value_is_rejected_or_read_as_apache_avro_reads_it(seeds: range) -> None:
     accepted = rejected = 0
     for seed in seeds:
