@@ -4,7 +4,7 @@ import re
 import signal
 import socket
 
-from pillarbox.consumer.monitoring import ConsumerStats
+from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.telemetry.metrics import CONSUMER_COUNTERS, metric_names
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop

@@ -5,8 +5,8 @@ from pillarbox.consumer.consumer import Consumer
 from pillarbox.consumer.handling.decoding import FailedEvent, Received
 from pillarbox.consumer.handling.middleware import HandlerCall
 from pillarbox.consumer.lifecycle import RunningConsumer
-from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
+from pillarbox.consumer.stats import ConsumerStats
 
 __all__ = [
     "Broker",

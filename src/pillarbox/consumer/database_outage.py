@@ -6,7 +6,7 @@ from collections.abc import Callable
 from math import inf
 
 from pillarbox.config import retry
-from pillarbox.consumer.handling.failure_handling import format_reason
+from pillarbox.consumer.error_text import format_reason
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.outages import OutageTracker
 from pillarbox.text.logs import get_logger

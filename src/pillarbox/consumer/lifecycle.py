@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Final
 
 from pillarbox.consumer.handling.handler_timeout import ShutdownInterrupted
-from pillarbox.consumer.monitoring import ConsumerStats
+from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.errors import PillarboxError
 from pillarbox.process.signals import StopSignals
 from pillarbox.text.logs import get_logger

@@ -28,19 +28,20 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage, Source
 from pillarbox.consumer.database_outage import DatabaseOutage
-from pillarbox.consumer.handling.failure_handling import Crashed, NotAttempted
 from pillarbox.consumer.handling.handler_timeout import HandlerWatchdog, ShutdownInterrupted
 from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.limits import Limits
-from pillarbox.consumer.monitoring import ConsumerStats, Instruments, LoopState
+from pillarbox.consumer.monitoring import Instruments, LoopState
+from pillarbox.consumer.outcomes import Crashed, NotAttempted
 from pillarbox.consumer.parking.claiming import HoldClaimer, HoldWatch, LeaseRenewer
 from pillarbox.consumer.parking.poison_detection import PoisonDetector
 from pillarbox.consumer.parking.worker import ParkingWorker
 from pillarbox.consumer.processor import Processor
 from pillarbox.consumer.scheduler import Job, Scheduler
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, buffer_capacity
+from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.consumer.workers import Workers
 from pillarbox.db.connections.engines import is_in_memory
@@ -143,16 +144,33 @@ class ConsumerLoop:
             mode_of=handlers.mode_of,
         )
         self._database_outage = outage = DatabaseOutage(name, monotonic, policy.rng)
-        processor = Processor(name, handlers, policy, queue, runtime.instruments, outage, monotonic, settings.lease)
+        processor = Processor(
+            name,
+            handlers,
+            policy,
+            self._stats,
+            runtime.instruments,
+            outage,
+            monotonic,
+            settings.lease,
+            lambda: queue.closed,
+        )
         self._poison_detector = PoisonDetector(
             name, processor.process, monotonic, crash_loop=crash_loop, holds_key=policy.on_failure == "hold"
         )
         self._claimer = HoldClaimer(
-            claimant, settings, policy, handlers, queue, outage, processor.unknown_types, runtime.hold_watch
+            claimant,
+            settings,
+            policy,
+            handlers,
+            queue,
+            outage,
+            processor.unknown_types.first_seen_at,
+            runtime.hold_watch,
         )
-        self._parking_worker = ParkingWorker(claimant, self._claimer, settings, handlers, queue, outage)
+        self._parking_worker = ParkingWorker(claimant, self._claimer, settings, handlers, queue, outage, self._stats)
         self._renewer = LeaseRenewer(claimant, queue, monotonic, workers.with_independent_connection)
-        self._watchdog = HandlerWatchdog(name, settings.handler_timeout, lambda: queue.increment("timeouts"))
+        self._watchdog = HandlerWatchdog(name, settings.handler_timeout, lambda: self._stats.increment("timeouts"))
 
         self._to_acknowledge: list[IncomingMessage] = []
         self._ack_pending_since = 0.0

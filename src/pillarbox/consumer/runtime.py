@@ -21,7 +21,6 @@ from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
 from pillarbox.config import Config, load_in_application
 from pillarbox.consumer.database_outage import describe_database_error
-from pillarbox.consumer.handling.failure_handling import Succeeded
 from pillarbox.consumer.handling.handlers import HandlerRegistry, Unhandled, decode_message, is_async_function
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
@@ -29,11 +28,13 @@ from pillarbox.consumer.heartbeat import send_heartbeats
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.limits import choose_limits
 from pillarbox.consumer.loop import MIN_RECONNECT_SECONDS, POLL_SECONDS, ConsumerLoop
-from pillarbox.consumer.monitoring import ConsumerStats, Instruments, LoopState, evaluate_health
+from pillarbox.consumer.monitoring import Instruments, LoopState, evaluate_health
+from pillarbox.consumer.outcomes import Succeeded
 from pillarbox.consumer.parking.claiming import HoldWatch
 from pillarbox.consumer.parking.poison_detection import is_crash_loop
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, broker_prefetch
 from pillarbox.consumer.start_position import StartAt, open_at_latest
+from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.workers import AsyncWorkers, ThreadWorkers, Workers
 from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
 from pillarbox.db.connections.credentials import Database

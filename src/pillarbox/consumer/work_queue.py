@@ -20,9 +20,12 @@ import msgspec
 
 from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.handling.failure_handling import (
+from pillarbox.consumer.lifecycle import Flag
+from pillarbox.consumer.limits import Limits, Slots
+from pillarbox.consumer.outcomes import (
     Crashed,
     Finished,
+    JobOutcome,
     NextStep,
     NotAttempted,
     Park,
@@ -30,15 +33,12 @@ from pillarbox.consumer.handling.failure_handling import (
     Succeeded,
     WaitForDatabase,
 )
-from pillarbox.consumer.lifecycle import Flag
-from pillarbox.consumer.limits import Limits, Slots
-from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.consumer.scheduler import Claim, Job, KeyQueue, Mode, Scheduler, Step
+from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.inbox.claims import ClaimedHold
 from pillarbox.inbox.parking import STATEMENT_BYTES, hash_key
 from pillarbox.process.clock import Clock
 
-JobOutcome = tuple[Job, NextStep]
 Wake = Callable[[], object]
 """Wakes one waiting worker. It is called under the queue's lock, so it must not block."""
 
@@ -227,7 +227,7 @@ class WorkQueue:
                 if isinstance(step, Succeeded) and now - job.started_at < QUICK_HANDLER_SECONDS:
                     self._quick_runs.append(now)
             case WaitForDatabase(seconds):
-                self._stats.database_unavailable += 1
+                self._stats.increment("database_unavailable")
                 self._database_retry_at = now + seconds
                 self._scheduler.requeue(job)
             case NotAttempted():
@@ -240,11 +240,6 @@ class WorkQueue:
                     self._claims.pop(job.claim.key_hash, None)
             case _:
                 assert_never(step)
-
-    def increment(self, counter: str, amount: int = 1) -> None:
-        """Add to a field of ``ConsumerStats``."""
-        with self._lock:
-            setattr(self._stats, counter, getattr(self._stats, counter) + amount)
 
     def report_worker_error(self, error: BaseException) -> None:
         """Close the queue because a worker has failed. The polling thread raises the error."""

@@ -11,11 +11,11 @@ from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.memory.source import MemorySource
 from pillarbox.consumer import Received
-from pillarbox.consumer.handling.failure_handling import NotAttempted
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.limits import Limits
-from pillarbox.consumer.monitoring import ConsumerStats
+from pillarbox.consumer.outcomes import NotAttempted
 from pillarbox.consumer.scheduler import Claim, Scheduler
+from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.events.types import event_type
 from pillarbox.process.clock import FakeClock

@@ -11,7 +11,7 @@ import msgspec
 import pydantic
 import pytest
 
-from pillarbox.consumer.handling.failure_handling import format_reason
+from pillarbox.consumer.error_text import format_reason
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
 from pillarbox.inbox import Effects

@@ -10,11 +10,8 @@ from pillarbox.brokers.kafka.offsets import PartitionTracker
 from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.rabbitmq.encoding import text_headers
 from pillarbox.config.retry import RetryPolicy
-from pillarbox.consumer.handling.failure_handling import (
-    MAX_REASON_LENGTH,
-    decide_after_failure,
-    format_reason,
-)
+from pillarbox.consumer.error_text import MAX_REASON_LENGTH, format_reason
+from pillarbox.consumer.handling.failure_handling import decide_after_failure
 from pillarbox.consumer.handling.handlers import DecodedEvent, HandlerRegistry, Unhandled, decode_message
 from pillarbox.consumer.settings import FailurePolicy
 from pillarbox.errors import DeserializationError

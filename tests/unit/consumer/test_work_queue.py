@@ -6,19 +6,11 @@ import pytest
 from sqlalchemy import create_engine
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.handling.failure_handling import (
-    Finished,
-    NextStep,
-    NotAttempted,
-    Park,
-    Postpone,
-    Succeeded,
-    WaitForDatabase,
-)
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.limits import Limits, SharedLimit, choose_limits
-from pillarbox.consumer.monitoring import ConsumerStats
+from pillarbox.consumer.outcomes import Finished, NextStep, NotAttempted, Park, Postpone, Succeeded, WaitForDatabase
 from pillarbox.consumer.scheduler import Claim, Job, Mode, Scheduler
+from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import MAX_CLAIMS_AHEAD, STALL_SECONDS, WorkQueue
 from pillarbox.inbox.claims import ClaimedHold, ParkedEvent
 from pillarbox.inbox.parking import Failure

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from pillarbox.brokers.sqs import encoding as sqs_encoding
 from pillarbox.cli.logs import JsonFormatter
 from pillarbox.cli.output import print_lines, table
-from pillarbox.consumer.handling.failure_handling import MAX_REASON_LENGTH, format_reason
+from pillarbox.consumer.error_text import MAX_REASON_LENGTH, format_reason
 from pillarbox.dashboard import translation
 from pillarbox.dashboard.redaction import mask_json
 from pillarbox.db.application import multi_engine

@@ -1,21 +1,54 @@
-"""What happens to a job after a worker has processed it, and whether a failed event is retried or dead-lettered."""
+"""Decide whether a failed event is retried, waits without using an attempt, is dropped, or becomes a dead letter."""
 
 from __future__ import annotations
 
-import traceback
-from collections.abc import Mapping
+import threading
+from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Final
 
+from pillarbox.config import retry
+from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error
+from pillarbox.consumer.error_text import format_reason, format_traceback
+from pillarbox.consumer.handling.handlers import (
+    MalformedMessageError,
+)
+from pillarbox.consumer.handling.inbox_transaction import (
+    DatabaseFailure,
+    FailureCause,
+)
+from pillarbox.consumer.outcomes import (
+    Finished,
+    NextStep,
+    Park,
+    Postpone,
+    WaitForDatabase,
+)
+from pillarbox.consumer.scheduler import Job
 from pillarbox.consumer.settings import ErrorAction, FailurePolicy
-from pillarbox.errors import EffectInDoubtError, EffectPendingError, EffectRefusedError, RetryLaterError
-from pillarbox.events.codec import error_text
-from pillarbox.inbox.parking import Failure, FailureCause
-from pillarbox.text.masking import mask_text
+from pillarbox.consumer.stats import ConsumerStats
+from pillarbox.db.errors import is_deadlock
+from pillarbox.errors import (
+    DatabaseError,
+    EffectInDoubtError,
+    EffectPendingError,
+    EffectRefusedError,
+    MissingDependencyError,
+    NewerSchemaVersionError,
+    PillarboxError,
+    RetryLaterError,
+    SchemaRegistryUnavailableError,
+)
+from pillarbox.inbox import parking
+from pillarbox.inbox.parking import Failure
+from pillarbox.text.logs import LogRateLimiter, get_logger
 
-MAX_REASON_LENGTH: Final = 2_000
-MAX_TRACEBACK_LENGTH: Final = 10_000
-"""The maximum number of characters in a stored error, and in its traceback."""
+_log = get_logger("pillarbox.consumer")
+
+MAX_DEADLOCKS: Final = 5
+"""How often an event is retried at once after a deadlock or serialization failure, before that counts as an attempt."""
+
+_DEADLOCK_RETRY: Final = retry.RetryPolicy(base=0.02, cap=0.5)
 
 _DEFAULT_ACTIONS: Final[Mapping[type[Exception], ErrorAction]] = MappingProxyType(
     {EffectInDoubtError: "dead_letter", EffectRefusedError: "dead_letter", EffectPendingError: "retry"}
@@ -23,49 +56,99 @@ _DEFAULT_ACTIONS: Final[Mapping[type[Exception], ErrorAction]] = MappingProxyTyp
 """The actions for failed calls to external services. A retry cannot help if a call needs an operator or was refused."""
 
 
-class Finished(NamedTuple):
-    """The event needs no further processing: it is recorded in the inbox, or the failure policy drops it."""
+class FailureHandler:
+    """Applies the ``FailurePolicy`` to failed jobs, and logs them. All workers share one instance."""
 
+    def __init__(
+        self,
+        name: str,
+        policy: FailurePolicy,
+        stats: ConsumerStats,
+        outage: DatabaseOutage,
+        monotonic: Callable[[], float],
+    ) -> None:
+        self._name = name
+        self._policy = policy
+        self._stats = stats
+        self._outage = outage
+        self._monotonic = monotonic
+        self._traceback_limiter = LogRateLimiter()
+        self._traceback_lock = threading.Lock()
 
-class Succeeded(NamedTuple):
-    """The handlers ran without a transaction, so the event still needs its inbox record."""
+    def after_decoding_failure(self, job: Job, error: Exception) -> NextStep:
+        match error:
+            case MalformedMessageError():
+                failure = Failure(format_reason(error), job.attempts + 1, None, holds_key=False)
+                return Finished() if self._skip_or_raise(job, self._policy.on_malformed, error) else Park(failure)
+            case NewerSchemaVersionError():
+                is_skipped = self._skip_or_raise(job, self._policy.on_newer_version, error)
+                return Finished() if is_skipped else self._park_failed(job, error)
+            case SchemaRegistryUnavailableError() | MissingDependencyError():
+                job.waits += 1
+                return Postpone(retry.OUTAGE_RETRY.delay(job.waits, self._policy.rng()), str(error))
+            case _:  # for example a payload mismatch, which a new release may fix
+                return self._park_failed(job, error)
 
+    def after_handler_failure(self, job: Job, error: Exception, *, final: bool) -> NextStep:
+        if job.atomic and not final and job.waits < MAX_DEADLOCKS and is_deadlock(error):
+            job.waits, job.isolated = job.waits + 1, True
+            _log.info("consumer %s: %s conflicted with another transaction, retrying now", self._name, job.incoming)
+            return Postpone(_DEADLOCK_RETRY.delay(job.waits, self._policy.rng()))
+        action = "dead_letter" if final else choose_error_action(error, self._policy.on_error)
+        if action == "drop":
+            self._stats.increment("dropped")
+            _log.warning("consumer %s: %s was dropped: %s", self._name, job.incoming, format_reason(error))
+            return Finished()
+        # `Effects` raises a DatabaseError. Without a transaction, the handler has its own connections.
+        may_be_outage = action == "retry" and (isinstance(error, DatabaseError) or not job.atomic)
+        return self._park_failed(job, error, retry=action == "retry", may_be_outage=may_be_outage)
 
-class Park(NamedTuple):
-    """Store the event in the database, or update it there.
+    def after_database_failure(self, job: Job, failure: DatabaseFailure) -> NextStep:
+        match failure.cause:
+            case FailureCause.OUTAGE:
+                return WaitForDatabase(self._outage.record_failure(failure.error))
+            case FailureCause.CONNECTION_LOST:
+                # The handler may be the cause, for example if it was idle for too long or sent an oversized statement.
+                return self._park_failed(job, failure.error, may_be_outage=True)
+            case FailureCause.WRITES_REJECTED:
+                reason = describe_database_error(failure.error)
+            case FailureCause.RECORD_LOCKED:
+                reason = f"Its inbox record is locked by {failure.lock_holder}."
+        self._stats.increment("database_unavailable")
+        _log.warning("consumer %s: %s is delayed, and other keys continue: %s", self._name, job.incoming, reason)
+        return Park(self._wait_without_attempt(job, reason))
 
-    Attributes:
-        failure: Why the event failed. None if it has not run, because its key has a hold.
-        during_outage: Replaces ``failure`` if the database had an outage while the handlers ran.
-    """
+    def _skip_or_raise(self, job: Job, action: str, error: PillarboxError) -> bool:
+        if action == "raise":
+            raise error
+        if action != "skip":
+            return False
+        self._stats.increment("skipped")
+        _log.warning("consumer %s: skipped %s: %s", self._name, job.incoming, error)
+        return True
 
-    failure: Failure | None = None
-    during_outage: Failure | None = None
+    def _park_failed(self, job: Job, error: Exception, *, retry: bool = True, may_be_outage: bool = False) -> Park:
+        failure = decide_after_failure(error, job.attempts + 1, self._policy, retry=retry)
+        if failure.delay is None:
+            _log.error("consumer %s: %s failed %d times", self._name, job.incoming, failure.attempts, exc_info=error)
+        else:
+            template = "consumer %s: %s failed (attempt %d), retrying in %.1f s: %s"
+            exc_info = error if self._should_log_traceback(job, error) else None
+            _log.warning(
+                template, self._name, job.incoming, failure.attempts, failure.delay, failure.error, exc_info=exc_info
+            )
+        return Park(failure, self._wait_without_attempt(job, failure.error) if may_be_outage else None)
 
+    def _should_log_traceback(self, job: Job, error: Exception) -> bool:
+        """Allow one traceback per minute for similar failures. Otherwise an outage of a service floods the log."""
+        with self._traceback_lock:
+            return self._traceback_limiter.allow((job.incoming.source, type(error)), self._monotonic()) is not None
 
-class WaitForDatabase(NamedTuple):
-    """The database is unavailable. All events wait in memory for ``seconds``, and no attempt is counted."""
-
-    seconds: float
-
-
-class NotAttempted(NamedTuple):
-    """The event was not tried. A worker can take it again immediately."""
-
-
-class Postpone(NamedTuple):
-    """The event waits in memory for ``seconds``, and no attempt is counted. Health checks report ``problem``."""
-
-    seconds: float
-    problem: str = ""
-
-
-class Crashed(NamedTuple):
-    """An error is ending the consumer. The event is not acknowledged, and its claim expires as after a real crash."""
-
-
-NextStep = Finished | Succeeded | Park | WaitForDatabase | NotAttempted | Postpone | Crashed
-"""The action to take for a job after a worker has processed it."""
+    def _wait_without_attempt(self, job: Job, reason: str) -> Failure:
+        """Return a failure that the event did not cause. Its delay grows with the time that it has been parked."""
+        backoff = retry.OUTAGE_RETRY
+        delay = min(max(backoff.base, job.parked.age / 2 if job.parked else 0.0), backoff.cap)
+        return Failure(reason, job.attempts, delay)
 
 
 def choose_error_action(error: BaseException, on_error: Mapping[type[Exception], ErrorAction]) -> ErrorAction:
@@ -98,22 +181,5 @@ def decide_after_failure(error: BaseException, attempts: int, policy: FailurePol
     # A refused call can never succeed, so the key would wait forever.
     is_refused = delay is None and isinstance(error, EffectRefusedError)
     holds_key = policy.on_failure == "hold" and not is_refused
-    cause: FailureCause | None = "effect-in-doubt" if isinstance(error, EffectInDoubtError) else None
+    cause: parking.FailureCause | None = "effect-in-doubt" if isinstance(error, EffectInDoubtError) else None
     return Failure(format_reason(error), attempts, delay, format_traceback(error), holds_key, cause=cause)
-
-
-def format_reason(error: BaseException) -> str:
-    """Format an error as one line that is safe to log and to store."""
-    text = f"{type(error).__name__}: {error_text(error)}" if str(error) else type(error).__name__
-    line = _make_storable(" ".join(mask_text(text).split()))
-    return line if len(line) <= MAX_REASON_LENGTH else line[: MAX_REASON_LENGTH - 1] + "…"
-
-
-def format_traceback(error: BaseException) -> str:
-    """Format the end of an error's traceback, without the credentials of any URL in it."""
-    parts = (mask_text(part, MAX_REASON_LENGTH) for part in traceback.format_exception(error)[-200:])
-    return _make_storable("\n".join(part.rstrip("\n") for part in parts))[-MAX_TRACEBACK_LENGTH:]
-
-
-def _make_storable(text: str) -> str:
-    return text.replace("\0", "\\0").encode("utf-8", "backslashreplace").decode("utf-8")

@@ -17,9 +17,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
 from pillarbox.consumer.handling.decoding import Received
-from pillarbox.consumer.handling.failure_handling import Succeeded
 from pillarbox.consumer.handling.handlers import DecodedEvent, Handler
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.outcomes import Succeeded
 from pillarbox.db.dialects import MYSQL
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError

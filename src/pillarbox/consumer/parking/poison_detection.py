@@ -21,11 +21,10 @@ import msgspec
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.handling.failure_handling import Park, Postpone
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.outcomes import JobOutcome, Park, Postpone
 from pillarbox.consumer.processor import ProcessJobs
 from pillarbox.consumer.scheduler import Job
-from pillarbox.consumer.work_queue import JobOutcome
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import execute
 from pillarbox.inbox import heartbeats

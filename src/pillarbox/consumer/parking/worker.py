@@ -19,14 +19,15 @@ from sqlalchemy.orm import Session
 from pillarbox import faultpoints
 from pillarbox.config import retry
 from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error
-from pillarbox.consumer.handling.failure_handling import Park, Succeeded
 from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.outcomes import Park, Succeeded
 from pillarbox.consumer.parking.claiming import HoldClaimer
 from pillarbox.consumer.parking.dead_letter_callback import CallbackError, run_callback
 from pillarbox.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER
 from pillarbox.consumer.scheduler import Claim, Job
 from pillarbox.consumer.settings import ConsumerSettings
+from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue, Write
 from pillarbox.db.dialects import MYSQL
 from pillarbox.db.errors import ErrorKind, classify_error
@@ -71,6 +72,7 @@ class ParkingWorker:
         handlers: HandlerRegistry,
         queue: WorkQueue,
         outage: DatabaseOutage,
+        stats: ConsumerStats,
     ) -> None:
         self._name = claimant.consumer
         self._claimant = claimant
@@ -79,6 +81,7 @@ class ParkingWorker:
         self._handlers = handlers
         self._queue = queue
         self._outage = outage
+        self._stats = stats
 
     def work(self, inbox: InboxConnection) -> None:
         """Do the work that `WorkQueue.begin_parking` has announced. Database errors only postpone it."""
@@ -249,17 +252,17 @@ class ParkingWorker:
         """Update the statistics, log the dead letters, and schedule the next look for due holds."""
         for job, event_id, failure in plan.list_failures():
             if event_id in failed_ids and failure.delay is not None:
-                self._queue.increment("retried", failure.attempts > job.attempts)  # A wait is not a failed attempt.
+                self._stats.increment("retried", failure.attempts > job.attempts)  # A wait is not a failed attempt.
             elif event_id in failed_ids:
-                self._queue.increment("dead")
+                self._stats.increment("dead")
                 _log.error("consumer %s: %s was dead-lettered: %s", self._name, job.incoming, failure.error)
-        self._queue.increment("applied", sum(len(release.unrecorded) for _, release in plan.releases))
+        self._stats.increment("applied", sum(len(release.unrecorded) for _, release in plan.releases))
 
         claimed_ids = {event.event_id for event in plan.claims.values()} & result.first
         events = [event for _, event in plan.new_events]
         waiting = [event for event in events if event.event_id in result.stored and event.event_id not in claimed_ids]
-        self._queue.increment("duplicates", len(events) - len(result.stored))
-        self._queue.increment("held", sum(event.failure is None for event in waiting))
+        self._stats.increment("duplicates", len(events) - len(result.stored))
+        self._stats.increment("held", sum(event.failure is None for event in waiting))
         self._claimer.add_usage(len(waiting), sum(len(event.body) for event in waiting))
         delays = (event.failure.delay if event.failure else 0.0 for event in waiting)
         self._queue.claim_after(min((delay for delay in delays if delay is not None), default=inf))
