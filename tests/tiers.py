@@ -20,9 +20,9 @@ QUICK_PATHS = [
         "integration/outbox",
         "integration/inbox",
         "integration/db/migrations",
+        "integration/retention/test_retention.py",
     )
 ]
-QUICK_PATHS += (TESTS / "docs").glob("test_*_reference.py")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -541,13 +541,13 @@ class HandlerTimeoutError(ConsumerError, code="PB-049"):
 
 
 class RetryLaterError(ConsumerError, code="PB-055"):
-    """A handler asks for its event to be retried after a given time, for example because of a ``Retry-After`` header.
+    """A handler asks that its event is not retried before a given time, for example because of ``Retry-After``.
 
-    This counts as a failed attempt, so the event still becomes a dead letter after its last attempt.
+    The event waits for that time or for its normal backoff, whichever is longer. This counts as a failed attempt.
 
     Args:
         message: What happened.
-        seconds: How long to wait, in seconds. Values outside the range from 0 to 24 hours are clamped.
+        seconds: The shortest wait, in seconds. Values outside the range from 0 to 24 hours are clamped.
 
     Example:
         if response.status_code == 429:

@@ -54,6 +54,14 @@ def test_a_parked_event_is_left_until_it_is_due(cli: Cli, shop: Shop) -> None:
     assert cli.run("consume", "stock", "--until-empty", "--json", env=ENV).json["applied"] == 3
 
 
+def test_run_ends_although_the_retries_of_failing_events_are_always_due(cli: Cli, shop: Shop) -> None:
+    (cli.folder / "shop.py").write_text(APP.replace("3600", "0.001"))
+    shop.add_events(3)
+    for attempts, command in enumerate(("run", "consume"), start=1):
+        assert cli.run(command, "stock", "--until-empty", env=ENV | {"FAULT": "1 / 0"}).code == 0
+        assert shop.rows("SELECT state, attempts FROM inbox_parked") == [("RETRY", attempts)] * 3
+
+
 def test_a_new_dead_letter_gives_exit_code_1(cli: Cli, shop: Shop) -> None:
     shop.add_events(1)
     result = cli.run("run", "--until-empty", env=ENV | {"FAULT": "[][0]"})

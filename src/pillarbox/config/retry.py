@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Self
 
-from pydantic import Field, ValidationInfo, field_validator
+from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from pillarbox.config.section import Section
 
@@ -18,10 +18,14 @@ class RetryPolicy(Section):
     After the n-th failure, the event waits for a random time between 0 and ``min(cap, base * 2 ** (n - 1))`` seconds.
     Full jitter spreads retries best (M. Brooker, "Exponential Backoff and Jitter", AWS Architecture Blog, 2015).
 
+    Relays and consumers have different defaults. A field that you omit gets the default of the relay or consumer that
+    uses the policy. If you omit ``cap``, it is at least ``base``.
+
     Attributes:
-        base: The longest delay after the first failure, in seconds. Defaults to 1.
-        cap: The longest delay after any failure, in seconds. Defaults to 60.
-        max_attempts: The number of failed attempts after which the event becomes a dead letter. Defaults to 10.
+        base: The longest delay after the first failure, in seconds. Defaults to 1 for a relay and 2 for a consumer.
+        cap: The longest delay after any failure, in seconds. Defaults to 60 for a relay and 600 for a consumer.
+        max_attempts: The number of failed attempts after which the event becomes a dead letter. Defaults to 10 for a
+            relay and 90 for a consumer.
         jitter: If False, always wait for the longest delay instead of a random one. Defaults to True.
         max_unknown: The limit to use instead of ``max_attempts`` if the latest attempt had an unknown outcome: the
             destination was working, but neither confirmed nor rejected the event. Defaults to ``max_attempts``.
@@ -37,7 +41,7 @@ class RetryPolicy(Section):
     """
 
     base: _Delay = 1.0
-    cap: _Delay = Field(default=60.0, validate_default=True)
+    cap: _Delay = 60.0
     max_attempts: _Attempts = 10
     jitter: bool = True
     max_unknown: _Attempts | None = None
@@ -48,6 +52,11 @@ class RetryPolicy(Section):
         if (base := info.data.get("base", 0)) > cap:  # An invalid base is missing here.
             raise ValueError(f"base ({base:g}) must not be greater than cap ({cap:g})")
         return cap
+
+    @model_validator(mode="after")
+    def _raise_default_cap(self) -> Self:
+        object.__setattr__(self, "cap", max(self.cap, self.base))  # This does not add it to `model_fields_set`.
+        return self
 
     def delay(self, attempts: int, random_fraction: float) -> float:
         """Calculate the backoff before the next attempt.

@@ -143,7 +143,8 @@ class Consumer:
 
         The function takes one ``Received[T]`` and optionally one ``Session`` or ``Connection``, in any order and
         under any names. With an async database it is ``async def`` and takes an ``AsyncSession`` or
-        ``AsyncConnection``. Several handlers of one type run in the order of registration, in one transaction.
+        ``AsyncConnection``. Several handlers of one type run in the order of registration. Those that take a
+        session share one transaction. Any other handler that has succeeded is skipped when the event is retried.
 
         If no handler of the type takes a session or connection, they run without a transaction and may take hours.
         They then run at least once: after a crash they run again, even if they had finished their work.

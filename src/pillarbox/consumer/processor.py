@@ -96,6 +96,9 @@ class Processor:
         for job in jobs:
             event_or_step = NotAttempted() if blocked_queues and id(job.queue) in blocked_queues else self._decode(job)
             if isinstance(event_or_step, DecodedEvent):
+                if job.parked:
+                    job.succeeded_handlers.update(job.parked.succeeded_handlers)
+                event_or_step.succeeded_handlers = job.succeeded_handlers
                 decoded.append((job, event_or_step))
             else:
                 outcomes.append((job, event_or_step))

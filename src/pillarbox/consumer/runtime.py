@@ -49,7 +49,7 @@ from pillarbox.errors import (
     PillarboxError,
 )
 from pillarbox.events.message import Message, to_headers
-from pillarbox.inbox.claims import Claimant
+from pillarbox.inbox.claims import Claimant, read_clock
 from pillarbox.inbox.deduplication_sql import find_records, insert_records
 from pillarbox.process.health import Health
 from pillarbox.text.logs import get_logger
@@ -90,6 +90,7 @@ class ConsumerRuntime:
         self.stop_flag = Flag()
         self.pause_flag = Flag()
         self.interval: float | None = None  # The seconds between scheduled runs, for the last heartbeat.
+        self.until_empty = False  # If true, an event that fails is left to the next run.
         self.config_file: Path | None = None  # The command's --config option.
         self.hold_watch = HoldWatch()
         self._database = database
@@ -185,6 +186,7 @@ class ConsumerRuntime:
             )
         try:
             skip_locked = inbox.read(detect_capabilities).skip_locked
+            started_at = inbox.read(read_clock) if self.until_empty else None
         except DBAPIError as error:
             raise translate_error(error, inbox.engine.url) from error
         try:
@@ -193,7 +195,8 @@ class ConsumerRuntime:
             template = "consumer %s: cannot read its heartbeats, so it cannot detect a crash loop: %s"
             _log.warning(template, self.name, describe_database_error(error))
             crash_loop = False
-        return Claimant(self.name, self.sources, secrets.token_hex(16), self.settings.lease, skip_locked), crash_loop
+        token, lease = secrets.token_hex(16), self.settings.lease
+        return Claimant(self.name, self.sources, token, lease, skip_locked, started_at), crash_loop
 
     def _open_source(self, workers: Workers, prefetch: int) -> Source:
         options = dict(self._broker_options)

@@ -102,6 +102,7 @@ class Job(msgspec.Struct, eq=False):
         due: The monotonic time before which it must not run. 0 means that it can run immediately.
         in_progress: True from when it is taken until it is finished or requeued.
         started_at: The monotonic time at which a worker last took it.
+        succeeded_handlers: The IDs of its handlers without a transaction that have succeeded.
     """
 
     incoming: IncomingMessage
@@ -120,6 +121,7 @@ class Job(msgspec.Struct, eq=False):
     due: float = 0.0
     in_progress: bool = False
     started_at: float = 0.0
+    succeeded_handlers: set[str] = set()
 
     @property
     def attempts(self) -> int:

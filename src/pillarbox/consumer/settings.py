@@ -25,7 +25,7 @@ DEFAULT_RETRY: Final = RetryPolicy(base=2.0, cap=600.0, max_attempts=90)
 """7 hours on average and 14 at most.
 
 Job queues retry for weeks and wait for hours between attempts, but a failed job does not block other jobs. Here, the
-cap is also the time for which a key can stay blocked after the cause of its failure is gone.
+cap is also the longest time for which a key can stay blocked after the cause of its failure is gone.
 """
 
 
@@ -116,6 +116,7 @@ class FailurePolicy:
     Args:
         retry: The backoff and the number of attempts before an event is dead-lettered. Defaults to 90 attempts, with
             delays that double from 2 seconds to 10 minutes. With jitter, that is 7 hours on average and 14 at most.
+            Fields that you omit from the ``RetryPolicy`` keep these defaults.
         on_failure: With ``"hold"`` (the default), later events with the same key from the same topic or queue wait
             for a failed event, even after it has become a dead letter. With ``"skip"``, they do not wait.
         on_error: Maps exception classes to ``"retry"``, ``"dead_letter"`` (without a retry) or ``"drop"``
@@ -170,6 +171,17 @@ class FailurePolicy:
         for error_class, action in self.on_error.items():
             _check_error_action(error_class, action)
         object.__setattr__(self, "on_error", MappingProxyType(dict(self.on_error)))
+        object.__setattr__(self, "retry", _with_consumer_defaults(self.retry))
+
+
+def _with_consumer_defaults(policy: object) -> RetryPolicy:
+    """Replace the fields that the user has omitted, which have the relay's defaults."""
+    if not isinstance(policy, RetryPolicy):
+        raise InvalidConsumerError(
+            f"retry must be a RetryPolicy, got {type(policy).__name__}.", fix="Pass retry=RetryPolicy(...)."
+        )
+    delays = {"base": min(DEFAULT_RETRY.base, policy.cap), "cap": max(DEFAULT_RETRY.cap, policy.base)}
+    return RetryPolicy(**DEFAULT_RETRY.model_dump() | delays | policy.model_dump(exclude_unset=True))
 
 
 def _check_error_action(error_class: object, action: object) -> None:

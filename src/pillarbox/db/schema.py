@@ -529,9 +529,19 @@ inbox_parked = Table(
     Column("cause", _ascii(32), nullable=True),
     Column("error", _LONG_TEXT, nullable=False),  # The latest error, or empty if the event has not failed.
     Column("traceback", _LONG_TEXT, nullable=False),  # The traceback of that error, or empty.
+    Column("fingerprint", BigInteger, nullable=True),  # A hash that is equal for retries that failed in the same way.
+    Column("min_delay", Integer, nullable=True),  # The seconds from `failed_at` until an early try is allowed, or NULL.
+    Column("regular_retry_at", _TIMESTAMP, nullable=True),  # When the backoff ends, if an early try is scheduled.
+    # The handlers without a transaction that have succeeded and are not run again, as JSON.
+    Column("succeeded_handlers", _LONG_TEXT, nullable=True),
     Column("message_key", _LONG_TEXT, nullable=False),  # The message's key, as JSON.
     Column("headers", _LONG_TEXT, nullable=False),  # All headers of the message, as JSON.
     Column("payload", _BLOB, nullable=False),
+    Index(
+        "inbox_parked_similar",
+        *("fingerprint", "consumer", "min_delay", "failed_at", "attempts"),
+        postgresql_where=text("min_delay IS NOT NULL"),
+    ),
     UniqueConstraint("event_id", "consumer", name="inbox_parked_event"),
     # Every row matches the condition, but only a query that names states can use the index. PostgreSQL would otherwise
     # scan all of it to find one event, with a plan that was cached while the table was empty.

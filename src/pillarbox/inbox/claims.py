@@ -37,6 +37,9 @@ class ParkedEvent(NamedTuple):
         attempts: The number of failed attempts so far.
         age: The seconds since it was parked.
         is_recorded: True if the inbox already has the event, so that it must not run.
+        succeeded_handlers: The IDs of the handlers without a transaction that must not run again.
+        fingerprint: The fingerprint of its latest `Failure`.
+        seconds_early: For an early try, the seconds until the regular retry. Otherwise 0.
     """
 
     event_id: str
@@ -49,6 +52,9 @@ class ParkedEvent(NamedTuple):
     attempts: int
     age: float
     is_recorded: bool
+    succeeded_handlers: Sequence[str] = ()
+    fingerprint: int | None = None
+    seconds_early: float = 0.0
 
 
 class ClaimedHold(NamedTuple):
@@ -84,6 +90,8 @@ class Claimant:
         token: A random value that identifies this process's claims.
         lease: The duration of a claim in seconds.
         skip_locked: Whether the server supports ``FOR UPDATE SKIP LOCKED``.
+        ignore_failures_since: For ``--until-empty``, the result of `read_clock` when the run began. Events that fail
+            after that are left to the next run. Otherwise, slow failures would always leave some retry due.
     """
 
     consumer: str
@@ -91,6 +99,7 @@ class Claimant:
     token: str
     lease: float
     skip_locked: bool
+    ignore_failures_since: object = None
 
     @property
     def lease_schedule(self) -> Schedule:
@@ -139,7 +148,10 @@ class Claimant:
         condition = f" AND scheduled_at > (SELECT {future}) LIMIT {_MAX_CORRECTIONS}"
         return [key_hash for (key_hash,) in self._select_scheduled(connection, "key_hash", condition)]
 
-    def _select_scheduled(self, connection: Connection, columns: str, rest: str, *parameters: str) -> Sequence[Any]:
+    def _select_scheduled(self, connection: Connection, columns: str, rest: str, *parameters: object) -> Sequence[Any]:
+        if self.ignore_failures_since is not None:
+            rest = f" AND {_has_not_failed_since(connection)}{rest}"
+            parameters = (self.ignore_failures_since, *parameters)
         sql = (
             f"SELECT {columns} FROM inbox_hold{dialect_of(connection).force_index('inbox_hold_due')}"
             f" WHERE consumer = ? AND due_at IS NOT NULL AND source IN ({placeholders(self.sources)}){rest}"
@@ -218,7 +230,8 @@ class Claimant:
         return (
             "p.event_id, p.source, p.origin, p.message_key, p.headers, p.payload, p.state, p.attempts,"
             f" {dialect_of(connection).seconds_since('p.parked_at')},"
-            " (SELECT 1 FROM inbox_event AS e WHERE e.consumer = p.consumer AND e.event_id = p.event_id)"
+            " (SELECT 1 FROM inbox_event AS e WHERE e.consumer = p.consumer AND e.event_id = p.event_id),"
+            f" p.succeeded_handlers, p.fingerprint, {dialect_of(connection).seconds_since('p.regular_retry_at')}"
         )
 
     def renew(self, connection: Connection, hashes: Collection[int]) -> tuple[set[int], set[int]]:
@@ -257,6 +270,23 @@ class Claimant:
         return set(failures), parking.advance_holds(connection, self.consumer, remaining, failures)
 
 
+def read_clock(connection: Connection) -> object:
+    """Return the database's time, in the form that the driver accepts as a parameter."""
+    return execute(connection, f"SELECT {dialect_of(connection).now}").scalar_one()
+
+
+def _has_not_failed_since(connection: Connection) -> str:
+    """Return a condition that excludes the holds whose first event has failed since the time in its parameter."""
+    dialect = dialect_of(connection)
+    has_failed = (
+        f"SELECT p.attempts > 0 AND p.failed_at BETWEEN ? AND {dialect.now_plus('1')}"
+        f" FROM inbox_parked AS p{dialect.force_index()}"
+        " WHERE p.key_hash = inbox_hold.key_hash AND p.consumer = inbox_hold.consumer"
+        " ORDER BY p.key_hash, p.consumer, p.key_position LIMIT 1"
+    )
+    return f"({has_failed}) IS NOT TRUE"
+
+
 def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, Sequence[str]]]) -> list[bool]:
     """Return for each consumer, given with its sources, whether it has a hold that is not behind a dead letter."""
     select = f"SELECT 1 FROM inbox_hold{dialect_of(connection).force_index('inbox_hold_due')}"
@@ -269,6 +299,7 @@ def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, 
 
 
 def _to_event(row: Sequence[Any]) -> ParkedEvent:
-    event_id, source, origin, key, headers, body, state, attempts, age, is_recorded = row
+    event_id, source, origin, key, headers, body, state, attempts, age, is_recorded, handlers, fingerprint, late = row
     message = (decode_json(key), decode_json(headers), bytes(body))
-    return ParkedEvent(event_id, source, origin, *message, state, attempts, float(age), bool(is_recorded))
+    retry = (decode_json(handlers) if handlers else (), fingerprint, max(0.0, -float(late or 0)))
+    return ParkedEvent(event_id, source, origin, *message, state, attempts, float(age), bool(is_recorded), *retry)

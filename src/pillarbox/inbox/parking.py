@@ -60,6 +60,8 @@ _EVENT_TYPES: Final = {
     "key_hash": "bigint",
     "size": "integer",
     "attempts": "smallint",
+    "fingerprint": "bigint",
+    "min_delay": "integer",
     **dict.fromkeys(("state", "consumer", "event_id", "source", "origin", "event_type", "aggregate_type"), "text"),
     **dict.fromkeys(("aggregate_id", "cause", "error", "traceback", "message_key", "headers", "payload"), "text"),
 }
@@ -79,6 +81,8 @@ class Failure(NamedTuple):
         holds_key: Whether the later events of the key wait for this event.
         missing_handler: The event type or task that the process has no handler for.
         cause: The kind of failure, if `pillarbox status` has specific advice for it.
+        fingerprint: A hash that is equal for events that have failed in the same way.
+        min_delay: The seconds after which the event may be tried early, or None if it must wait for ``delay``.
     """
 
     error: str
@@ -88,6 +92,8 @@ class Failure(NamedTuple):
     holds_key: bool = True
     missing_handler: str | None = None
     cause: FailureCause | None = None
+    fingerprint: int | None = None
+    min_delay: int | None = None
 
     @property
     def state(self) -> ParkedState:
@@ -265,6 +271,7 @@ def _to_row(consumer: str, event: NewEvent, ascii_only: bool, *, as_hex: bool) -
     names = (event.origin, *map(plain_headers.get, (TYPE, AGGREGATE_TYPE, AGGREGATE_ID)))
     values = (
         *(event.key_hash, len(event.body) + len(headers), min(failure.attempts, MAX_ATTEMPTS) if failure else 0),
+        *((failure.fingerprint, failure.min_delay) if failure else (None, None)),
         *(failure.state if failure else "HELD", consumer, event.event_id, event.source),
         *(name and _format_name(name, ascii_only) for name in names),
         *(_format_errors(failure, ascii_only) if failure else (None, "", "")),
@@ -301,10 +308,11 @@ def record_failure(
         _insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})
     sql = (
         f"UPDATE inbox_parked SET key_hash = {new_hash:d}, state = '{failure.state}', cause = ?, error = ?,"
-        f" traceback = ?, attempts = {min(failure.attempts, MAX_ATTEMPTS):d}, failed_at = {dialect_of(connection).now}"
-        f" WHERE {_ONE_EVENT}"
+        f" traceback = ?, attempts = {min(failure.attempts, MAX_ATTEMPTS):d}, failed_at = {dialect_of(connection).now},"
+        f" fingerprint = ?, min_delay = ?, regular_retry_at = NULL WHERE {_ONE_EVENT}"
     )
-    execute(connection, sql, *_format_errors(failure, ascii_only), event_id, consumer)
+    errors = _format_errors(failure, ascii_only)
+    execute(connection, sql, *errors, failure.fingerprint, failure.min_delay, event_id, consumer)
     return True
 
 

@@ -128,12 +128,9 @@ def test_similar_failures_are_logged_with_their_error_but_only_one_traceback(
     harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
-    records = [record for record in caplog.records if "failed (attempt" in record.getMessage()]
-    assert [(record.getMessage().partition(" s: ")[2], bool(record.exc_info)) for record in records] == [
-        ("ConnectionError: refused", True),
-        ("ConnectionError: refused", False),
-        ("KeyError: 'name'", True),
-    ]
+    reasons = [message.partition(" s: ")[2] for message in caplog.messages if "failed (attempt" in message]
+    assert reasons == ["ConnectionError: refused", "ConnectionError: refused", "KeyError: 'name'"]
+    assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [ConnectionError, KeyError]
 
 
 def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: pytest.LogCaptureFixture) -> None:

@@ -119,3 +119,21 @@ def test_message_delivered_before_a_revocation_is_never_committed_after_it() -> 
     partitions.assigned([PARTITION])  # a new assignment of the same partition
     assert not partitions.owns(before)
     assert partitions.finish([before]) == {}
+
+
+@pytest.mark.parametrize(
+    ("retry", "expected"),
+    [
+        (RetryPolicy(), (2, 600, 90)),
+        (RetryPolicy(cap=3600), (2, 3600, 90)),
+        (RetryPolicy(cap=1), (1, 1, 90)),
+        (RetryPolicy(base=120), (120, 600, 90)),
+        (RetryPolicy(base=900), (900, 900, 90)),
+        (RetryPolicy(max_attempts=10), (2, 600, 10)),
+        (RetryPolicy.model_validate({"jitter": False}), (2, 600, 90)),
+        (RetryPolicy(base=120).model_copy(update={"max_attempts": 5}), (120, 600, 5)),
+    ],
+)
+def test_omitted_retry_fields_keep_the_defaults_of_a_consumer(retry: RetryPolicy, expected: tuple[int, ...]) -> None:
+    policy = FailurePolicy(retry=retry).retry
+    assert (policy.base, policy.cap, policy.max_attempts) == expected

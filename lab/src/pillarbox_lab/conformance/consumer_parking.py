@@ -18,7 +18,7 @@ from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import Consumer, Received
 from pillarbox.db.clock import after
 from pillarbox.db.schema import inbox_hold
-from pillarbox.errors import EffectRefusedError, RetryLaterError
+from pillarbox.errors import EffectRefusedError
 from pillarbox_lab.conformance.consumer_harness import (
     WAIT,
     BrokerUnderTest,
@@ -176,13 +176,6 @@ class ParkingConformance(HoldConformance):
             harness.send(message, harness.message(2))
             running.wait_until(lambda: consumer.stats.applied == 1 and consumer.stats.duplicates == 2, WAIT)
         assert harness.notes() == ["2"]
-
-    def test_handler_chooses_the_time_of_its_retry(self, harness: ConsumerHarness) -> None:
-        consumer = failing_consumer(harness, {1}, error=lambda: RetryLaterError("busy", seconds=0.01), retry=AN_HOUR)
-        harness.send(harness.message(1))
-        with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.dead == 1, WAIT)
-        assert harness.dead_letters(consumer)[0].attempts == 3
 
     def test_exit_in_a_handler_counts_as_an_attempt(self, harness: ConsumerHarness) -> None:
         consumer = failing_consumer(harness, {1}, error=sys.exit)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import threading
+import traceback
 from collections.abc import Callable, Mapping
+from hashlib import sha256
+from math import ceil
 from types import MappingProxyType
 from typing import Final
 
@@ -39,6 +42,8 @@ from pillarbox.errors import (
     RetryLaterError,
     SchemaRegistryUnavailableError,
 )
+from pillarbox.events.cloudevents import to_plain
+from pillarbox.events.message import TYPE
 from pillarbox.inbox import parking
 from pillarbox.inbox.parking import Failure
 from pillarbox.text.logs import LogRateLimiter, get_logger
@@ -47,6 +52,18 @@ _log = get_logger("pillarbox.consumer")
 
 MAX_DEADLOCKS: Final = 5
 """How often an event is retried at once after a deadlock or serialization failure, before that counts as an attempt."""
+
+EARLY_TRY_ATTEMPT_RATIO: Final = 2
+"""A successful retry allows early tries only of events that have failed at most this many times as often.
+
+An event that succeeds after one failure is no evidence that the events which have failed for an hour will succeed.
+"""
+
+EARLY_TRY_PAUSE_SECONDS: Final = 30
+"""The shortest time from a failed early try of an event to its next early try."""
+
+SHORT_DELAY_SECONDS: Final = 4.0
+"""An event whose backoff is at most this long is not tried early."""
 
 _DEADLOCK_RETRY: Final = retry.RetryPolicy(base=0.02, cap=0.5)
 
@@ -115,7 +132,6 @@ class FailureHandler:
             case FailureCause.RECORD_LOCKED:
                 reason = f"Its inbox record is locked by {failure.lock_holder}."
         self._stats.increment("database_unavailable")
-        _log.warning("consumer %s: %s is delayed, and other keys continue: %s", self._name, job.incoming, reason)
         return Park(self._wait_without_attempt(job, reason))
 
     def _skip_or_raise(self, job: Job, action: str, error: PillarboxError) -> bool:
@@ -128,16 +144,27 @@ class FailureHandler:
         return True
 
     def _park_failed(self, job: Job, error: Exception, *, retry: bool = True, may_be_outage: bool = False) -> Park:
-        failure = decide_after_failure(error, job.attempts + 1, self._policy, retry=retry)
-        if failure.delay is None:
-            _log.error("consumer %s: %s failed %d times", self._name, job.incoming, failure.attempts, exc_info=error)
+        if retry and job.parked and job.parked.seconds_early:
+            failure = self._after_early_try(job, error, job.parked.seconds_early)
         else:
-            template = "consumer %s: %s failed (attempt %d), retrying in %.1f s: %s"
-            exc_info = error if self._should_log_traceback(job, error) else None
-            _log.warning(
-                template, self._name, job.incoming, failure.attempts, failure.delay, failure.error, exc_info=exc_info
-            )
+            failure = decide_after_failure(error, job.attempts + 1, self._policy, retry=retry)
+        # Without a fingerprint, the event's success causes no search for similar events, which could not find any.
+        longest_similar_delay = self._policy.retry.delay(failure.attempts * EARLY_TRY_ATTEMPT_RATIO, 1.0)
+        if failure.delay is not None and longest_similar_delay > SHORT_DELAY_SECONDS:
+            failure = failure._replace(fingerprint=compute_fingerprint(to_plain(job.incoming.headers).get(TYPE), error))
+        # Only the parking worker can tell a failed attempt from an outage, so it logs the consequence.
+        if failure.delay is None or self._should_log_traceback(job, error):
+            log = _log.error if failure.delay is None else _log.warning
+            log("consumer %s: handling %s raised an exception", self._name, job.incoming, exc_info=error)
         return Park(failure, self._wait_without_attempt(job, failure.error) if may_be_outage else None)
+
+    def _after_early_try(self, job: Job, error: Exception, seconds_early: float) -> Failure:
+        """Use no attempt, and keep the time of the regular retry (see ``parking/early_retries.py``)."""
+        remaining = min(seconds_early, self._policy.retry.cap) - (self._monotonic() - job.started_at)
+        requested = _requested_delay(error)
+        return decide_after_failure(error, job.attempts, self._policy)._replace(
+            delay=max(remaining, requested), min_delay=max(EARLY_TRY_PAUSE_SECONDS, ceil(requested))
+        )
 
     def _should_log_traceback(self, job: Job, error: Exception) -> bool:
         """Allow one traceback per minute for similar failures. Otherwise an outage of a service floods the log."""
@@ -171,15 +198,44 @@ def choose_error_action(error: BaseException, on_error: Mapping[type[Exception],
 
 def decide_after_failure(error: BaseException, attempts: int, policy: FailurePolicy, *, retry: bool = True) -> Failure:
     """Return what happens to an event that has failed ``attempts`` times. Without ``retry``, it is a dead letter."""
-    delay: float | None = policy.retry.delay(attempts, policy.rng())
-    if not retry or policy.retry.exhausted(attempts):
-        delay = None
-    elif isinstance(error, RetryLaterError):
-        delay = error.seconds
-    elif isinstance(error, EffectPendingError):  # A retry before the earlier call times out would waste an attempt.
-        delay = max(delay or 0.0, error.seconds)
+    delay = min_delay = None
+    if retry and not policy.retry.exhausted(attempts):
+        # A requested delay is a minimum. If it replaced the backoff, a short one would use up the attempts in minutes.
+        backoff, requested = policy.retry.delay(attempts, policy.rng()), _requested_delay(error)
+        delay = max(backoff, requested)
+        if backoff > max(requested, SHORT_DELAY_SECONDS):
+            min_delay = ceil(requested)
     # A refused call can never succeed, so the key would wait forever.
     is_refused = delay is None and isinstance(error, EffectRefusedError)
     holds_key = policy.on_failure == "hold" and not is_refused
     cause: parking.FailureCause | None = "effect-in-doubt" if isinstance(error, EffectInDoubtError) else None
-    return Failure(format_reason(error), attempts, delay, format_traceback(error), holds_key, cause=cause)
+    return Failure(
+        format_reason(error), attempts, delay, format_traceback(error), holds_key, cause=cause, min_delay=min_delay
+    )
+
+
+def _requested_delay(error: BaseException) -> float:
+    """Return the seconds of a ``Retry-After``, or until the timeout of an earlier call that is still pending."""
+    return error.seconds if isinstance(error, RetryLaterError | EffectPendingError) else 0.0
+
+
+def compute_fingerprint(event_type: str | None, error: BaseException) -> int:
+    """Hash the event type, the exception's class, and the functions in its traceback.
+
+    The functions tell different handlers and tasks apart. The message is ignored, because it often contains an ID.
+    """
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    functions = {f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}" for frame in frames}
+    outside_pillarbox = sorted(name for name in functions if not name.startswith("pillarbox."))
+    text = ascii((event_type, type(error).__qualname__, outside_pillarbox))
+    return int.from_bytes(sha256(text.encode()).digest()[:7])
+
+
+def log_retry(consumer: str, job: Job, failure: Failure) -> None:
+    """Log a stored failure after which the event is tried again. Unknown event types are logged once for each type."""
+    if failure.attempts > job.attempts:
+        template = "consumer %s: %s failed (attempt %d), retrying in %.1f s: %s"
+        _log.warning(template, consumer, job.incoming, failure.attempts, failure.delay, failure.error)
+    elif failure.cause != "no-handler":
+        template = "consumer %s: %s is delayed for %.1f s without using an attempt, and other keys continue: %s"
+        _log.warning(template, consumer, job.incoming, failure.delay, failure.error)

@@ -21,6 +21,7 @@ from sqlalchemy.orm import Session
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.handling.decoding import FailedEvent, Received, make_received
 from pillarbox.consumer.handling.middleware import HandlerCall, Middleware, run_async_in_middleware, run_in_middleware
+from pillarbox.consumer.handling.succeeded_handlers import identify_handlers
 from pillarbox.consumer.scheduler import Mode
 from pillarbox.consumer.settings import FailurePolicy, MessageAction
 from pillarbox.errors import (
@@ -104,7 +105,7 @@ class Handler(NamedTuple):
     """A registered function.
 
     If ``payload_type`` is ``Any``, payloads are plain JSON data. If ``batched``, the function takes a list of events.
-    If ``atomic``, it runs in the transaction that writes the inbox record.
+    If ``atomic``, it runs in the transaction that writes the inbox record. ``id`` is unique for its event type.
     """
 
     function: Callable[..., object]
@@ -114,6 +115,7 @@ class Handler(NamedTuple):
     batched: bool = False
     atomic: bool = True
     middleware: Sequence[Middleware] = ()
+    id: str = ""
 
     @property
     def name(self) -> str:
@@ -181,7 +183,7 @@ class HandlerRegistry:
         self.schemas: SchemaRegistry | None = None
 
     def add(self, handler: Handler) -> None:
-        """Add a handler. If any handler of an event needs a transaction, all of them run in that transaction.
+        """Add a handler. If any handler of an event needs a transaction, it stays open while all of them run.
 
         Raises:
             InvalidHandlerError: The handler's session class is incompatible with that of other handlers (PB-040).
@@ -200,7 +202,8 @@ class HandlerRegistry:
                 self._types_by_record_name.setdefault(record_name, set()).add(declared)
         self._update_session_class(handler)
         handlers = (*self.for_type(handler.event_type), handler._replace(middleware=self.middleware))
-        self._by_type[handler.event_type] = handlers
+        ids = identify_handlers([each.function for each in handlers])
+        self._by_type[handler.event_type] = tuple(each._replace(id=ids[index]) for index, each in enumerate(handlers))
         atomic = any(each.atomic for each in handlers)
         self._modes[handler.event_type] = Mode(atomic, shares_batch=atomic or any(each.batched for each in handlers))
         self.all_atomic = all(mode.atomic for mode in self._modes.values())
@@ -323,6 +326,7 @@ class DecodedEvent(msgspec.Struct):
 
     ``source`` is the topic or queue that delivered the event. ``hold_hashes`` identify the holds that prevent the event
     from running: first the one for its own ID, then the one for its key. A claimed event has none.
+    ``succeeded_handlers`` has the IDs of the handlers to skip (see ``succeeded_handlers.py``).
     """
 
     event_id: str
@@ -332,6 +336,7 @@ class DecodedEvent(msgspec.Struct):
     key: str | None = None
     atomic: bool = True
     hold_hashes: tuple[int, ...] = ()
+    succeeded_handlers: set[str] = set()
 
     @property
     def ordering_key(self) -> tuple[str, str] | None:

@@ -16,8 +16,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
-from pillarbox.consumer.handling.decoding import Received
-from pillarbox.consumer.handling.handlers import DecodedEvent, Handler
+from pillarbox.consumer.handling.handlers import DecodedEvent
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.outcomes import Succeeded
 from pillarbox.db.dialects import MYSQL
@@ -259,22 +258,30 @@ def _run_handlers(inbox: InboxConnection, session: Session | None, events: Seque
     """Run all handlers for events of one type: event by event, or handler by handler if any handler is batched."""
     if not any(handler.batched for handler, _ in events[0].calls):
         for event in events:
-            for handler, received in event.calls:
-                _run_handler(inbox, session, handler, (received,))
+            for position, (handler, _) in enumerate(event.calls):
+                if handler.id not in event.succeeded_handlers:
+                    _run_handler(inbox, session, position, (event,))
         return
     for position, (handler, _) in enumerate(events[0].calls):
-        batch = [event.calls[position][1] for event in events]  # each call is (handler, its argument)
-        for arguments in [batch] if handler.batched else [[received] for received in batch]:
-            _run_handler(inbox, session, handler, arguments)
+        if pending := [event for event in events if handler.id not in event.succeeded_handlers]:
+            for batch in [pending] if handler.batched else [[event] for event in pending]:
+                _run_handler(inbox, session, position, batch)
 
 
 def _run_handler(
-    inbox: InboxConnection, session: Session | None, handler: Handler, arguments: Sequence[Received[Any]]
+    inbox: InboxConnection, session: Session | None, position: int, events: Sequence[DecodedEvent]
 ) -> None:
-    inbox.call(handler, arguments, session)
-    if session is not None:
+    """Make one call of the handler at this position in the events' ``calls``."""
+    handler, arguments = events[0].calls[position][0], [event.calls[position][1] for event in events]
+    if handler.atomic and session is not None:
+        inbox.call(handler, arguments, session)
         inbox.guard.check(handler.name)
         session.flush()  # a constraint violation then fails this handler, and the next one sees the new rows
+        return
+    # Not even middleware gets the session. A rollback would undo its writes, and this call is not repeated.
+    inbox.call(handler, arguments, None)
+    for event in events:
+        event.succeeded_handlers.add(handler.id)
 
 
 # Errors

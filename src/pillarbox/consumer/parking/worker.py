@@ -19,11 +19,14 @@ from sqlalchemy.orm import Session
 from pillarbox import faultpoints
 from pillarbox.config import retry
 from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error
+from pillarbox.consumer.handling.failure_handling import log_retry
 from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.succeeded_handlers import store_succeeded_handlers
 from pillarbox.consumer.outcomes import Park, Succeeded
 from pillarbox.consumer.parking.claiming import HoldClaimer
 from pillarbox.consumer.parking.dead_letter_callback import CallbackError, run_callback
+from pillarbox.consumer.parking.early_retries import EarlyRetries
 from pillarbox.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER
 from pillarbox.consumer.scheduler import Claim, Job
 from pillarbox.consumer.settings import ConsumerSettings
@@ -82,6 +85,7 @@ class ParkingWorker:
         self._queue = queue
         self._outage = outage
         self._stats = stats
+        self._early_retries = EarlyRetries(claimant, self._monotonic)
 
     def work(self, inbox: InboxConnection) -> None:
         """Do the work that `WorkQueue.begin_parking` has announced. Database errors only postpone it."""
@@ -161,6 +165,8 @@ class ParkingWorker:
             self._count(plan, result, failed_ids)
             claimed = {write: event for write, event in plan.claims.items() if event.event_id in result.first}
             claims = {write: Claim(event.key_hash, started_at) for write, event in claimed.items()}
+            if self._early_retries.schedule(inbox, [(write.jobs[0], write.step) for write in writes]):
+                self._queue.claim_after(0.0)
             self._queue.complete_writes(writes, claims)
 
     def _plan(self, writes: Sequence[Write]) -> _Plan:
@@ -205,6 +211,9 @@ class ParkingWorker:
             claims = {event.event_id: self._claimant.lease_schedule for event in plan.claims.values()}
             result = parking.park(connection, self._name, events, claims, ascii_only=ascii_only)
             failed_ids |= {event.event_id for event in events if event.failure} & result.stored
+        unfinished = [job for job, _ in plan.new_events]
+        unfinished += [job for first, release in plan.releases if release.failed for job in first.queue.jobs.copy()]
+        store_succeeded_handlers(connection, self._name, unfinished)
         return result, failed_ids
 
     def _check_size(self, job: Job, inbox: InboxConnection) -> None:
@@ -253,6 +262,7 @@ class ParkingWorker:
         for job, event_id, failure in plan.list_failures():
             if event_id in failed_ids and failure.delay is not None:
                 self._stats.increment("retried", failure.attempts > job.attempts)  # A wait is not a failed attempt.
+                log_retry(self._name, job, failure)
             elif event_id in failed_ids:
                 self._stats.increment("dead")
                 _log.error("consumer %s: %s was dead-lettered: %s", self._name, job.incoming, failure.error)

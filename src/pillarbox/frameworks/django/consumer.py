@@ -24,7 +24,7 @@ from sqlalchemy.orm import Session
 from pillarbox import consumer as consume
 from pillarbox.consumer import Broker, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.consumer import H
-from pillarbox.consumer.handling.handlers import Handler, HandlerArgument
+from pillarbox.consumer.handling.handlers import Handler, HandlerArgument, event_type_name
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.consumer.start_position import StartAt
@@ -318,6 +318,13 @@ class Consumer(consume.Consumer):
                 raise InvalidHandlerError(
                     f"The handler {function.__qualname__!r} is async, but Django's transactions are synchronous.",
                     fix="Write `def`, and call async code through async_to_sync.",
+                )
+            type_name, is_atomic = event_type_name(event_type), atomic is not False
+            if any(other.atomic != is_atomic for other in self._runtime.handlers.for_type(type_name)):
+                raise InvalidHandlerError(
+                    f"Only some handlers of {type_name!r} have atomic=False. They share Django's connection, so all of"
+                    " them would run in one transaction, and would be repeated whenever one of them fails.",
+                    fix="Register the handlers that have atomic=False on a second consumer.",
                 )
             return register(function)
 

@@ -213,6 +213,13 @@ class Parking(TransactionTestCase):
         assert reserved() == [1, 1, 2]
         assert column("SELECT COUNT(*) FROM inbox_event") == [2]
 
+    def test_handlers_of_one_type_cannot_differ_in_atomic(self):
+        for atomic in (False, True):
+            consumer = create_consumer()
+            consumer.on("order.placed", atomic=atomic)(lambda event: None)
+            with refused("PB-040"):
+                consumer.on("order.placed", atomic=not atomic)(lambda event: None)
+
     def test_a_dead_letter_callback_adds_an_event_unless_it_fails(self):
         consumer = create_consumer(attempts=1)
         consumer.on("order.placed")(lambda event: 1 / 0)
