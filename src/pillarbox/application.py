@@ -351,7 +351,8 @@ class Pillarbox:
 
         If the database or broker is unavailable, startup is not delayed, and the relay delays shutdown by at most half
         a second. With ``run_consumers=True``, the consumers run too, and get their ``shutdown_timeout`` to finish. An
-        error that ends a consumer is logged immediately, and raised at shutdown.
+        error that ends a consumer is logged immediately, and raised at shutdown. Async handlers run on the
+        application's event loop.
 
         Args:
             app: The ASGI application, which the framework passes.
@@ -360,7 +361,7 @@ class Pillarbox:
             Nothing. The relay runs until the block ends.
         """
         stack = ExitStack()
-        stack.enter_context(self.running(app))
+        stack.enter_context(self._running(app, asyncio.get_running_loop()))
         try:
             yield
         finally:
@@ -407,13 +408,18 @@ class Pillarbox:
         Yields:
             Nothing. The relay runs until the block ends.
         """
+        with self._running(app, handler_loop=None):
+            yield
+
+    @contextmanager
+    def _running(self, app: Any, handler_loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
         with ExitStack() as stack:
             if should_run_relay(self.run_relay, default=not test_mode.is_enabled()):
                 stack.enter_context(self._running_relay(app))
             else:
                 log.info("no relay runs in this process; set run_relay=True or %s=1 to start one", RUN_RELAY_VARIABLE)
             if self.run_consumers and (self.relay is not None or not test_mode.is_enabled()):
-                stack.enter_context(self._background_consumers)
+                stack.enter_context(self._background_consumers.running(handler_loop))
             yield
 
     @contextmanager

@@ -46,10 +46,10 @@ class LoopThread:
         with self._start_lock:  # without the lock, a thread that is still starting could appear to have ended
             return self._thread.ident is None or self._thread.is_alive()
 
-    @property
-    def is_current(self) -> bool:
-        """True if the caller runs on the loop's thread."""
-        return self._thread.ident == threading.get_ident()
+    def get_loop(self) -> asyncio.AbstractEventLoop:
+        """Start the thread if necessary, and return its loop."""
+        self._ensure_started()
+        return self._loop
 
     def run(self, coroutine: Coroutine[Any, Any, T], seconds: float) -> T:
         """Run a coroutine and return its result. After ``seconds``, cancel it and raise TimeoutError."""

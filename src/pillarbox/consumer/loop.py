@@ -168,7 +168,9 @@ class ConsumerLoop:
             processor.unknown_types.first_seen_at,
             runtime.hold_watch,
         )
-        self._parking_worker = ParkingWorker(claimant, self._claimer, settings, handlers, queue, outage, self._stats)
+        self._parking_worker = ParkingWorker(
+            claimant, self._claimer, settings, handlers, queue, outage, self._stats, workers.with_handler_connection
+        )
         self._renewer = LeaseRenewer(claimant, queue, monotonic, workers.with_independent_connection)
         self._watchdog = HandlerWatchdog(name, settings.handler_timeout, lambda: self._stats.increment("timeouts"))
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final
@@ -18,9 +19,11 @@ from sqlalchemy.pool import SingletonThreadPool
 
 from pillarbox.brokers.consuming import IncomingMessage, PrefetchingSource, Source
 from pillarbox.brokers.database.connection import bind
+from pillarbox.brokers.greenlets import check_consumer_under_greenlets
 from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
 from pillarbox.config import Config, load_in_application
 from pillarbox.consumer.database_outage import describe_database_error
+from pillarbox.consumer.event_loops import get_default_loop
 from pillarbox.consumer.handling.handlers import HandlerRegistry, Unhandled, decode_message, is_async_function
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
@@ -33,10 +36,11 @@ from pillarbox.consumer.outcomes import Succeeded
 from pillarbox.consumer.parking.claiming import HoldWatch
 from pillarbox.consumer.parking.poison_detection import is_crash_loop
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, broker_prefetch
+from pillarbox.consumer.shared_connections import SharedConnections, share_connections
 from pillarbox.consumer.start_position import StartAt, open_at_latest
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.workers import AsyncWorkers, ThreadWorkers, Workers
-from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
+from pillarbox.db.connections.consumer_engine import is_async_url
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.engines import is_in_memory
 from pillarbox.db.errors import translate_error
@@ -92,6 +96,7 @@ class ConsumerRuntime:
         self.interval: float | None = None  # The seconds between scheduled runs, for the last heartbeat.
         self.until_empty = False  # If true, an event that fails is left to the next run.
         self.config_file: Path | None = None  # The command's --config option.
+        self.application_loop: asyncio.AbstractEventLoop | None = None  # Set while a lifespan runs the consumer.
         self.hold_watch = HoldWatch()
         self._database = database
         self._unchecked_handlers: list[Callable[..., object]] = []  # registered before the database was known
@@ -161,9 +166,13 @@ class ConsumerRuntime:
 
     def connect_and_consume(self, on_ready: Callable[[], None]) -> None:
         """Connect to the database and the broker, run the loop until it stops or fails, and close both."""
-        with closing(self._create_workers()) as workers:
-            workers.with_connection(InboxConnection.check)
-            claimant, crash_loop = workers.with_connection(self._inspect_database)
+        scheme, has_timeout = self.instruments.broker_scheme, self.settings.handler_timeout is not None
+        check_consumer_under_greenlets(self.name, scheme, is_async=self.is_async(), has_handler_timeout=has_timeout)
+        with self._share_connections(self.application_loop) as connections:
+            workers_class = AsyncWorkers if self.is_async() else ThreadWorkers
+            workers = workers_class(connections, self.name, has_own_limit=self.settings.workers is not None)
+            workers.with_independent_connection(InboxConnection.check)
+            claimant, crash_loop = workers.with_independent_connection(self._inspect_database)
             limits = choose_limits(self.settings.workers, workers.engine, all_atomic=self.handlers.all_atomic)
             open_source = partial(self._open_source, workers, broker_prefetch(self.settings, limits.workers))
             loop = ConsumerLoop(self, open_source, workers, limits, claimant, crash_loop=crash_loop)
@@ -215,15 +224,10 @@ class ConsumerRuntime:
             raise
         return source
 
-    def _create_workers(self) -> Workers:
+    def _share_connections(self, loop: asyncio.AbstractEventLoop | None) -> AbstractContextManager[SharedConnections]:
         self._check_early_handlers()
-        engine = self.resolve_database()
-        owns_engine = isinstance(engine, str)
-        if isinstance(engine, str):
-            engine = (consumer_async_engine if self.is_async() else consumer_engine)(engine)
-        if isinstance(engine, AsyncEngine):
-            return AsyncWorkers(engine, self.name)
-        return ThreadWorkers(engine, self.name, owns_engine=owns_engine, connection_class=self.connection_class)
+        handler_loop = (loop or get_default_loop()) if self.is_async() else None
+        return share_connections(self.resolve_database(), self.connection_class, handler_loop)
 
     def resolve_database(self) -> Engine | AsyncEngine | str:
         """Return the engine or URL that handlers use, calling the ``database`` function if there is one."""
@@ -322,12 +326,13 @@ class ConsumerRuntime:
         stats = ConsumerStats()
 
         def deliver_all(inbox: InboxConnection) -> None:
+            inbox.check()
             for message in messages:
                 self._deliver_message(inbox, message, stats)
 
-        with closing(self._create_workers()) as workers:
-            workers.with_connection(InboxConnection.check)
-            workers.with_connection(deliver_all)
+        # The caller may block the application's loop. Without a pool, Django's handlers use the test's connection.
+        with self._share_connections(loop=None) as connections:
+            connections.with_handler_connection(deliver_all, connections.create_inbox(borrower=None))
         return stats
 
     def _deliver_message(self, inbox: InboxConnection, message: Message, stats: ConsumerStats) -> None:

@@ -56,4 +56,4 @@ def _run_transaction(workers: Workers, work: Callable[[Connection], T]) -> T:
         except DBAPIError as error:
             raise translate_error(error, inbox.engine.url) from error
 
-    return workers.with_connection(run)
+    return workers.with_independent_connection(run)

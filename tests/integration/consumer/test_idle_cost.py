@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 
 from pillarbox import Event, FailurePolicy, Pillarbox, Received, RetryPolicy
-from pillarbox.consumer import workers
+from pillarbox.consumer.handling import connection_pool
 from pillarbox.consumer.parking import claiming
 from pillarbox.db.connections import sharing
 from pillarbox.inbox import parking
@@ -28,7 +28,7 @@ OTHER_CONNECTIONS = (
 def become_idle_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(claiming, "IDLE_SECONDS", 0.1)
     monkeypatch.setattr(sharing, "IDLE_SECONDS", 0.1)
-    monkeypatch.setattr(workers, "IDLE_EXIT_SECONDS", 0.1)
+    monkeypatch.setattr(connection_pool, "IDLE_SECONDS", 0.1)
 
 
 class Shop:

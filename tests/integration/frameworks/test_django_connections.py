@@ -11,7 +11,7 @@ from tests.paths import ROOT
 
 PRINT_ISOLATION_LEVELS = """
 from django.db import connection
-from pillarbox.frameworks.django.consumer import _DjangoConnection
+from pillarbox.frameworks.django.inbox_connection import DjangoInboxConnection
 from pillarbox.frameworks.django.transactions import atomic_engine
 
 def sees_new_commits(transaction):
@@ -21,7 +21,7 @@ def sees_new_commits(transaction):
     other.close()
     return transaction.exec_driver_sql("SELECT count(*) FROM inbox_event").scalar() > before
 
-inbox = _DjangoConnection(atomic_engine("default"))
+inbox = DjangoInboxConnection(atomic_engine("default"))
 in_write = inbox.write(sees_new_commits)
 session = inbox.begin()
 print(f"{in_write=} in_handler={sees_new_commits(session.connection())} {inbox.reads_committed=}")
@@ -108,7 +108,7 @@ import sqlite3
 from contextlib import closing
 from django.db import connection, transaction
 from sqlalchemy.exc import OperationalError
-from pillarbox.frameworks.django.consumer import _DjangoConnection
+from pillarbox.frameworks.django.inbox_connection import DjangoInboxConnection
 from pillarbox.frameworks.django.transactions import atomic_engine
 
 def connect():
@@ -122,7 +122,7 @@ def is_locked(_connection=None):
             return True
     return False
 
-inbox = _DjangoConnection(atomic_engine("default"))
+inbox = DjangoInboxConnection(atomic_engine("default"))
 with connect() as writer:
     writer.execute("BEGIN IMMEDIATE")
     inbox.check()
@@ -146,3 +146,71 @@ def test_a_consumer_takes_the_sqlite_write_lock_at_begin_with_djangos_default_op
     project.settings["DATABASES"]["default"]["OPTIONS"]["timeout"] = 0.05
     output = run_script(project, PRINT_WRITE_LOCKS)
     assert "database is locked\nin_read=False in_write=True in_handler=True in_project=False" in output
+
+
+HANDLE_A_BURST = """
+import asyncio
+from django.core.cache import caches
+from django.db import connection, transaction
+from django.db.backends.signals import connection_created
+from django.utils import timezone, translation
+from pillarbox.consumer import workers
+from pillarbox.consumer.handling import connection_pool
+from pillarbox.frameworks.django import Consumer
+from shop.models import Reservation
+from shop.orders import place_order
+
+connection_pool.OVERFLOW_WAIT_SECONDS = connection_pool.IDLE_SECONDS = workers.IDLE_EXIT_SECONDS = 3600
+call_command("migrate")
+for _ in range(30):
+    place_order(1)
+call_command("pillarbox", "relay", "--until-empty")
+
+def locale():
+    return translation.get_language(), timezone.get_current_timezone_name()
+
+def after_commit():
+    after_commits.add(locale())
+    raise asyncio.CancelledError
+
+def handle(event):
+    at_starts.add(locale())
+    cache_clients.add(caches["default"])
+    translation.activate("de")
+    timezone.activate("Asia/Tokyo")
+    Reservation.objects.exists()
+    if connection.in_atomic_block:
+        transaction.on_commit(after_commit)
+    with connection.cursor() as cursor:
+        is_mysql = connection.vendor == "mysql"
+        cursor.execute("SELECT @@wait_timeout" if is_mysql else "SHOW idle_in_transaction_session_timeout")
+        assert (cursor.fetchone()[0] in (600, "10min")) == connection.in_atomic_block
+
+opened, at_starts, after_commits, cache_clients = [], set(), set(), set()
+connection_created.connect(lambda connection, **_: opened.append(connection), weak=False)
+stock, mail, log = (Consumer(name, sources=["orders"]) for name in ("stock", "mail", "log"))
+stock.on("order.placed")(handle)
+mail.on("order.placed", atomic=False)(handle)
+log.on("order.placed", atomic=False)(lambda event: None)
+with log.start() as running:
+    running.wait_until(lambda: log.stats.applied == 30, 60)
+    assert len(opened) == 1, "a handler without queries needs no connection"
+    with stock.start(0), mail.start(0):
+        running.wait_until(lambda: stock.stats.applied == mail.stats.applied == 30, 60)
+assert stock.stats.retried == mail.stats.retried == 0
+assert len(opened) <= 6 and all(db.connection is None for db in opened), opened
+assert at_starts == {locale()} and after_commits == {("de", "Asia/Tokyo")}, (at_starts, after_commits)
+assert len(cache_clients) <= 10
+"""
+
+
+@pytest.mark.parametrize(
+    ("database_name", "options"), [("postgres", {"pool": True}), ("mysql", {})], indirect=["database_name"]
+)
+def test_handlers_share_connections_and_cache_clients_but_not_the_language_or_time_zone(
+    database_url: str, options: dict[str, object], tmp_path: Path
+) -> None:
+    project = Project(tmp_path, database_url)
+    project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
+    project.settings["DATABASES"]["default"]["OPTIONS"] |= options
+    run_script(project, HANDLE_A_BURST)

@@ -15,11 +15,13 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from types import FrameType
 from typing import Any, Final, Protocol
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.util import await_only
 
+from pillarbox.brokers.greenlets import detect_monkey_patching
 from pillarbox.errors import HandlerTimeoutError
 from pillarbox.text.logs import get_logger
 
@@ -80,8 +82,43 @@ class ThreadInterrupter:
             raise_in_thread(self._thread_id, HandlerInterrupted)
 
     def format_stack(self) -> str:
-        frame = sys._current_frames().get(self._thread_id)
-        return _NO_STACK if frame is None else "".join(traceback.format_stack(frame, limit=40)).rstrip()
+        return _format_frames(sys._current_frames().get(self._thread_id))
+
+
+class GreenletInterrupter:
+    """Under gevent, a worker's thread is a greenlet. This raises an exception where that greenlet is waiting."""
+
+    def __init__(self, cancel_statement: Callable[[], None]) -> None:
+        import gevent
+
+        self._greenlet = gevent.getcurrent()
+        self._run_in_hub = gevent.get_hub().loop.run_callback
+        self._cancel_statement = cancel_statement
+        self._has_finished = False
+
+    def interrupt(self) -> None:
+        self._run_in_hub(self._raise_in_greenlet)
+        self._cancel_statement()
+
+    def _raise_in_greenlet(self) -> None:
+        if not self._has_finished:
+            self._greenlet.throw(HandlerInterrupted)
+
+    def cancel_pending(self) -> None:
+        self._has_finished = True
+
+    def format_stack(self) -> str:
+        return _format_frames(self._greenlet.gr_frame)
+
+
+def create_interrupter(cancel_statement: Callable[[], None]) -> Interrupter:
+    """Return the interrupter for a synchronous handler that is about to run in the calling thread."""
+    interrupter_class = GreenletInterrupter if detect_monkey_patching() == "gevent" else ThreadInterrupter
+    return interrupter_class(cancel_statement)
+
+
+def _format_frames(frame: FrameType | None) -> str:
+    return _NO_STACK if frame is None else "".join(traceback.format_stack(frame, limit=40)).rstrip()
 
 
 class TaskInterrupter:
@@ -162,6 +199,7 @@ class HandlerWatchdog:
 
     def __init__(self, consumer: str, timeout: float | None, on_timeout: Callable[[], None]) -> None:
         self.timeout = timeout
+        self.started_calls = 0
         self._consumer = consumer
         self._on_timeout = on_timeout
         self._calls: dict[int, _HandlerCall] = {}
@@ -182,6 +220,7 @@ class HandlerWatchdog:
         """Call ``handler``. Raise HandlerTimeoutError (PB-049) if it exceeds the timeout, even if it then returns."""
         call = _HandlerCall(name, self.timeout, interrupter)
         self._calls[id(call)] = call
+        self.started_calls += 1
         interruption: BaseException | None = None
         try:
             try:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import json
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, Literal, NamedTuple, cast, get_args, get_origin, get_type_hints
@@ -20,6 +20,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.handling.decoding import FailedEvent, Received, make_received
+from pillarbox.consumer.handling.event_isolation import EXIT_ERRORS, await_without_exit, to_handler_error
 from pillarbox.consumer.handling.middleware import HandlerCall, Middleware, run_async_in_middleware, run_in_middleware
 from pillarbox.consumer.handling.succeeded_handlers import identify_handlers
 from pillarbox.consumer.scheduler import Mode
@@ -141,25 +142,15 @@ class Handler(NamedTuple):
         call = partial(self.function, *args, **kwargs)
         try:
             result = self._call_in_middleware(call, events, session) if self.middleware else call()
-        except SystemExit as error:
-            raise self._exit_error(error) from error
-        return self._await(result) if inspect.iscoroutine(result) else result
+        except EXIT_ERRORS as error:
+            raise to_handler_error(self.name, error) from error
+        return await_without_exit(result, self.name) if inspect.iscoroutine(result) else result
 
     def _call_in_middleware(self, call: Callable[[], Any], events: Sequence[Any], session: Any) -> object:
         handler_call = HandlerCall(self.name, events, session)
         if is_async_function(self.function):
             return run_async_in_middleware(self.middleware, handler_call, call)
         return run_in_middleware(self.middleware, handler_call, call)
-
-    async def _await(self, coroutine: Awaitable[object]) -> object:
-        try:
-            return await coroutine
-        except SystemExit as error:
-            raise self._exit_error(error) from error
-
-    def _exit_error(self, error: SystemExit) -> RuntimeError:
-        """``sys.exit()``, for example in a management command, must fail the event instead of ending the consumer."""
-        return RuntimeError(f"The handler {self.name!r} raised SystemExit({error.code!r}).")
 
 
 class HandlerRegistry:

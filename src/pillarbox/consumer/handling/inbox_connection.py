@@ -1,4 +1,4 @@
-"""The connection on which a consumer runs handlers, and the guard that stops them from ending its transaction.
+"""The connection on which a consumer runs handlers and its own statements.
 
 A handler's writes must commit together with the *inbox record*, the row that marks the event as handled.
 """
@@ -9,34 +9,38 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 from typing import Any, Final, Self, TypeVar
 
-from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import DBAPIError, OperationalError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
+from pillarbox.consumer.handling.connection_pool import Borrower, OpenConnection
 from pillarbox.consumer.handling.handler_timeout import (
     HandlerWatchdog,
     Interrupter,
+    ShutdownInterrupted,
     TaskInterrupter,
-    ThreadInterrupter,
     cancel_statement,
+    create_interrupter,
 )
 from pillarbox.consumer.handling.handlers import Handler, HandlerArgument
-from pillarbox.db.application.transaction_state import driver_of, ends_transaction
+from pillarbox.consumer.handling.transaction_guard import TransactionGuard
+from pillarbox.db.application.transaction_state import driver_of
 from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.db.connections.network_timeouts import (
     copy_engine_with_timeouts,
+    reset_idle_timeout,
     set_client_timeouts,
     set_server_timeouts,
 )
 from pillarbox.db.connections.pooler import disable_prepare_behind_pooler
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.errors import rejects_all_writes, translate_error
+from pillarbox.db.errors import ErrorKind, classify_error, rejects_all_writes, translate_error
 from pillarbox.db.inspection import check_schema
-from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError, InvalidConsumerError
+from pillarbox.errors import HandlerTimeoutError, InvalidConsumerError
 from pillarbox.text.logs import get_logger
 
 T = TypeVar("T")
@@ -52,10 +56,11 @@ LOCK_WAIT_SECONDS: Final = 5
 
 
 class InboxConnection:
-    """Keeps one connection open until it breaks, so that the isolation level does not have to be set for each event.
+    """Runs the transactions of one worker, one at a time.
 
-    The level is READ COMMITTED. With MySQL's default, REPEATABLE READ, inbox records would take gap locks and
-    consumers would block each other.
+    With a ``borrower``, it takes a connection from that pool for each transaction. Otherwise it keeps one connection
+    until `close`. The isolation level is READ COMMITTED. With MySQL's default, REPEATABLE READ, inbox records would
+    take gap locks and consumers would block each other.
     """
 
     reads_committed = True
@@ -67,23 +72,27 @@ class InboxConnection:
         """Return the engine for a consumer. On a server, that is a copy with timeouts and without a pool."""
         return copy_engine_with_timeouts(engine) if dialect_of(engine).has_server else engine
 
-    def __init__(self, engine: Engine, watchdog: HandlerWatchdog | None = None) -> None:
+    def __init__(
+        self, engine: Engine, watchdog: HandlerWatchdog | None = None, borrower: Borrower | None = None
+    ) -> None:
         self.engine = engine
         self.dialect = dialect_of(engine)
         handler_timeout = watchdog.timeout if watchdog is not None else None
         self.idle_timeout = max(IDLE_TIMEOUT_SECONDS, 2 * (handler_timeout or 0.0))
         self._write_timeouts = self.dialect.limit_transaction(lock_wait=LOCK_WAIT_SECONDS, idle=self.idle_timeout)
-        self._restore_timeouts_sql: str | None = None  # Set while the session has the timeouts of write().
         self._watchdog = watchdog
-        self._connection: Connection | None = None
-        self._guard: TransactionGuard | None = None
-        self._must_reconnect = False
-        self._last_used_at = 0.0
+        self._borrower = borrower
+        self._opened: OpenConnection | None = None
+        self._must_reconnect = self._server_failed = False
+
+    @property
+    def _connection(self) -> Connection | None:
+        return self._opened.connection if self._opened else None
 
     @property
     def guard(self) -> TransactionGuard:
-        assert self._guard is not None, "call begin() first"
-        return self._guard
+        assert self._opened is not None, "call begin() first"
+        return self._opened.guard
 
     @property
     def lost(self) -> bool:
@@ -119,7 +128,7 @@ class InboxConnection:
         """
         is_sqlite = not self.dialect.has_row_locks
         try:
-            connection = self._connect()
+            connection = self._connect().connection
             if is_sqlite:  # do not wait for the write lock, which could time out on a busy database
                 connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
             check_schema(connection, part="inbox")
@@ -132,28 +141,38 @@ class InboxConnection:
             connection.rollback()
             if is_sqlite:
                 self.close()  # discard the DEFERRED option, because later transactions must lock at BEGIN
+            self.release()
         except DBAPIError as error:
             self.close()
             raise translate_error(error, self.engine.url) from error
 
     def connect(self) -> Self:
-        """Connect if necessary. Raises SQLAlchemy's errors."""
+        """Get the connection for the next transaction now. Raises SQLAlchemy's errors."""
         if self._connection is None or self._connection.closed:
             self._connect()
         return self
 
     def begin(self, session_class: type[Any] | None = None) -> Session:
         """Return a new session on the connection, connecting first if necessary. Raises SQLAlchemy's errors."""
-        connection = self._connect()
-        if self._restore_timeouts_sql:
-            try:
-                with connection.begin():
-                    connection.exec_driver_sql(self._restore_timeouts_sql)
-            except BaseException:
-                self.close()
-                raise
-            self._restore_timeouts_sql = None
-        return self._make_session(connection, session_class)
+        opened = self._connect()
+        self._restore_timeouts(opened, self.idle_timeout)
+        return self._make_session(opened.connection, session_class)
+
+    def _restore_timeouts(self, opened: OpenConnection, idle_timeout: float | None) -> None:
+        """Replace the timeouts that the connection's previous user has set, if they are not those of this handler."""
+        has_other_timeout = opened.idle_timeout != idle_timeout and self.dialect.has_server
+        if not (opened.restore_timeouts_sql or has_other_timeout):
+            return
+        try:
+            with opened.connection.begin():
+                if opened.restore_timeouts_sql:
+                    opened.connection.exec_driver_sql(opened.restore_timeouts_sql)
+                if has_other_timeout:
+                    reset_idle_timeout(opened.connection, idle_timeout)
+        except BaseException:
+            self.close()
+            raise
+        opened.restore_timeouts_sql, opened.idle_timeout = None, idle_timeout
 
     def write(self, work: Callable[[Connection], T]) -> T:
         """Run ``work`` in a separate transaction and commit it. Raises SQLAlchemy's errors.
@@ -165,33 +184,37 @@ class InboxConnection:
 
     def write_in_session(self, work: Callable[[Session], T], session_class: type[Any] | None = None) -> T:
         """Like `write`, but pass a session that `call` accepts."""
-        session = self._make_session(self._connect(), session_class)
-        try:
-            self._prepare_write(session.connection())
-            result = work(session)
-            session.commit()
-            return result
-        finally:
-            self.end(session)
+        opened = self._connect()
+        with self._transaction(opened.connection, session_class) as session:
+            self._prepare_write(session.connection(), opened)
+            return work(session)
 
     def read(self, work: Callable[[Connection], T]) -> T:
         """Run ``work``, which must not write, in a separate transaction. Raises SQLAlchemy's errors."""
-        connection = self._connect()
+        connection = self._connect().connection
         if not self.dialect.has_row_locks:  # Do not take SQLite's write lock, and discard this option afterwards.
             connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
             self.require_reconnect()
-        session = self._make_session(connection, None)
+        with self._transaction(connection) as session:
+            return work(session.connection())
+
+    @contextmanager
+    def _transaction(self, connection: Connection, session_class: type[Any] | None = None) -> Iterator[Session]:
+        session = self._make_session(connection, session_class)
         try:
-            result = work(session.connection())
-            session.commit()  # psycopg discards its prepared statements after a rollback.
-            return result
+            yield session
+            session.commit()  # Also after a read, because psycopg discards its prepared statements after a rollback.
+        except (SQLAlchemyError, OSError) as error:
+            if (kind := classify_error(error)) is not ErrorKind.LOCK_CONFLICT:
+                self.require_reconnect(after_failover=kind is ErrorKind.READ_ONLY)
+            raise
         finally:
             self.end(session)
 
-    def _prepare_write(self, connection: Connection) -> None:
-        if self._write_timeouts is not None and self._restore_timeouts_sql is None:
+    def _prepare_write(self, connection: Connection, opened: OpenConnection) -> None:
+        if self._write_timeouts is not None and opened.restore_timeouts_sql is None:
             connection.exec_driver_sql(self._write_timeouts.apply)
-            self._restore_timeouts_sql = self._write_timeouts.restore
+            opened.restore_timeouts_sql = self._write_timeouts.restore
 
     def _make_session(self, connection: Connection, session_class: type[Any] | None) -> Session:
         # close_resets_only=False makes a closed session unusable. Otherwise a thread that a handler left running could
@@ -204,13 +227,14 @@ class InboxConnection:
         if self._watchdog is None:
             self._call(handler, events, session)
         else:
-            interrupter = ThreadInterrupter(self._cancel_statement)
+            interrupter = create_interrupter(self._cancel_statement)
             self._run_with_watchdog(handler, events, lambda: self._call(handler, events, session), interrupter)
 
     @contextmanager
     def without_transaction(self) -> Iterator[None]:
         """Surround handlers that run without a transaction. They may take hours, so do not keep a connection."""
-        self.close()
+        if self._opened is not None:
+            self.close()
         yield
 
     def _run_with_watchdog(
@@ -219,7 +243,7 @@ class InboxConnection:
         assert self._watchdog is not None
         try:
             self._watchdog.run(handler.describe_call(events), run, interrupter)
-        except HandlerTimeoutError:
+        except (HandlerTimeoutError, ShutdownInterrupted):
             self.require_reconnect()  # the interrupt may have left the driver in an inconsistent state
             raise
 
@@ -233,8 +257,8 @@ class InboxConnection:
             cancel_statement(self._connection)
 
     def end(self, session: Session) -> None:
-        """Roll back uncommitted work, and close the connection if it may be in a bad state."""
-        connection, self._last_used_at = self._connection, time.monotonic()
+        """Roll back uncommitted work, and release the connection."""
+        connection = self._connection
         try:
             session.close()
             if connection is not None and not connection.closed:
@@ -243,39 +267,63 @@ class InboxConnection:
                 connection.rollback()
         except SQLAlchemyError as error:
             _log.debug("rolling back failed: %s", error)
-            self._must_reconnect = True
-        if self._must_reconnect or self.guard.left_open or connection is None or connection.closed or self.lost:
+            self.require_reconnect()
+        self.release()
+
+    def release(self) -> None:
+        """Give the connection back to its pool, if it has one. Close it instead if it may be in a bad state."""
+        opened = self._opened
+        if opened is None or self._must_reconnect or not self._is_reusable(opened):
             self.close()
+            return
+        opened.used_at = time.monotonic()
+        if self._borrower is not None:
+            self._use(None)
+            self._borrower.pool.give_back(self._borrower)
 
     def require_reconnect(self, *, after_failover: bool = False) -> None:
-        """Use a new connection for the next event. After a failover, also discard the pooled connections."""
-        self._must_reconnect = True
-        if after_failover:
-            self.engine.dispose()
+        """Do not use the current connection again. After a failover, also discard the pooled connections."""
+        if self._opened is not None:
+            self._must_reconnect = True
+            self._server_failed |= after_failover
 
     def close(self) -> None:
-        """Disconnect from the server. On SQLite, return the connection to its pool."""
-        connection, may_be_broken = self._connection, self._must_reconnect
-        self._connection, self._guard, self._must_reconnect, self._restore_timeouts_sql = None, None, False, None
-        if connection is None or connection.closed:
-            return
+        """Close the current connection. With a pool, there is none between two transactions."""
+        opened, may_be_broken, server_failed = self._opened, self._must_reconnect, self._server_failed or self.lost
+        self._must_reconnect = self._server_failed = False
         try:
-            if self.dialect.has_server and not connection.invalidated:
-                if may_be_broken:
-                    connection.invalidate()  # close() would leave the session open if its rollback failed
-                else:
-                    connection.detach()  # the pool must not reuse a session that has these timeouts
-            connection.close()
-        except SQLAlchemyError as error:
-            _log.debug("closing a database connection failed: %s", error)
+            if opened is not None:
+                opened.close(may_be_broken=may_be_broken)
+        finally:
+            self._use(None)
+            if self._borrower is not None:
+                self._borrower.pool.give_back(self._borrower, is_closed=opened is not None)
+        if server_failed and self._borrower is not None:
+            self._borrower.pool.close_free()
 
-    def _connect(self) -> Connection:
-        # Do not reuse a connection that was idle for long: the server or a load balancer may have closed it silently.
-        recently_used = time.monotonic() - self._last_used_at <= IDLE_TIMEOUT_SECONDS / 2
-        connection = self._connection
-        if recently_used and connection is not None and not connection.closed and not connection.invalidated:
-            return connection
-        self.close()
+    def _use(self, opened: OpenConnection | None) -> None:
+        self._opened = opened
+
+    def _is_reusable(self, opened: OpenConnection) -> bool:
+        return not (opened.guard.left_open or opened.connection.closed or opened.connection.invalidated)
+
+    def _connect(self) -> OpenConnection:
+        borrower, started_at = self._borrower, time.monotonic()
+        while True:
+            try:
+                opened = self._opened or (borrower.pool.take(borrower, self._create) if borrower else self._create())
+            except BaseException:
+                self.close()
+                raise
+            self._use(opened)
+            # The server or a load balancer may have silently closed a connection that was idle for long.
+            idle_seconds = started_at - opened.used_at
+            if idle_seconds <= 0 or (idle_seconds <= IDLE_TIMEOUT_SECONDS / 2 and self._is_reusable(opened)):
+                self.reads_committed = opened.reads_committed
+                return opened
+            self.close()
+
+    def _create(self) -> OpenConnection:
         connection = self._open()
         try:
             if self.dialect.has_server:  # SQLite needs no settings, and has only one isolation level
@@ -292,8 +340,7 @@ class InboxConnection:
         except BaseException:
             connection.close()
             raise
-        self._connection, self._guard, self._last_used_at = connection, TransactionGuard(connection), time.monotonic()
-        return connection
+        return OpenConnection(connection, TransactionGuard(connection), self.idle_timeout, self.reads_committed)
 
     def _open(self) -> Connection:
         try:
@@ -310,10 +357,16 @@ class InboxConnection:
 class AsyncInboxConnection(InboxConnection):
     """Gives async handlers an AsyncSession or AsyncConnection. Its methods must be called from a greenlet."""
 
-    def __init__(self, engine: AsyncEngine, watchdog: HandlerWatchdog | None = None) -> None:
-        super().__init__(engine.sync_engine, watchdog)
-        self._async_engine = engine
-        self._async_wrappers: tuple[AsyncConnection, AsyncSession] | None = None
+    _async_wrappers: tuple[AsyncConnection, AsyncSession] | None = None
+
+    @staticmethod
+    def prepare_engine(engine: Engine) -> Engine:
+        """Return a copy without a pool, also on SQLite. The pooled connections may belong to another event loop."""
+        return copy_engine_with_timeouts(engine)
+
+    @cached_property
+    def _async_engine(self) -> AsyncEngine:
+        return AsyncEngine(self.engine)
 
     def _make_session(self, connection: Connection, session_class: type[Any] | None) -> Session:
         async_connection = AsyncConnection(self._async_engine, connection)
@@ -330,117 +383,3 @@ class AsyncInboxConnection(InboxConnection):
             interrupter.wait()
         else:
             self._run_with_watchdog(handler, events, interrupter.wait, interrupter)
-
-
-class TransactionGuard:
-    """Stops handlers from committing the consumer's transaction, and detects when they have ended it anyway.
-
-    The guard rejects a commit before it reaches the server. It also rejects statements that would end the transaction,
-    such as DDL on MySQL or the SQL text COMMIT. If a statement ends the transaction indirectly, the guard detects that
-    afterwards, provided that the driver reports the transaction's state. The guard cannot reject a rollback,
-    because SQLAlchemy itself rolls back after a failed flush. Instead, the guard reports the rollback after the
-    handler returns. Savepoints are allowed.
-
-    Attributes:
-        left_open: The guard has rejected a commit. SQLAlchemy now considers the transaction finished, but it is still
-            open on the server.
-        ended_on_server: The transaction has ended on the server without SQLAlchemy noticing. Earlier writes,
-            including the inbox record, may have been committed.
-    """
-
-    def __init__(self, connection: Connection) -> None:
-        self._active = self._was_open = False
-        self._violation: str | None = None
-        self.left_open = False
-        self.ended_on_server = False
-        self._unfinished_statements = 0  # statements that are still running, or that raised an error
-        self._connection = connection
-        self._is_in_transaction = driver_of(connection).in_transaction
-        self._has_failed_transaction = driver_of(connection).failed
-        event.listen(connection, "commit", self._on_commit)
-        event.listen(connection, "rollback", self._on_rollback)
-        event.listen(connection, "before_cursor_execute", self._before_statement)
-        event.listen(connection, "after_cursor_execute", self._after_statement)
-
-    @contextmanager
-    def protect(self, session: Session) -> Iterator[None]:
-        """Protect the transaction until the block ends."""
-        self._active, self._violation, self.ended_on_server, self._unfinished_statements = True, None, False, 0
-        self._was_open = self._is_open()
-        event.listen(session, "before_commit", self._on_session_commit)
-        try:
-            yield
-        finally:
-            event.remove(session, "before_commit", self._on_session_commit)
-            self._active = False
-
-    @contextmanager
-    def statement(self, sql: str) -> Iterator[None]:
-        """Check a statement that uses the same connection but bypasses SQLAlchemy, as Django's ORM does."""
-        self._before_statement(self._connection, None, sql)
-        yield
-        self._after_statement(self._connection, None, sql)
-
-    @property
-    def in_statement(self) -> bool:
-        """True while a statement is running. The thread that enforces the handler timeout reads this."""
-        return self._unfinished_statements > 0
-
-    @property
-    def statement_failed(self) -> bool:
-        """True if a statement has failed inside ``protect()``.
-
-        The transaction's writes may then be lost even though the handler caught the error. PostgreSQL silently turns
-        the COMMIT into a rollback, and MySQL continues in a new transaction after a deadlock.
-        """
-        return self._unfinished_statements > 0 or self._has_failed_transaction(self._connection)
-
-    def check(self, handler_name: str) -> None:
-        """Raise HandlerEndedTransactionError (PB-043) if the handler has ended the transaction."""
-        if self._violation is None and self._was_open and not self._is_open():
-            self.ended_on_server, self._violation = True, "ended the transaction through the driver's own connection"
-        if self._violation is not None:
-            raise HandlerEndedTransactionError(f"The handler {handler_name!r} {self._violation}.")
-
-    def _is_open(self) -> bool:
-        if self._connection.closed or self._connection.invalidated:
-            return True  # do not blame the handler; the commit will fail with the real error
-        return self._is_in_transaction(self._connection) is not False  # None means that the driver cannot tell
-
-    def _on_session_commit(self, session: Session) -> None:
-        if not session.in_nested_transaction():
-            self._reject_commit()
-
-    def _on_commit(self, _connection: Connection) -> None:
-        if self._active:
-            self.left_open = True
-            self._reject_commit()
-
-    def _on_rollback(self, _connection: Connection) -> None:
-        if self._active and self._violation is None:
-            self._violation = "rolled back or closed the session (or caught a failed flush, which also rolls back)"
-
-    def _before_statement(self, connection: Connection, _cursor: Any, statement: str, *_args: Any) -> None:
-        if self._active and ends_transaction(statement, connection.dialect.name):
-            self._violation = f"tried to end the transaction with {_first_words(statement)!r}"
-            raise HandlerEndedTransactionError(
-                f"A handler {self._violation}.", fix="Remove that statement, or run it on a separate connection."
-            )
-        self._unfinished_statements += 1
-
-    def _after_statement(self, connection: Connection, _cursor: Any, statement: str, *_args: Any) -> None:
-        self._unfinished_statements -= 1
-        if self._active and self._is_in_transaction(connection) is False:
-            self.ended_on_server = True
-            self._violation = (
-                f"ended the transaction with {_first_words(statement)!r}; its earlier writes may have been committed"
-            )
-            raise HandlerEndedTransactionError(f"A handler {self._violation}.")
-
-    def _reject_commit(self) -> None:
-        self._violation = "called commit()"
-        raise HandlerEndedTransactionError("A handler called commit() on the consumer's transaction.")
-
-
-def _first_words(statement: str) -> str:
-    return " ".join(statement.split()[:3])

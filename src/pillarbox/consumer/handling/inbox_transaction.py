@@ -16,6 +16,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
+from pillarbox.consumer.handling.event_isolation import run_isolated
 from pillarbox.consumer.handling.handlers import DecodedEvent
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.outcomes import Succeeded
@@ -260,12 +261,12 @@ def _run_handlers(inbox: InboxConnection, session: Session | None, events: Seque
         for event in events:
             for position, (handler, _) in enumerate(event.calls):
                 if handler.id not in event.succeeded_handlers:
-                    _run_handler(inbox, session, position, (event,))
+                    run_isolated(_run_handler, inbox, session, position, (event,))
         return
     for position, (handler, _) in enumerate(events[0].calls):
         if pending := [event for event in events if handler.id not in event.succeeded_handlers]:
             for batch in [pending] if handler.batched else [[event] for event in pending]:
-                _run_handler(inbox, session, position, batch)
+                run_isolated(_run_handler, inbox, session, position, batch)
 
 
 def _run_handler(

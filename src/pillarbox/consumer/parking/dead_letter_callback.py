@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
+
+from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.consumer.database_outage import describe_database_error
 from pillarbox.consumer.handling.decoding import FailedEvent
 from pillarbox.consumer.handling.handlers import Handler
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
@@ -15,6 +21,8 @@ from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import DEAD_LETTER_OF, TYPE, dead_letter_being_reported, read_header
 from pillarbox.inbox.parking import Failure
 
+T = TypeVar("T")
+
 
 class CallbackError(Exception):
     """The callback has failed, and the transaction must be rolled back. ``__cause__`` is its error."""
@@ -22,6 +30,36 @@ class CallbackError(Exception):
     def __init__(self, *, may_be_outage: bool) -> None:
         super().__init__()
         self.may_be_outage = may_be_outage
+
+
+class NoConnectionError(Exception):
+    """The database works, but it has refused a connection for the callback."""
+
+
+def write_for_callback(
+    callback: Handler,
+    work: Callable[[InboxConnection, Session], T],
+    parking_inbox: InboxConnection,
+    with_handler_connection: Callable[[Callable[[InboxConnection], T]], T],
+) -> T:
+    """Run and commit ``work``, which calls the callback, on a handler's connection and event loop.
+
+    On the parking worker's connection, a slow callback would delay the renewal of claims.
+    """
+
+    def write(inbox: InboxConnection) -> T:
+        try:
+            inbox.connect()
+        except SQLAlchemyError as error:
+            raise NoConnectionError(describe_database_error(error)) from error
+        return inbox.write_in_session(partial(work, inbox), callback.signature.session_class)
+
+    parking_inbox.close()  # On SQLite, the engine's pool may have no second connection.
+    try:
+        return with_handler_connection(write)
+    except NoConnectionError:
+        parking_inbox.read(lambda connection: execute(connection, "SELECT 1").all())  # This raises during an outage.
+        raise
 
 
 def run_callback(

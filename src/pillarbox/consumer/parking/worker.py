@@ -8,10 +8,10 @@ in one transaction.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
@@ -25,7 +25,12 @@ from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.handling.succeeded_handlers import store_succeeded_handlers
 from pillarbox.consumer.outcomes import Park, Succeeded
 from pillarbox.consumer.parking.claiming import HoldClaimer
-from pillarbox.consumer.parking.dead_letter_callback import CallbackError, run_callback
+from pillarbox.consumer.parking.dead_letter_callback import (
+    CallbackError,
+    NoConnectionError,
+    run_callback,
+    write_for_callback,
+)
 from pillarbox.consumer.parking.early_retries import EarlyRetries
 from pillarbox.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER
 from pillarbox.consumer.scheduler import Claim, Job
@@ -76,7 +81,9 @@ class ParkingWorker:
         queue: WorkQueue,
         outage: DatabaseOutage,
         stats: ConsumerStats,
+        with_handler_connection: Callable[[Callable[[InboxConnection], Any]], Any],
     ) -> None:
+        self._with_handler_connection = with_handler_connection
         self._name = claimant.consumer
         self._claimant = claimant
         self._claimer = claimer
@@ -138,18 +145,24 @@ class ParkingWorker:
         has_crashed = first.claim is not None and first.claim.crashes > CRASHES_BEFORE_DEAD_LETTER
         callback = self._handlers.dead_letter_callback if with_callback and not has_crashed else None
 
-        def write_plan(session: Session) -> tuple[ParkResult, set[str]]:
+        def write_plan(writer: InboxConnection, session: Session) -> tuple[ParkResult, set[str]]:
             result, failed_ids = self._write_plan(session.connection(), plan, ascii_only=bool(first.problem))
             for job, event_id, failure in plan.list_failures() if callback else ():
                 if callback and failure.delay is None and event_id in failed_ids:
-                    run_callback(callback, inbox, session, self._name, job.incoming, event_id, failure)
+                    run_callback(callback, writer, session, self._name, job.incoming, event_id, failure)
             faultpoints.reach("consumer.before-park-commit")
             return result, failed_ids
 
         try:
             self._check_size(first.jobs[0], inbox)
-            result, failed_ids = inbox.write_in_session(write_plan, callback and callback.signature.session_class)
+            if callback and self._needs_callback(first):
+                result, failed_ids = write_for_callback(callback, write_plan, inbox, self._with_handler_connection)
+            else:
+                result, failed_ids = inbox.write_in_session(partial(write_plan, inbox))
             self._remove_erased(plan, inbox)
+        except NoConnectionError as error:
+            self._queue.postpone_writes(writes, retry.OUTAGE_RETRY.delay(first.errors + 1, 1.0))
+            _log.warning("consumer %s: the dead-letter callback waits for a connection: %s", self._name, error)
         except CallbackError as error:
             if error.may_be_outage and first.errors < _CALLBACK_TRIES - 1:
                 self._queue.postpone_writes(writes, retry.OUTAGE_RETRY.base * 2**first.errors)
@@ -221,7 +234,7 @@ class ParkingWorker:
         if job.size > STATEMENT_BYTES and job.claim is None and inbox.dialect is MYSQL:
             limit = inbox.read(lambda connection: execute(connection, "SELECT @@max_allowed_packet").scalar_one())
             if (needed := 2 * job.size + STATEMENT_BYTES // 2) > limit:  # Escaping can double the size.
-                inbox.close()  # Only a new session sees a new value.
+                inbox.connect().close()  # Only a new session sees a new value.
                 raise _TooLargeError(f"max_allowed_packet is {limit}; increase it to at least {needed}")
 
     def _remove_erased(self, plan: _Plan, inbox: InboxConnection) -> None:

@@ -110,5 +110,15 @@ def set_server_timeouts(connection: Connection, idle_timeout: float) -> None:
     connection.exec_driver_sql(sql)
 
 
+def reset_idle_timeout(connection: Connection, idle_timeout: float | None) -> None:
+    """Replace the idle timeout of `set_server_timeouts`. With None, use the server's default. Commit afterwards."""
+    if connection.dialect.name != "postgresql":
+        connection.exec_driver_sql("SET SESSION wait_timeout = DEFAULT")
+    elif not leads_to_pooler(connection):
+        connection.exec_driver_sql("RESET idle_in_transaction_session_timeout")
+    if idle_timeout is not None:
+        set_server_timeouts(connection, idle_timeout)
+
+
 def _silence_limit_ms() -> int:
     return KEEPALIVE_SECONDS * (1 + KEEPALIVE_PROBES) * 1000

@@ -40,12 +40,14 @@ class PersistentConnection:
         on_connect: Checks each new connection before it is used. The second argument is True if an error ended the
             previous connection.
         on_access_denied: Called with the old connection and the error message if the server denies a new connection.
+        keep_if_refused: Keep an old connection while no new one can be opened, as at the server's connection limit.
     """
 
     engine: Engine
     transactions: Transactions
     on_connect: Callable[[RunStatement, bool], object] | None = None
     on_access_denied: Callable[[Connection, str], None] | None = None
+    keep_if_refused: bool = False
 
     def __post_init__(self) -> None:
         self._begin_sql = dialect_of(self.engine).begin
@@ -107,8 +109,10 @@ class PersistentConnection:
         if self._pool is not self.engine.pool:
             self.discard()
         elif time.monotonic() - self._opened_at > MAX_CONNECTION_AGE:
-            self._probe_new_connection()
-            self.discard()
+            if self._probe_new_connection() is ErrorKind.UNAVAILABLE and self.keep_if_refused:
+                self._opened_at = time.monotonic()
+            else:
+                self.discard()
         if self._connection is None:
             pool, now = self.engine.pool, time.monotonic()
             connection = self._connection = self.engine.connect().execution_options(isolation_level="AUTOCOMMIT")
@@ -123,22 +127,24 @@ class PersistentConnection:
             self._pool, self._opened_at = pool, now
         return self._connection
 
-    def _probe_new_connection(self) -> None:
-        """Check that a new connection can be opened. If access is denied, call ``on_access_denied``.
+    def _probe_new_connection(self) -> ErrorKind | None:
+        """Open a new connection, and return the kind of any error. If access is denied, call ``on_access_denied``.
 
         This runs before the old connection is closed, because after a password change, only the old connection can
         still record the error in the database.
         """
         old_connection, on_access_denied = self._connection, self.on_access_denied
-        if old_connection is None or on_access_denied is None:
-            return
+        if old_connection is None or not (on_access_denied or self.keep_if_refused):
+            return None
         try:
             self.engine.connect().close()  # The new connection stays in the pool.
         except (exc.SQLAlchemyError, OSError) as error:  # If the error persists, the next attempt raises it.
-            if classify_error(error) is ErrorKind.ACCESS_DENIED:
+            if (kind := classify_error(error)) is ErrorKind.ACCESS_DENIED and on_access_denied:
                 reason = str(translate_error(error, self.engine.url))
                 with suppress(exc.SQLAlchemyError, OSError):  # A second error must not hide the access error.
                     self._run_statement(old_connection, lambda connection: on_access_denied(connection, reason))
+            return kind
+        return None
 
     def discard(self) -> None:
         """Close the connection instead of returning it to the pool."""

@@ -18,6 +18,9 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.raw_sql import fetch
 from pillarbox.errors import DatabaseBusyError, DatabaseError
+from pillarbox.text.logs import get_logger
+
+_log = get_logger("pillarbox.db")
 
 CREDENTIALS_OPTION: Final = "pillarbox_credentials"
 """An execution option. Engines with the same URL and the same value for it connect in the same way."""
@@ -27,7 +30,11 @@ POOL_SIZE: Final = 4
 IDLE_SECONDS: Final = 10.0
 """A pool closes all connections but one after they have been unused for this long."""
 
-_PERIODIC_WAIT: Final = 0.5
+CONSUMERS_PER_CONNECTION: Final = 3
+"""How many consumers take turns on one connection for their short statements."""
+
+_BUSY_WAIT: Final = 0.5
+"""Seconds for which a statement waits for a busy connection before the pool opens another one."""
 _IDLE_TRANSACTION_TIMEOUT: Final = 15
 """Seconds after which the server ends the transaction of a frozen process. It equals a relay's default lease."""
 
@@ -103,6 +110,7 @@ class SharedPool:
         self._changed = threading.Condition()
         self._free: list[tuple[PersistentConnection, float]] = []  # a stack, with the time of each one's last use
         self._in_use: dict[PersistentConnection, float] = {}  # with the time at which each one was taken
+        self._waiting = 0  # not counting periodic work
         self._server: object = None
         self._is_closed = False
 
@@ -117,8 +125,8 @@ class SharedPool:
         Args:
             work: Without ``transaction``, it may write only if it runs a single statement.
             transaction: Whether to run it in a transaction and commit.
-            periodic: Wait briefly for a busy connection, so that an idle process needs only one. After that, open
-                another one even if the pool is full, because a lease renewal must not wait for slow statements.
+            periodic: After a brief wait, open another connection even if the pool is full, because a lease renewal
+                must not wait for slow statements.
         """
         if not dialect_of(self.engine).has_server:
             return self._transactions.write(work) if transaction else self._transactions.read(work)
@@ -148,19 +156,55 @@ class SharedPool:
 
     def _take(self, *, periodic: bool) -> PersistentConnection:
         with self._changed:
-            if periodic:
-                self._changed.wait_for(lambda: self._free or not self._in_use, _PERIODIC_WAIT)
-            elif not self._changed.wait_for(lambda: self._free or len(self._in_use) < POOL_SIZE, self._timeout):
-                raise DatabaseBusyError(f"All {POOL_SIZE} shared connections were busy for {self._timeout:g} s.")
-            now = time.monotonic()
-            if self._free:
-                connection, used_at = self._free.pop()
-            else:
-                connection, used_at = PersistentConnection(self.engine, self._transactions, self._detect_failover), now
-            self._in_use[connection] = now
-        if now - used_at > IDLE_SECONDS and dialect_of(self.engine) is not POSTGRES:
+            self._wait_for_turn(periodic=periodic)
+            is_additional = bool(self._in_use) and not self._free
+            connection, idle_seconds = self._take_free_or_new()
+        if is_additional and not self._can_connect():
+            # The server may be at its connection limit. Raising the error would close the working connections too.
+            with self._changed:
+                del self._in_use[connection]
+                self._changed.wait_for(self._is_available, self._timeout)
+                connection, idle_seconds = self._take_free_or_new()
+        if idle_seconds > IDLE_SECONDS and dialect_of(self.engine) is not POSTGRES:
             connection.discard()  # MySQL applies the idle timeout outside a transaction too.
         return connection
+
+    def _is_available(self) -> bool:
+        return bool(self._free) or not self._in_use
+
+    def _wait_for_turn(self, *, periodic: bool) -> None:
+        """Return when a connection is free, or when the caller may open another one."""
+        if periodic:
+            self._changed.wait_for(self._is_available, _BUSY_WAIT)
+            return
+        self._waiting += 1
+        try:
+            if self._waiting <= CONSUMERS_PER_CONNECTION * len(self._in_use):
+                self._changed.wait_for(self._is_available, _BUSY_WAIT)
+            if not self._changed.wait_for(lambda: self._free or len(self._in_use) < POOL_SIZE, self._timeout):
+                raise DatabaseBusyError(f"All {POOL_SIZE} shared connections were busy for {self._timeout:g} s.")
+        finally:
+            self._waiting -= 1
+
+    def _take_free_or_new(self) -> tuple[PersistentConnection, float]:
+        """Return a connection, and the seconds since its last use."""
+        now = used_at = time.monotonic()
+        if self._free:
+            connection, used_at = self._free.pop()
+        else:
+            connection = PersistentConnection(
+                self.engine, self._transactions, self._detect_failover, keep_if_refused=True
+            )
+        self._in_use[connection] = now
+        return connection, now - used_at
+
+    def _can_connect(self) -> bool:
+        try:
+            self.engine.connect().close()  # The new connection stays in the engine's pool.
+        except Exception as error:  # noqa: BLE001 - if the error persists, the statement raises it
+            _log.debug("cannot open another shared connection: %s", error)
+            return False
+        return True
 
     def _give_back(self, connection: PersistentConnection) -> None:
         now, unused = time.monotonic(), []
@@ -183,7 +227,7 @@ class SharedPool:
         sql = "SELECT pg_postmaster_start_time()" if is_postgres else "SELECT @@hostname, @@port, @@server_id"
         server = run(lambda connection: tuple(fetch(connection, sql)[0]))
         previous, self._server = self._server, server
-        is_waiting = any(time.monotonic() - taken_at > _PERIODIC_WAIT for taken_at in self._in_use.copy().values())
+        is_waiting = any(time.monotonic() - taken_at > _BUSY_WAIT for taken_at in self._in_use.copy().values())
         if previous not in (None, server) and is_waiting:
             self.engine.dispose()
 

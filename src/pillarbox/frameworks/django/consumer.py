@@ -4,34 +4,25 @@ from __future__ import annotations
 
 import inspect
 import re
-import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
 from django.apps import apps
-from django.db import Error, close_old_connections, connections, reset_queries
+from django.db import connections
 from django.utils.module_loading import module_has_submodule
-from sqlalchemy import Connection, Engine
-from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import Session
+from sqlalchemy import Engine
 
 from pillarbox import consumer as consume
 from pillarbox.consumer import Broker, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.consumer import H
-from pillarbox.consumer.handling.handlers import Handler, HandlerArgument, event_type_name
-from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.handlers import event_type_name
 from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.consumer.start_position import StartAt
-from pillarbox.db.connections.engines import BEGIN_OPTION
-from pillarbox.db.connections.network_timeouts import timeout_arguments
 from pillarbox.errors import (
-    HandlerEndedTransactionError,
     InvalidConsumerError,
     InvalidHandlerError,
     ObjectImportError,
@@ -39,6 +30,7 @@ from pillarbox.errors import (
 )
 from pillarbox.frameworks.django import conf
 from pillarbox.frameworks.django.engines import standalone_engine
+from pillarbox.frameworks.django.inbox_connection import DjangoInboxConnection
 from pillarbox.frameworks.django.transactions import atomic_engine
 from pillarbox.text.logs import get_logger
 from pillarbox.wiring.brokers import import_consumer_broker
@@ -48,177 +40,8 @@ log = get_logger("pillarbox.consumer")
 _USES_PILLARBOX: Final = re.compile(rb"pillarbox|\.on(?:_batch)?\(")  # an import, or a handler's decorator
 
 
-class _DjangoConnection(InboxConnection):
-    """Gives a worker the connection that Django keeps for the worker's thread."""
-
-    _statement_error: BaseException | None = None  # The driver's error for the handler's last failed statement.
-    _replaced_settings: tuple[Any, dict[str, Any]] | None = None  # Django's connection, and its original settings.
-
-    @staticmethod
-    def prepare_engine(engine: Engine) -> Engine:
-        """Return the engine unchanged, because Django opens the connections. `_open` adds the timeouts."""
-        return engine
-
-    @property
-    def _db(self) -> Any:
-        return connections[self.engine.dialect.alias]  # type: ignore[attr-defined]
-
-    def is_outage(self, error: BaseException) -> bool:
-        """Return whether the database is unavailable. Also invalidate the connection if it was lost."""
-        cause = self._find_driver_error(error)
-        if cause and self._connection and self.engine.dialect.is_disconnect(cause, self._db.connection, None):
-            self._connection.invalidate(cause)
-        return super().is_outage(error)
-
-    def rejects_writes(self, error: BaseException) -> bool:
-        cause = self._find_driver_error(error)
-        return super().rejects_writes(DBAPIError(None, None, cause) if cause else error)
-
-    def _find_driver_error(self, error: BaseException) -> Any:
-        """Return the driver's error for the handler's last failed statement, or the one behind ``error``, or None.
-
-        The statement's error comes first, because the handler may have caught it and raised a different exception.
-        """
-        cause = self._statement_error or (error.__cause__ if isinstance(error, Error) else None)
-        return cause if isinstance(cause, self._db.Database.Error) else None
-
-    def end(self, session: Session) -> None:
-        """End the transaction, and return connections to other databases to their pools, for other workers to use."""
-        super().end(session)
-        self._statement_error = None
-        if not self._db.in_atomic_block:
-            for other in connections.all(initialized_only=True):
-                if other is not self._db and not other.in_atomic_block and getattr(other, "pool", None):
-                    other.close()
-
-    def close(self) -> None:
-        was_open, db = self._connection is not None, self._db
-        super().close()
-        if (was_open or self._replaced_settings) and not db.in_atomic_block:
-            db.close()
-        if self._replaced_settings:
-            (db, settings), self._replaced_settings = self._replaced_settings, None
-            db.settings_dict = settings
-
-    def _open(self) -> Connection:
-        self._use_own_settings()
-        # By default, Django does not take SQLite's write lock at BEGIN. A transaction that reads and then writes would
-        # fail with "database is locked", without waiting, whenever another connection writes at the same time.
-        return super()._open().execution_options(**{BEGIN_OPTION: "IMMEDIATE"})
-
-    def _use_own_settings(self) -> None:
-        """Make this thread reconnect with timeouts. Other threads keep the project's settings.
-
-        The connection bypasses Django's pool. That leaves the pool to web requests, and its idle connections would hang
-        after a failover.
-        """
-        db = self._db
-        if self.dialect.has_server and not db.in_atomic_block and not self._replaced_settings:
-            db.close()
-            options = timeout_arguments(self.engine.dialect.driver) | db.settings_dict["OPTIONS"]
-            options.pop("pool", None)
-            self._replaced_settings = db, db.settings_dict
-            db.settings_dict = db.settings_dict | {"OPTIONS": options}
-
-    @contextmanager
-    def without_transaction(self) -> Iterator[None]:
-        """Clean up this thread's connections before and after the handlers, as Django does around a request."""
-        if self._db.in_atomic_block:  # The connection belongs to a TestCase.
-            yield
-            return
-        if self._connection is not None:
-            self.close()
-        self._use_own_settings()
-        reset_queries()
-        close_old_connections()
-        try:
-            yield
-        finally:
-            for db in connections.all(initialized_only=True):
-                if db.in_atomic_block:  # After an interrupt, Django would treat all later blocks as nested in this one.
-                    del connections[db.alias]
-                    db.close()
-                    self.close()
-            close_old_connections()
-
-    def _connect(self) -> Connection:
-        """Return the worker's connection, after cleaning up old connections as Django does between requests.
-
-        If CONN_MAX_AGE is 0, Django closes its connections after each request. The worker's connection stays open in
-        that case, to avoid reconnecting for every event.
-        """
-        db = self._db
-        if not db.in_atomic_block:
-            reset_queries()
-            for other in connections.all(initialized_only=True):
-                if other is not db and not other.in_atomic_block:
-                    other.close_if_unusable_or_obsolete()
-        if self._connection is not None and not (self._connection.closed or self.lost):
-            expired = db.settings_dict["CONN_MAX_AGE"] and time.monotonic() >= (db.close_at or 0)
-            replaced_by_django = self._connection.connection.dbapi_connection is not db.connection
-            if expired or replaced_by_django or not (db.in_atomic_block or db.get_autocommit()):
-                self.close()
-        return super()._connect()
-
-    def _configure(self, connection: Connection) -> None:
-        super()._configure(connection)
-        # Handlers keep the project's isolation level. Ask the server, because the level may be the server's default.
-        self.reads_committed = connection.get_isolation_level() == "READ COMMITTED"
-
-    def _prepare_write(self, connection: Connection) -> None:
-        # Inside a TestCase, the transaction is only a savepoint, so its level cannot change.
-        if not self.reads_committed and len(self._db.atomic_blocks) == 1:
-            connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-        super()._prepare_write(connection)
-
-    def _call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
-        if session is None:
-            super()._call(handler, events, session)
-            return
-        db = self._db
-        self._statement_error = None
-        depth, callback_count = len(db.atomic_blocks), len(db.run_on_commit)
-        try:
-            with db.execute_wrapper(self._execute_guarded):
-                super()._call(handler, events, session)
-        finally:
-            if db.closed_in_transaction:
-                raise HandlerEndedTransactionError(
-                    f"The handler {handler.name!r} closed the database connection.",
-                    fix="Remove the calls to close() and close_old_connections(). The consumer manages connections.",
-                )
-        if db.needs_rollback or len(db.atomic_blocks) != depth:
-            raise HandlerEndedTransactionError(
-                f"The handler {handler.name!r} left its transaction broken, or an atomic() block open.",
-                fix="Wrap the statement in its own `with transaction.atomic():`, with try/except outside that block.",
-            )
-        # Log the errors of on_commit callbacks instead of raising them. A TestCase adds outer atomic blocks, so
-        # its depth is above 1. In that case, leave the callbacks unchanged, so that their errors fail the test.
-        if depth == 1:
-            db.run_on_commit[callback_count:] = [
-                (savepoints, partial(_run_on_commit_callback, function, handler.describe_call(events)), False)
-                for savepoints, function, _ in db.run_on_commit[callback_count:]
-            ]
-
-    def _execute_guarded(self, execute: Callable[..., Any], sql: object, *rest: Any) -> Any:
-        """Run a handler's statement, but do not let it end the transaction. If it fails, save the driver's error."""
-        try:
-            with self.guard.statement(str(sql)):
-                return execute(sql, *rest)
-        except Error as error:
-            self._statement_error = error.__cause__
-            raise
-
-
-def _run_on_commit_callback(function: Callable[[], object], handler_description: str) -> None:
-    try:
-        function()
-    except Exception:  # The event is already committed, and the callbacks of the batch's other events must still run.
-        log.exception("an on_commit function of the handler %s failed", handler_description)
-
-
 class _DjangoRuntime(ConsumerRuntime):
-    connection_class = _DjangoConnection
+    connection_class = DjangoInboxConnection
     atomic_by_default = True
 
     def is_async(self) -> bool:
