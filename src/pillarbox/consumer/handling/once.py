@@ -18,8 +18,8 @@ from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
-from pillarbox.consumer.handling.inbox_connection import TransactionGuard
 from pillarbox.consumer.handling.inbox_transaction import check_transaction_survived
+from pillarbox.consumer.handling.transaction_guard import TransactionGuard
 from pillarbox.errors import InvalidConsumerError, InvalidHandlerError, SessionTypeError
 from pillarbox.inbox import Inbox
 from pillarbox.introspection import signature_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -235,9 +235,9 @@ class DjangoInboxConnection(InboxConnection):
         # Log the errors of on_commit callbacks instead of raising them. A TestCase adds outer atomic blocks, so
         # its depth is above 1. In that case, leave the callbacks unchanged, so that their errors fail the test.
         if depth == 1:
-            run = partial(copy_context().run, _run_on_commit_callback)  # Keep the handler's language and time zone.
+            context, description = copy_context(), handler.describe_call(events)  # Keep the handler's language.
             db.run_on_commit[callback_count:] = [
-                (savepoints, partial(run, function, handler.describe_call(events)), False)
+                (savepoints, partial(_run_on_commit_callback, function, context, description), False)
                 for savepoints, function, _ in db.run_on_commit[callback_count:]
             ]
 
@@ -263,8 +263,8 @@ def _create_caches() -> None:
             log.debug("cannot create the cache %r: %s", alias, error)
 
 
-def _run_on_commit_callback(function: Callable[[], object], handler_description: str) -> None:
+def _run_on_commit_callback(function: Callable[[], object], context: Context, handler_description: str) -> None:
     try:
-        function()
+        context.run(function)
     except (Exception, *EXIT_ERRORS):  # The event is committed, and the other callbacks must still run.
         log.exception("an on_commit function of the handler %s failed", handler_description)
