@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from pillarbox.application import Pillarbox
     from pillarbox.config.retry import RetryPolicy
     from pillarbox.consumer import Consumer, ConsumerSettings, FailedEvent, FailurePolicy, HandlerCall, Received
+    from pillarbox.consumer.handling.parsing import ForeignMessage, ParsedMessage
     from pillarbox.db.connections.engines import sqlite_engine, use_explicit_begin
     from pillarbox.db.migrations.install import install
     from pillarbox.db.migrations.metadata import include_object, tables
@@ -36,6 +37,7 @@ __version__ = "0.1.0"
 _NAMES_BY_MODULE = {
     "pillarbox.application": ["Pillarbox"],
     "pillarbox.consumer": ["Consumer", "ConsumerSettings", "FailedEvent", "FailurePolicy", "HandlerCall", "Received"],
+    "pillarbox.consumer.handling.parsing": ["ForeignMessage", "ParsedMessage"],
     "pillarbox.db.connections.engines": ["sqlite_engine", "use_explicit_begin"],
     "pillarbox.db.migrations.install": ["install"],
     "pillarbox.db.migrations.metadata": ["include_object", "tables"],
@@ -67,9 +69,11 @@ __all__ = [
     "Exchange",
     "FailedEvent",
     "FailurePolicy",
+    "ForeignMessage",
     "HandlerCall",
     "Inbox",
     "Outbox",
+    "ParsedMessage",
     "Pillarbox",
     "PillarboxError",
     "PillarboxWarning",

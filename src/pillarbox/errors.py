@@ -419,7 +419,10 @@ class TablesMissingError(DatabaseError, code="PB-006"):
 
 
 class SchemaMismatchError(DatabaseError, code="PB-007"):
-    """The tables have a schema version that this release does not support."""
+    """The tables have a schema version that this release does not support, or belong to another program.
+
+    If your application already has a table such as ``outbox_event``, set ``table_prefix``.
+    """
 
     fix = "Run `pillarbox init --database URL` with the newest release in use. It migrates the tables in place."
 

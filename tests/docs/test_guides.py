@@ -41,7 +41,7 @@ def run_python(folder: Path, *arguments: str) -> str:
     return result.stdout + result.stderr
 
 
-@pytest.mark.parametrize(("guides", "count"), [(["testing", "fault-injection"], 5), (["schema-changes"], 1)])
+@pytest.mark.parametrize(("guides", "count"), [(["testing", "fault-injection"], 6), (["schema-changes"], 1)])
 def test_the_pytest_examples_pass(guides: list[str], count: int, tmp_path: Path) -> None:
     for guide in guides:
         write_files(guide, tmp_path)

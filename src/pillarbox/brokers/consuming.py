@@ -32,6 +32,9 @@ class IncomingMessage(NamedTuple):
         resumed: True for the first message that is read from a newly assigned partition. That message may have been
             delivered before. This flag is set only for brokers that do not report redeliveries.
         origin: The message's position as text, such as ``partition/offset``, which is stored with a parked event.
+        properties: The broker's own fields, such as AMQP's properties. The consumer adds them to the headers of a
+            message that Pillarbox did not publish.
+        payload: The payload that the consumer has parsed from such a message's body. A source leaves it None.
 
     Example:
         >>> headers = {"id": "42", "eventType": "order.created"}
@@ -47,6 +50,8 @@ class IncomingMessage(NamedTuple):
     redelivered: bool
     resumed: bool = False
     origin: str = ""
+    properties: Mapping[str, str] | None = None
+    payload: bytes | None = None
 
     def __str__(self) -> str:
         event_id, event_type = read_event_id(self.headers), to_plain(self.headers).get(TYPE, "no type")

@@ -4,6 +4,7 @@ from pillarbox.brokers.registry import Broker
 from pillarbox.consumer.consumer import Consumer
 from pillarbox.consumer.handling.decoding import FailedEvent, Received
 from pillarbox.consumer.handling.middleware import HandlerCall
+from pillarbox.consumer.handling.parsing import ForeignMessage, ParsedMessage
 from pillarbox.consumer.lifecycle import RunningConsumer
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
 from pillarbox.consumer.stats import ConsumerStats
@@ -15,7 +16,9 @@ __all__ = [
     "ConsumerStats",
     "FailedEvent",
     "FailurePolicy",
+    "ForeignMessage",
     "HandlerCall",
+    "ParsedMessage",
     "Received",
     "RunningConsumer",
 ]

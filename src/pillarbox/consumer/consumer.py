@@ -14,8 +14,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers.registry import Broker, require_component
 from pillarbox.consumer.handling.decoding import Received
-from pillarbox.consumer.handling.handlers import HandlerKind, make_dead_letter_callback, make_handler
+from pillarbox.consumer.handling.handlers import HandlerKind, is_async_function, make_dead_letter_callback, make_handler
 from pillarbox.consumer.handling.middleware import Middleware
+from pillarbox.consumer.handling.parsing import ParseFunction
 from pillarbox.consumer.lifecycle import RunningConsumer, shutdown_on_signals
 from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
@@ -27,6 +28,7 @@ from pillarbox.process.health import Health
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Callable[..., object])
+F = TypeVar("F", bound=ParseFunction)
 M = TypeVar("M", bound=Middleware)
 Decoded = TypeVar("Decoded")  # the event parameter's type if the handler takes a decoded payload
 Raw = TypeVar("Raw")  # the event parameter's type if the handler takes the payload as bytes
@@ -251,6 +253,44 @@ class Consumer:
         local_names = sys._getframe(1).f_locals
         asynchronous = self._runtime.must_be_async(function)
         handlers.dead_letter_callback = make_dead_letter_callback(function, local_names, asynchronous=asynchronous)
+        return function
+
+    def message_parser(self, function: F) -> F:
+        """Register the decorated function to find the ID, type, key and payload in other producers' messages.
+
+        The function gets each message that lacks Pillarbox's headers. It needs to return only the fields that the
+        message does not have as a CloudEvent, as AMQP properties or in Debezium's format. If the function raises an
+        exception, ``FailurePolicy.on_malformed`` applies.
+
+        The consumer can call the function several times for one message, from different threads, and fetches nothing
+        meanwhile. The result must therefore depend only on the message, and the function must not do I/O.
+
+        Args:
+            function: Takes a `ForeignMessage` and returns a `ParsedMessage`. It is never ``async def``.
+
+        Returns:
+            The function, unchanged.
+
+        Raises:
+            InvalidHandlerError: The function is async, or the consumer already has a parser (PB-040).
+
+        Example:
+            @consumer.message_parser
+            def parse(message: ForeignMessage) -> ParsedMessage:
+                data = json.loads(message.body)
+                return ParsedMessage(id=data["alarmId"], type="alarm.raised", key=data["device"])
+        """
+        parser = self._runtime.handlers.parser
+        if not callable(function) or is_async_function(function):
+            raise InvalidHandlerError(
+                f"The message parser {function!r} is not a synchronous function.", fix="Define it with `def`."
+            )
+        if parser.function is not None:
+            raise InvalidHandlerError(
+                f"The consumer {self.name!r} already has a message parser.",
+                fix="Use one function, and choose the format by message.source.",
+            )
+        parser.function = function
         return function
 
     def _register(

@@ -121,6 +121,7 @@ class ConsumerLoop:
         self._name = name
         self._open_source = open_source
         self._source: Source | None = None
+        self._parser = handlers.parser
         self._workers = workers
         self._stats = runtime.stats
         self._stop = runtime.stop_flag
@@ -240,7 +241,7 @@ class ConsumerLoop:
             queue.remove_revoked(source.owns)
 
     def _poll(self, source: Source, timeout: float, limit: int) -> list[IncomingMessage]:
-        messages = source.poll(timeout, limit)
+        messages = self._parser.parse_all(source.poll(timeout, limit))
         self._polled_at = self._monotonic()
         return messages
 

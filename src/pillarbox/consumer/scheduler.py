@@ -23,6 +23,7 @@ from typing import NamedTuple
 import msgspec
 
 from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.events.foreign import is_unparsed
 from pillarbox.events.ids import derive_id_from_content, read_event_id
 from pillarbox.events.message import ORDERED, read_header
 from pillarbox.inbox.claims import ParkedEvent
@@ -132,7 +133,9 @@ class Job(msgspec.Struct, eq=False):
     def event_id(self) -> str:
         """The ID under which the message is parked."""
         incoming = self.incoming
-        return read_event_id(incoming.headers) or derive_id_from_content(incoming.headers, incoming.body)
+        # In an unparsed message, the header `id` may be something that several events share.
+        event_id = "" if is_unparsed(incoming.headers) else read_event_id(incoming.headers)
+        return event_id or derive_id_from_content(incoming.headers, incoming.body, incoming.key)
 
 
 class Scheduler:

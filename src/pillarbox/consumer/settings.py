@@ -121,7 +121,7 @@ class FailurePolicy:
             for a failed event, even after it has become a dead letter. With ``"skip"``, they do not wait.
         on_error: Maps exception classes to ``"retry"``, ``"dead_letter"`` (without a retry) or ``"drop"``
             (acknowledge and log). The most specific class wins. By default, exceptions are retried.
-        on_malformed: The action for a message that is not a Pillarbox event: it has no ID or type, an unexpected
+        on_malformed: The action for a message that cannot be parsed: it has no ID or type, an unexpected
             content type, or invalid JSON. Such a dead letter is created immediately, and holds no key.
         on_unknown_type: The action for an event whose type has no handler. Use ``"skip"`` if the consumer
             needs only some of the event types in its topics or queues.

@@ -21,6 +21,8 @@ CloudEvents IDs are only unique per source, so consumers normally derive the eve
 An outbox's IDs are globally unique, so consumers use ``ce_id`` unchanged if this header equals ``ce_source``. The two
 differ if another producer has copied the headers and set its own source.
 """
+PREFIXES: Final = ("ce_", "ce-", "cloudevents_", "cloudevents:")
+"""The prefixes of attributes in lowercase: for Kafka, for RabbitMQ and NATS, and two for AMQP 1.0."""
 _SUBJECT: Final = "ce_subject"
 
 NAMES: Final[Mapping[str, str]] = MappingProxyType(

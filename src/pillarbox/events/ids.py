@@ -17,14 +17,17 @@ from hashlib import sha256
 from typing import Final
 from uuid import UUID
 
-from pillarbox.events.cloudevents import NAMES, OUTBOX_SOURCE, SOURCE, is_cloudevent
+from pillarbox.events.cloudevents import NAMES, OUTBOX_SOURCE, PREFIXES, SOURCE, is_cloudevent
 
 MAX_EVENT_ID: Final = 100
 """The width of the inbox's ID column, in characters."""
 
+UNPARSED_AT: Final = "pillarboxUnparsedAt"
+"""On a message that the consumer could not parse: the Unix time of its arrival in nanoseconds, to order a replay."""
+
 _COUNTER_BITS: Final = 74  # The UUID fields rand_a (12 bits) and rand_b (62 bits) hold a counter with a random start.
 _ID: Final = "id"
-_IDENTITY_HEADERS: Final = frozenset({_ID, NAMES[_ID], SOURCE})
+_IDENTITY_HEADERS: Final = frozenset({_ID, *(prefix + name for prefix in PREFIXES for name in (_ID, "source"))})
 _UNSAFE_CHARACTER: Final = re.compile(r"[^A-Za-z0-9.:/_-]")
 
 
@@ -67,7 +70,7 @@ def decode_header(name: str, value: bytes) -> str:
     Invalid bytes in a header that identifies the event become lone surrogates, so that different IDs stay different.
     In other headers they become U+FFFD, which handlers can store and log.
     """
-    return value.decode("utf-8", "surrogateescape" if name in _IDENTITY_HEADERS else "replace")
+    return value.decode("utf-8", "surrogateescape" if name.lower() in _IDENTITY_HEADERS else "replace")
 
 
 def escape_invalid_bytes(text: str) -> str:
@@ -100,9 +103,10 @@ def storable_id(event_id: str) -> str:
     return _derive_id(event_id)
 
 
-def derive_id_from_content(headers: Mapping[str, str], body: bytes) -> str:
+def derive_id_from_content(headers: Mapping[str, str], body: bytes, key: str | None) -> str:
     """Return an ID for a message that has none, so that a redelivery gets the same one."""
-    return f"no-id~{sha256(json.dumps(sorted(headers.items())).encode() + body).hexdigest()[:40]}"
+    sent_headers = sorted(header for header in headers.items() if header[0] != UNPARSED_AT)
+    return f"no-id~{sha256(json.dumps([sent_headers, key]).encode() + body).hexdigest()[:40]}"
 
 
 def _derive_id(event_id: str, source: str | None = None) -> str:

@@ -28,6 +28,8 @@ from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.raw_sql import chunked, chunked_by_weight, decode_json, encode_json, execute, placeholders
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_text
 from pillarbox.events.cloudevents import to_plain
+from pillarbox.events.foreign import is_unparsed
+from pillarbox.events.ids import UNPARSED_AT
 from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, ORDERED, TYPE, read_header
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_records
@@ -539,6 +541,7 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
     if action == "replay":
         by_id = {row.event_id: row for row in rows if row.cause == "no-handler" and row.key_hash >= UNORDERED}
         _return_to_keys(connection, consumer, [by_id[event_id] for event_id in event_ids if event_id in by_id])
+        _queue_unparsed(connection, consumer, rows)
     if ids and action in ("discard", "erase"):
         insert_records(connection, consumer, ids)
         delete_events(connection, consumer, ids)
@@ -567,6 +570,16 @@ def _return_to_keys(connection: Connection, consumer: str, rows: Sequence[Any]) 
         position = positions[key_hash] = positions.get(key_hash, 0) + 1
         sql = f"UPDATE inbox_parked SET key_hash = {key_hash:d}, key_position = {position:d} WHERE {_ONE_EVENT}"
         execute(connection, sql, row.event_id, consumer)
+
+
+def _queue_unparsed(connection: Connection, consumer: str, rows: Sequence[Any]) -> None:
+    """Move each source's unparsed messages to one hold, in the order of their arrival. Their keys are not known yet."""
+    for row in rows:
+        if is_unparsed(headers := decode_json(row.headers)):
+            key_hash = hash_event_id(f"\0unparsed {row.source}")
+            _insert_holds(connection, consumer, {key_hash: (row.source, Schedule())})
+            values = f"state = 'HELD', key_hash = {key_hash:d}, key_position = {int(headers[UNPARSED_AT]):d}"
+            execute(connection, f"UPDATE inbox_parked SET {values} WHERE {_ONE_EVENT}", row.event_id, consumer)
 
 
 def _lock_events(

@@ -8,7 +8,8 @@ import pytest
 
 from pillarbox import Received, event_type, upcaster
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.handling.handlers import HandlerRegistry, MalformedMessageError, decode_message, make_handler
+from pillarbox.consumer.handling.decoding import MalformedMessageError
+from pillarbox.consumer.handling.handlers import HandlerRegistry, decode_message, make_handler
 from pillarbox.errors import DeserializationError
 from pillarbox.events import message as wire
 

@@ -29,6 +29,7 @@ from pillarbox.brokers.kafka.plain_records import add_missing_headers
 from pillarbox.brokers.kafka.reader import text_headers, text_key
 from pillarbox.brokers.kafka.topics import TopicIdMonitor
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError, InvalidUrlError
+from pillarbox.events.foreign import BROKER_TIMESTAMP
 from pillarbox.events.message import OCCURRED_AT
 from pillarbox.text.logs import get_logger
 
@@ -332,11 +333,13 @@ class KafkaSource:
             return None
         self._logged_codes.clear()
         headers, body = text_headers(message), message.value() or b""
+        properties = None
         if OCCURRED_AT not in headers:
+            properties = {BROKER_TIMESTAMP: str(message.timestamp()[1])}
             add_missing_headers(headers, message)
         resumed, origin = offset == position.partition.first_offset, f"{partition}/{offset}"
         # Positional arguments are twice as fast. Kafka does not report redeliveries.
-        return IncomingMessage(topic, headers, body, text_key(message), position, False, resumed, origin)
+        return IncomingMessage(topic, headers, body, text_key(message), position, False, resumed, origin, properties)
 
     # Client callbacks
 

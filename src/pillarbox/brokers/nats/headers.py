@@ -14,7 +14,8 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from pillarbox.brokers.nats.url import NatsUrl
-from pillarbox.events.ids import decode_header
+from pillarbox.events.foreign import BROKER_TIMESTAMP
+from pillarbox.events.ids import decode_header, escape_invalid_bytes
 from pillarbox.events.message import KEY, Message, to_headers
 
 ESCAPED: Final = "pillarbox-escaped"
@@ -97,6 +98,14 @@ def _escaped_value(value: str) -> str:
 
 MSG_ID: Final = "Nats-Msg-Id"
 EXPECTED_STREAM: Final = "Nats-Expected-Stream"
+
+
+def text_properties(headers: Mapping[str, str] | None, stored_at: float) -> dict[str, str]:
+    """Return the server's fields that a consumer may need to identify another producer's message."""
+    properties = {BROKER_TIMESTAMP: str(int(stored_at * 1_000))}
+    if headers and MSG_ID in headers:
+        properties[MSG_ID] = escape_invalid_bytes(headers[MSG_ID])
+    return properties
 
 
 def publish_headers(message: Message, subject: str, url: NatsUrl) -> dict[str, str]:

@@ -29,12 +29,13 @@ from pillarbox.brokers.nats.durables import (
     parse_reply_subject,
 )
 from pillarbox.brokers.nats.errors import CLIENT_ERRORS, describe_error
-from pillarbox.brokers.nats.headers import unescape_headers
+from pillarbox.brokers.nats.headers import text_properties, unescape_headers
 from pillarbox.brokers.nats.url import (
     parse_nats_url,
     subject_syntax_error,
 )
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, PillarboxError
+from pillarbox.events.foreign import is_native
 from pillarbox.events.message import KEY
 from pillarbox.text.logs import get_logger
 
@@ -234,6 +235,8 @@ class NatsSource(ThreadedSource):
         incoming = IncomingMessage(
             durable.source, headers, message.data, headers.get(KEY), delivery, redelivered, origin=origin
         )
+        if not is_native(headers):
+            incoming = incoming._replace(properties=text_properties(message.headers, stored_at))
         self._unacked.add(delivery, durable.ack_wait, len(message.data))
         self.deliver(incoming)
 

@@ -20,11 +20,13 @@ from typing import Any, Final, NamedTuple
 from pika import BasicProperties, data
 from pika.exceptions import ShortStringTooLong
 
+from pillarbox.events.foreign import AMQP_MESSAGE_ID, AMQP_TYPE, BROKER_TIMESTAMP, MEDIA_TYPE
 from pillarbox.events.ids import decode_header
 from pillarbox.events.message import (
     AGGREGATE_TYPE,
     CONTENT_TYPE,
     CORRELATION_ID,
+    ID,
     KEY,
     PROPERTIES,
     TYPE,
@@ -333,6 +335,22 @@ def text_headers(headers: Mapping[str, Any] | None) -> dict[str, str]:
         elif (value := raw_value.decode() if isinstance(raw_value, EncodedValue) else raw_value) is not None:
             texts[_to_text(name)] = _to_text(value, name)
     return texts
+
+
+def text_properties(method: Any, properties: BasicProperties) -> dict[str, str]:
+    """Return a delivery's routing and standard properties as headers. Omit those without a value."""
+    values = {
+        AMQP_MESSAGE_ID: properties.message_id and _to_text(properties.message_id, ID),
+        AMQP_TYPE: properties.type,
+        BROKER_TIMESTAMP: properties.timestamp,
+        MEDIA_TYPE: properties.content_type,
+        CORRELATION_ID: properties.correlation_id,
+        "amqp_content_encoding": properties.content_encoding,
+        "amqp_app_id": properties.app_id,
+        "amqp_exchange": method.exchange,
+        "amqp_routing_key": method.routing_key,
+    }
+    return {name: _to_text(value) for name, value in values.items() if value}
 
 
 def _to_text(value: object, name: str = "") -> str:

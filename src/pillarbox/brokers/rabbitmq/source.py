@@ -13,7 +13,7 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.loop_thread import ThreadedSource
 from pillarbox.brokers.rabbitmq.connection import Channel, Connection, connect, make_resolver
-from pillarbox.brokers.rabbitmq.encoding import text_headers
+from pillarbox.brokers.rabbitmq.encoding import text_headers, text_properties
 from pillarbox.brokers.rabbitmq.errors import ACCESS_REFUSED, NOT_FOUND, describe_error, translate_connect_error
 from pillarbox.brokers.rabbitmq.inspection import refuse_delivery_limits
 from pillarbox.brokers.rabbitmq.private_pika import consume_nowait, pause_reading_while_full, read_in_larger_chunks
@@ -25,6 +25,7 @@ from pillarbox.errors import (
     PillarboxError,
     SourceMissingError,
 )
+from pillarbox.events.foreign import is_native
 from pillarbox.events.message import KEY
 from pillarbox.process.memory_limit import cap_to_memory_limit
 
@@ -209,6 +210,8 @@ class RabbitSource(ThreadedSource):
         incoming = IncomingMessage(
             queue, headers, body, headers.get(KEY), delivery, bool(method.redelivered), origin=origin
         )
+        if not is_native(headers):
+            incoming = incoming._replace(properties=text_properties(method, properties))
         self.deliver(incoming)
 
     def _on_cancel(self, _frame: object) -> None:

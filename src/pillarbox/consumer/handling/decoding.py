@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Generic, TypeVar
+from uuid import uuid4
 
 import msgspec
 
 from pillarbox.errors import DeserializationError, SerializationError
-from pillarbox.events.codec import decode, decode_plain, encode, is_json
+from pillarbox.events.codec import JSON, decode, decode_plain, encode, is_json
 from pillarbox.events.message import Message
-from pillarbox.events.types import find_codec
+from pillarbox.events.types import EventType, find_codec, find_declared_type
 from pillarbox.events.upcasting import needs_upcast, upcast
 from pillarbox.schemas.payloads import decode_with_codec
 from pillarbox.schemas.registry import SchemaRegistry
 
 T = TypeVar("T")
+
+
+class MalformedMessageError(DeserializationError):
+    """The message is not an event: it has no ID or type, an unexpected content type, or invalid JSON."""
 
 
 class Received(msgspec.Struct, Generic[T], frozen=True):
@@ -27,7 +32,11 @@ class Received(msgspec.Struct, Generic[T], frozen=True):
     for the raw body. With plain ``Received``, the payload has the class that the handler was registered for, or is
     plain JSON data if the handler was registered by name.
 
+    To call a handler in a unit test, pass ``Received(payload)``. It gets a new ID, the current time, and the type and
+    version of the payload's class. Set other attributes with keyword arguments.
+
     Attributes:
+        payload: The decoded body.
         id: The event's ID, which does not change on redelivery. Use it as an idempotency key for other services.
         type: The name of the event type.
         version: The schema version that the producer used.
@@ -35,7 +44,6 @@ class Received(msgspec.Struct, Generic[T], frozen=True):
         key: The ordering key, if there is one.
         occurred_at: When the event happened, according to the producer.
         headers: The custom headers that the producer added.
-        payload: The decoded body.
         content_type: The media type of the body.
         source: The topic or queue that delivered the event.
         redelivered: Whether the broker flagged this message as a redelivery. This is only a hint.
@@ -46,21 +54,29 @@ class Received(msgspec.Struct, Generic[T], frozen=True):
         >>> consumer = Consumer("audit", database="sqlite://", broker="kafka://kafka", sources=["orders"])
         >>> @consumer.on("order.created")
         ... def log_order(event: Received) -> None:
-        ...     print(event.id, event.occurred_at, event.payload["total"])
+        ...     print(event.key, event.payload["total"])
+        >>> log_order(Received({"total": "19.90"}, key="order-7"))
+        order-7 19.90
     """
 
-    id: str
-    type: str
-    version: int
-    aggregate: tuple[str, str] | None
-    key: str | None
-    occurred_at: datetime
-    headers: Mapping[str, str]
     payload: T
-    content_type: str
-    source: str
-    redelivered: bool
+    id: str = msgspec.field(default_factory=lambda: str(uuid4()))
+    type: str = ""
+    version: int = 0
+    aggregate: tuple[str, str] | None = None
+    key: str | None = None
+    occurred_at: datetime = msgspec.field(default_factory=lambda: datetime.now(UTC))
+    headers: Mapping[str, str] = {}
+    content_type: str = JSON
+    source: str = ""
+    redelivered: bool = False
     attempt: int = 1
+
+    def __post_init__(self) -> None:
+        if not (self.type and self.version):
+            declared = find_declared_type(type(self.payload)) or EventType("")
+            msgspec.structs.force_setattr(self, "type", self.type or declared.name)
+            msgspec.structs.force_setattr(self, "version", self.version or declared.version)
 
 
 class FailedEvent(msgspec.Struct, frozen=True):

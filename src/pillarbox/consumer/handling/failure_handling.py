@@ -13,9 +13,7 @@ from typing import Final
 from pillarbox.config import retry
 from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error
 from pillarbox.consumer.error_text import format_reason, format_traceback
-from pillarbox.consumer.handling.handlers import (
-    MalformedMessageError,
-)
+from pillarbox.consumer.handling.decoding import MalformedMessageError
 from pillarbox.consumer.handling.inbox_transaction import (
     DatabaseFailure,
     FailureCause,

@@ -19,9 +19,10 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.handling.decoding import FailedEvent, Received, make_received
+from pillarbox.consumer.handling.decoding import FailedEvent, MalformedMessageError, Received, make_received
 from pillarbox.consumer.handling.event_isolation import EXIT_ERRORS, await_without_exit, to_handler_error
 from pillarbox.consumer.handling.middleware import HandlerCall, Middleware, run_async_in_middleware, run_in_middleware
+from pillarbox.consumer.handling.parsing import MessageParser
 from pillarbox.consumer.handling.succeeded_handlers import identify_handlers
 from pillarbox.consumer.scheduler import Mode
 from pillarbox.consumer.settings import FailurePolicy, MessageAction
@@ -162,6 +163,7 @@ class HandlerRegistry:
 
     def __init__(self) -> None:
         self.middleware: list[Middleware] = []
+        self.parser = MessageParser()
         self.all_atomic = True
         self._modes: dict[str, Mode] = {}
         self.dead_letter_callback: Handler | None = None
@@ -230,6 +232,7 @@ class HandlerRegistry:
         """Create the registry's client. Raise InvalidConsumerError (PB-041) if a handler needs one but has no URL."""
         if url:
             self.schemas = self.schemas or SchemaRegistry(url)
+            self.parser.has_schema_registry = True
             return
         for declared, cls in self._payload_classes.items():
             if isinstance(codec := find_codec(cls), AvroCodec) and codec.registry:
@@ -300,10 +303,6 @@ def _full_name(cls: type) -> str:
 # Matching a message to its handlers
 
 
-class MalformedMessageError(DeserializationError):
-    """The message is not an event: it has no ID or type, an unexpected content type, or invalid JSON."""
-
-
 class UnknownTaskError(UnknownEventTypeError):
     """This process does not have the task ``name``. The consumer treats it like an unknown event type."""
 
@@ -354,6 +353,7 @@ def decode_message(incoming: IncomingMessage, registry: HandlerRegistry, attempt
         SchemaRegistryUnavailableError: The message must wait for the schema registry (PB-190).
         SchemaRejectedError: The schema registry does not know the message's schema ID (PB-191).
     """
+    incoming = registry.parser.prepare(incoming)
     headers = incoming.headers if TYPE in incoming.headers else registry.add_type_headers(incoming)
     try:
         message = from_wire(headers, incoming.body, source=incoming.source, key=incoming.key)

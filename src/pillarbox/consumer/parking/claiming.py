@@ -17,6 +17,7 @@ from pillarbox.consumer.database_outage import DatabaseOutage, describe_database
 from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.parking.poison_detection import CRASHES_BEFORE_ISOLATION, required_uptime
+from pillarbox.consumer.parking.unparsed import park_parsed_messages
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
 from pillarbox.consumer.work_queue import POLL_SECONDS, WorkQueue
 from pillarbox.db.errors import ErrorKind, classify_error
@@ -144,8 +145,9 @@ class HoldClaimer:
         missed = set(hashes).difference(hold.key_hash for hold in holds)
         self._skipped_until |= dict.fromkeys(missed & self._missed, started_at + POLL_SECONDS)
         self._missed = missed
-        self._queue.add_retries(holds, started_at)
-        self._queue.claim_after(min(next_due, POLL_SECONDS))
+        runnable = park_parsed_messages(holds, self._handlers.parser, self._claimant, inbox)
+        self._queue.add_retries(runnable, started_at)
+        self._queue.claim_after(min(next_due, POLL_SECONDS) if len(runnable) == len(holds) else 0.0)
 
     def _find_due(self, connection: Connection, limit: int, excluded: Collection[int]) -> tuple[list[int], float]:
         """Return up to ``limit`` holds to claim, and the seconds until another one is due."""

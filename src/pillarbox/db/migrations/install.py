@@ -59,6 +59,14 @@ MIGRATION_TIMEOUTS: Final = Timeouts(statement=3_600)
 
 _PRERELEASE_REVISION: Final = re.compile(r"000\d")
 _RELEASED_REVISION: Final = re.compile(r"[1-9][0-9]*")
+_USE_TABLE_PREFIX: Final = (
+    'Give Pillarbox\'s tables a prefix: pass table_prefix="pb_" in your code and --table-prefix pb_ to the commands.'
+    " With Django, rename the existing table instead."
+)
+_RENAME_INBOX_TABLE: Final = (
+    "Rename that table, because table_prefix does not apply to the inbox. If this service has no consumers,"
+    " run `pillarbox init --part outbox` instead."
+)
 _REPLACE_OLD_INBOX: Final = (
     "Drain it first: with the checkout that created it, resolve the effects that `pillarbox effects list` shows, then "
     "stop the consumers. Save the rows of the inbox tables, drop the tables, run `pillarbox init` and restore the "
@@ -265,7 +273,7 @@ def _check_no_name_collision(connection: Connection, part: Part) -> None:
         if missing:
             raise SchemaMismatchError(
                 f"A table named {name} already exists and is not Pillarbox's: it has no {', '.join(missing)}.",
-                fix="Rename that table, or give Pillarbox its own database.",
+                fix=_USE_TABLE_PREFIX if part == "outbox" else _RENAME_INBOX_TABLE,
             )
 
 

@@ -139,7 +139,7 @@ def test_an_unrelated_table_with_the_same_name_is_refused_before_anything_is_cre
     """Debezium's outbox router uses a table like this one."""
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE outbox_event (id INTEGER PRIMARY KEY, payload VARCHAR(100))"))
-    with pytest.raises(SchemaMismatchError, match=r"PB-007.*outbox_event already.*event_id"):
+    with pytest.raises(SchemaMismatchError, match=r"PB-007.*outbox_event already.*event_id.*table_prefix"):
         install(engine)
     assert inspect(engine).get_table_names() == ["outbox_event"]
 

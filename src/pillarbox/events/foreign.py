@@ -1,0 +1,151 @@
+"""Read the standard formats of producers other than Pillarbox: CloudEvents, AMQP properties and Debezium's outbox."""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Final
+
+import msgspec
+
+from pillarbox.events import cloudevents
+from pillarbox.events.codec import JSON, format_utc, is_json
+from pillarbox.events.ids import UNPARSED_AT, escape_invalid_bytes, read_event_id
+from pillarbox.events.message import CONTENT_TYPE, ID, KEY, OCCURRED_AT, ORIGINAL_ID, TYPE, VERSION
+
+# The headers for a broker's own fields. Sources pass them in `IncomingMessage.properties`.
+BROKER_TIMESTAMP: Final = "broker_timestamp"
+AMQP_MESSAGE_ID: Final = "amqp_message_id"
+AMQP_TYPE: Final = "amqp_type"
+MEDIA_TYPE: Final = cloudevents.NAMES[CONTENT_TYPE]
+
+_BINARY: Final = "application/octet-stream"
+_MAX_UNIX_SECONDS: Final = 2**35  # A larger timestamp is in milliseconds.
+
+
+def is_native(headers: Mapping[str, str]) -> bool:
+    """Return whether a message has Pillarbox's headers, or is a CloudEvent that a relay has published."""
+    if OCCURRED_AT in headers and ID in headers and TYPE in headers:
+        return True
+    source = headers.get(cloudevents.OUTBOX_SOURCE)
+    return source is not None and source == headers.get(cloudevents.SOURCE)
+
+
+def is_unparsed(headers: Mapping[str, str]) -> bool:
+    """Return whether the consumer has set `UNPARSED_AT`. On a native message, only the producer can have set it."""
+    return UNPARSED_AT in headers and not is_native(headers)
+
+
+def read_standard_formats(
+    headers: Mapping[str, str], body: bytes, key: str | None
+) -> tuple[dict[str, str], bytes, str | None]:
+    """Return a message's headers under Pillarbox's names, its payload and its key. The ID and type may be missing.
+
+    Raises:
+        ValueError: A structured CloudEvent is invalid.
+    """
+    fields = {_normalize_name(name): value for name, value in headers.items() if name not in (KEY, UNPARSED_AT)}
+    message_id, amqp_type = fields.pop(AMQP_MESSAGE_ID, None), fields.pop(AMQP_TYPE, None)
+    if cloudevents.SPEC_VERSION not in fields:
+        if ID in fields:  # the only header that Debezium sends by default
+            body, key = _unwrap_connect_value(body), key and _unwrap_connect_key(key)
+        fields, body = _unwrap_structured_cloudevent(fields, body)
+
+    # Spring adds a new `id` header or message ID to each copy that it sends, so the event's own attributes come first.
+    attributes = {name: value for name, value in fields.items() if name != ID}
+    if cloudevents.is_cloudevent(attributes):
+        fields = cloudevents.to_plain(attributes)
+        fields |= {ID: read_event_id(attributes), ORIGINAL_ID: escape_invalid_bytes(fields[ID])}
+        key = fields.get("ce_partitionkey") if key is None else key
+        if not body and is_json(fields.get(CONTENT_TYPE, JSON)):
+            body = b"{}"  # The data is optional.
+    elif message_id and not (ID in fields and TYPE in fields):
+        fields[ID] = message_id
+    if amqp_type:
+        fields.setdefault(TYPE, amqp_type)
+
+    fields.setdefault(CONTENT_TYPE, fields.pop(MEDIA_TYPE, JSON))
+    fields[OCCURRED_AT] = format_utc(_choose_time(fields.get(OCCURRED_AT), fields.pop(BROKER_TIMESTAMP, None)))
+    if not fields.get(VERSION, "1").isdecimal():  # Another producer's version can be any text, such as "2.1".
+        fields["originalSchemaVersion"] = fields.pop(VERSION)
+    return fields, body, key
+
+
+def detect_json(content_type: str, body: bytes) -> str:
+    """Return the content type of a payload. Spring labels any string as plain text and any bytes as binary data."""
+    is_generic = content_type.partition(";")[0] in ("", "text/plain", _BINARY)
+    return JSON if is_generic and _is_json_document(body) else content_type
+
+
+def _normalize_name(name: str) -> str:
+    """Give a CloudEvents attribute the name that it has on Kafka."""
+    lowercase = name.lower()
+    for prefix in cloudevents.PREFIXES:
+        if lowercase.startswith(prefix):
+            attribute = lowercase.removeprefix(prefix)
+            return MEDIA_TYPE if attribute == "datacontenttype" else f"ce_{attribute}"
+    return MEDIA_TYPE if lowercase == MEDIA_TYPE else name
+
+
+def _unwrap_structured_cloudevent(headers: dict[str, str], body: bytes) -> tuple[dict[str, str], bytes]:
+    """Convert a structured CloudEvent to binary mode. Only the body identifies one, as many have no content type."""
+    members = _read_json(body, dict[str, msgspec.Raw]) if b'"specversion"' in body else None
+    if not members or not members.keys() >= {"specversion", "source"}:
+        return headers, body
+    members = {name: bytes(value) for name, value in members.items() if bytes(value) != b"null"}
+    data, data_base64 = members.pop("data", b""), members.pop("data_base64", None)
+    attributes = {_normalize_name(f"ce_{name}"): _unquote(value).decode() for name, value in members.items()}
+    content_type = attributes.setdefault(MEDIA_TYPE, _BINARY if data_base64 else JSON)
+    if data_base64:
+        return headers | attributes, b64decode(_unquote(data_base64), validate=True)
+    return headers | attributes, data if is_json(content_type) else _unquote(data)
+
+
+def _unwrap_connect_value(value: bytes) -> bytes:
+    """Undo Kafka Connect's JsonConverter, which adds a schema, and writes a JSON column as one string."""
+    value = _remove_connect_schema(value)
+    return text if value.startswith(b'"') and _is_json_document(text := _unquote(value)) else value
+
+
+def _unwrap_connect_key(key: str) -> str | None:
+    if not key.startswith(("{", '"')):
+        return key
+    value = _remove_connect_schema(key.encode())
+    return None if value == b"null" else _unquote(value).decode()
+
+
+def _remove_connect_schema(value: bytes) -> bytes:
+    members = _read_json(value, dict[str, msgspec.Raw]) if value.startswith(b'{"schema":{') else None
+    return bytes(members["payload"]) if members and members.keys() == {"schema", "payload"} else value
+
+
+def _unquote(value: bytes) -> bytes:
+    """Return the content of a JSON string. Return any other value unchanged."""
+    text: str | None = _read_json(value, str)
+    return value if text is None else text.encode()
+
+
+def _is_json_document(body: bytes) -> bool:
+    return body.lstrip().startswith((b"{", b"[")) and _read_json(body, msgspec.Raw) is not None
+
+
+def _read_json(body: bytes, into: Any) -> Any:
+    """Return None unless the body is JSON of this type. ``msgspec.Raw`` keeps every digit of the numbers in a value."""
+    try:
+        return msgspec.json.decode(body, type=into)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None
+
+
+def _choose_time(*candidates: str | None) -> datetime:
+    """Return the first valid Unix time or RFC 3339 time, or else the current time."""
+    for text in filter(None, candidates):
+        with suppress(ValueError, OverflowError, OSError):
+            if text.isdecimal():
+                return datetime.fromtimestamp(int(text) / (1 if int(text) < _MAX_UNIX_SECONDS else 1_000), UTC)
+            # The RabbitMQ source formats a header of the type timestamp as a JSON string.
+            if (time := datetime.fromisoformat(text.strip('"'))).tzinfo:
+                return time.astimezone(UTC)
+    return datetime.now(UTC)
