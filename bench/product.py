@@ -22,7 +22,7 @@ from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.models import WebhookConfig
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.process.memory_limit import reduced_garbage_collection
+from pillarbox.process.memory_limit import tuned_memory_management
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.wakeup.watcher import CommitWatcher
 
@@ -34,7 +34,7 @@ def run(job: Job, watch: Stopwatch) -> None:
     settings = RelaySettings(batch=job.batch)
     publisher = watched(open_publisher(job.broker, settings.broker_timeout), measure=partial(watch.measure, "publish"))
     relay = make_relay(job.database, publisher, settings, watch=watch)
-    with reduced_garbage_collection():  # The same setting as in `pillarbox relay`.
+    with tuned_memory_management():  # The same setting as in `pillarbox relay`.
         relay.run(until_empty=True)
     if relay.stats.sent != relay.stats.claimed and not relay.stats.held:  # A held event is claimed again.
         raise RuntimeError(f"not every event was sent: {relay.stats.as_dict()}")

@@ -11,7 +11,7 @@ from __future__ import annotations
 import argparse
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
 from statistics import median
@@ -33,7 +33,6 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.codec import JSON
 from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.message import Message
-from pillarbox.process.memory_limit import reduced_garbage_collection
 from tests import servers
 from tests.nats_server import Streams
 
@@ -56,16 +55,13 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--events", type=int, default=20_000, help="events per round; more than two batches")
     parser.add_argument("--batch", type=int, default=500, help="events per transaction")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument(
-        "--default-gc", action="store_true", help="do not tune the garbage collector as `pillarbox consume` does"
-    )
     parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
     """Measure both sides on each broker."""
     versions = {name: find_server(name).version for name in (options.database, *options.brokers)}
-    with fresh_database(options.database) as url, nullcontext() if options.default_gc else reduced_garbage_collection():
+    with fresh_database(options.database) as url:
         engine = consumer_engine(url)
         try:
             install(engine, ["inbox"])
@@ -73,7 +69,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             brokers = {broker: compare(broker, engine, options) for broker in options.brokers}
         finally:
             engine.dispose()
-    task = {name: getattr(options, name) for name in ("database", "events", "batch", "rounds", "default_gc")}
+    task = {name: getattr(options, name) for name in ("database", "events", "batch", "rounds")}
     return {"bench": "consume", **task, "brokers": brokers, "versions": versions, "machine": machine.facts()}
 
 

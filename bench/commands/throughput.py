@@ -29,7 +29,6 @@ from bench.raw.consumer import Subscription
 from bench.servers import DATABASES, find_server, fresh_database, log_progress, wait_for_arrival
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.process.memory_limit import reduced_garbage_collection
 from pillarbox.relay import RelaySettings
 
 PAYLOAD_BYTES = 300
@@ -97,8 +96,7 @@ def run_round(raw: ModuleType, side: Side, options: argparse.Namespace) -> dict[
                     subscription = Subscription(
                         consume.NAME, broker.url, source, engine, consume.insert_rows, events, options.batch
                     )
-                    with reduced_garbage_collection():  # The same setting as in `pillarbox consume`.
-                        result = consume.measure(raw.consume if side == "raw" else consume.consume, subscription)
+                    result = consume.measure(raw.consume if side == "raw" else consume.consume, subscription)
                     rates["consumer"] = Rate(result.events_per_second, result.cpu_microseconds_per_event)
                 return rates
         finally:

@@ -20,13 +20,13 @@ def main(config: ChildConfig) -> None:
         import uvloop
 
         run = uvloop.run
-    # `pillarbox relay` runs the garbage collector less often, so every process in the comparison does.
-    gc.freeze()
-    gc.set_threshold(50_000)
     if "worker" in config:
         reply("started")
         library.run_worker(Worker(*config["worker"]))
     elif "settings" in config:
+        # `pillarbox relay` runs the garbage collector less often, so every relay in the comparison does.
+        gc.freeze()
+        gc.set_threshold(50_000)
         reply("started")
         run(library.relay(config["database"], config["broker"], config["queue"], config["settings"]))
     else:

@@ -23,7 +23,7 @@ from bench.raw.loop import Position, RawBroker, Row, drain, poll_until_stopped
 from pillarbox.brokers.publishing import Confirmed, Outcome
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.process.memory_limit import reduced_garbage_collection
+from pillarbox.process.memory_limit import tuned_memory_management
 from pillarbox.relay import RelaySettings
 
 ConfirmationTimes = list[tuple[str, int]]
@@ -42,7 +42,7 @@ def main(config: ChildConfig) -> None:
         relay_engine(config["database"])
         reply("waiting")
         next(parent_requests())
-    with reduced_garbage_collection():
+    with tuned_memory_management():
         (run_raw_loop if config.get("side") == "raw" else run_product)(config)
 
 

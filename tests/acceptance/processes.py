@@ -135,7 +135,8 @@ class Inline:
     capsys: pytest.CaptureFixture[str]
 
     def run(self, *arguments: str, env: dict[str, str] | None = None) -> Finished:
-        with self.monkeypatch.context() as patch, logging_kept():
+        with self.monkeypatch.context() as patch:
+            patch.setattr(logging.root, "handlers", [])  # A real process does not have pytest's handlers.
             patch.chdir(self.folder)
             patch.setattr(sys, "argv", ["pillarbox", *arguments])
             patch.setattr(sys, "stdin", io.StringIO())
@@ -145,19 +146,6 @@ class Inline:
                 main()
             out, err = self.capsys.readouterr()
             return Finished(int(exit_info.value.code or 0), out, err)
-
-
-@contextmanager
-def logging_kept() -> Iterator[None]:
-    """Restore the logging configuration afterwards, because the command line changes it."""
-    root, package_logger = logging.getLogger(), logging.getLogger("pillarbox")
-    before = root.handlers[:], root.level, package_logger.level
-    try:
-        yield
-    finally:
-        root.handlers[:] = before[0]
-        root.setLevel(before[1])
-        package_logger.setLevel(before[2])
 
 
 def environment(overrides: dict[str, str] | None) -> dict[str, str]:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
-import gc
-import os
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -28,6 +25,7 @@ def main(
         name: The program name to show in help texts and in suggested commands.
     """
     from pillarbox.cli.exit_codes import ExitCode, report_error
+    from pillarbox.cli.logs import restore_logging
     from pillarbox.cli.output import discard_stdout, is_disk_full_on_stdout, prepare_streams
     from pillarbox.errors import PillarboxError
     from pillarbox.text.wording import OPTIONS, PROGRAM
@@ -35,18 +33,13 @@ def main(
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()
     program, options = PROGRAM.set(name or "pillarbox"), OPTIONS.set(())
-    if sys.argv[1:2] == ["status"]:
-        # Health probes run `status` often. Garbage collection during imports would take a quarter of its run time.
-        gc.set_threshold(300_000)
-        atexit.register(gc.freeze)
-        # Pydantic's search for plugins is slow too, because it reads the metadata of every installed package.
-        os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")
     try:
         from pillarbox.cli.app import make_app
 
         try:
             command_name = next(iter(arguments), None)
-            make_app(command_name)(arguments, prog_name=name, obj=application)
+            with restore_logging():
+                make_app(command_name)(arguments, prog_name=name, obj=application)
         finally:
             sys.stdout.flush()  # Flush here, where a write error can still be reported.
     except BrokenPipeError:  # The reader closed the pipe, as `| head` does.

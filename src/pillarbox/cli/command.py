@@ -129,7 +129,7 @@ class CommandContext:
             flags["database"] = self.named_engine
         application_settings = self.application.settings if self.application else None
         loaded = load(flags, os.environ, file=self.values["config"], application=application_settings)
-        configure_logging(loaded.config.log, keep_handlers=self.application is not None)
+        configure_logging(loaded.config.log)
         for warning in loaded.warnings:
             warn_once(warning)
         return loaded

@@ -2,36 +2,77 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import logging
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Final
+from typing import TYPE_CHECKING, Final, TextIO
 
-from pillarbox.config.models import LogConfig
-from pillarbox.text.logs import sanitize
+from pillarbox.text.logs import COMMAND_HANDLER_NAME, sanitize
 from pillarbox.text.masking import mask_text, printable_json
+
+if TYPE_CHECKING:
+    from pillarbox.config.models import LogConfig
 
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
+_package_log: Final = logging.getLogger("pillarbox")
 
-def configure_logging(settings: LogConfig, *, keep_handlers: bool = False) -> None:
-    """Log to stderr. Pillarbox's loggers use the configured level, and all other loggers use WARNING.
 
-    Args:
-        settings: The log level and format.
-        keep_handlers: Keep the application's own log handlers, if it has any. Ignored if JSON logging is enabled.
+def configure_logging(settings: LogConfig) -> None:
+    """Add a handler for stderr, unless the command already has one. The application's handlers and levels are kept.
+
+    Only the level of the logger ``pillarbox`` is set. The default level does not replace one that the application set.
     """
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonFormatter() if settings.json_lines else TextFormatter())
-    handler.addFilter(sanitize)  # Also sanitize the records of the application and of other libraries.
-    root = logging.getLogger()
-    if settings.json_lines or not (keep_handlers and root.handlers):
-        root.handlers[:] = [handler]
-        root.setLevel(logging.WARNING)
-    logging.getLogger("pillarbox").setLevel(settings.level.upper())
-    # pika logs a traceback for every failed reconnect. Pillarbox already logs each outage once.
-    logging.getLogger("pika").setLevel(logging.CRITICAL)
+    from pillarbox.config.loading import warn_once
+
+    if "level" in settings.model_fields_set or _package_log.level == logging.NOTSET:
+        _package_log.setLevel(settings.level.upper())
+    others = [handler for handler in logging.root.handlers if not isinstance(handler, _StderrHandler)]
+    if others == logging.root.handlers:
+        handler = _StderrHandler(sys.stderr)
+        handler.name = COMMAND_HANDLER_NAME
+        handler.setFormatter(JsonFormatter() if settings.json_lines else TextFormatter())
+        logging.root.addHandler(handler)
+    if settings.json_lines and any(map(_may_write_to_console, [*others, *_package_log.handlers])):
+        warn_once("--log-json does not change the format of the application's own log handlers")
+
+
+@contextmanager
+def restore_logging() -> Iterator[None]:
+    """Undo `configure_logging` after the block, because the process continues after Django's ``call_command``."""
+    level, handlers = _package_log.level, logging.root.handlers[:]
+    try:
+        yield
+    finally:
+        _package_log.setLevel(level)
+        for handler in logging.root.handlers[:]:
+            if isinstance(handler, _StderrHandler) and handler not in handlers:
+                logging.root.removeHandler(handler)
+
+
+class _StderrHandler(logging.StreamHandler[TextIO]):
+    """Writes Pillarbox's records unless the application prints them, and other records unless it has root handlers."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        others = [handler for handler in logging.root.handlers if handler is not self]
+        if record.name.partition(".")[0] == "pillarbox":
+            if not any(map(_may_write_to_console, [*others, *_package_log.handlers])):
+                super().emit(record)
+        elif not others:
+            record = copy.copy(record)  # An error tracker may still read the original.
+            sanitize(record)
+            super().emit(record)
+
+
+def _may_write_to_console(handler: logging.Handler) -> bool:
+    """Return False for files and OpenTelemetry's export. Other handlers, such as Rich's or Loguru's, usually print."""
+    if isinstance(handler, logging.StreamHandler):
+        return handler.stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    return not (isinstance(handler, logging.NullHandler) or type(handler).__module__.startswith("opentelemetry."))
 
 
 class TextFormatter(logging.Formatter):

@@ -21,7 +21,6 @@ from pillarbox.db.queries.outbox_state import record_scheduled_run
 from pillarbox.errors import ConfigError
 from pillarbox.ops.sql.facts import read_backlog
 from pillarbox.process.health import Health
-from pillarbox.process.memory_limit import limit_malloc_caching, reduced_garbage_collection
 from pillarbox.relay.health import RelayStats
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
@@ -114,13 +113,11 @@ class RelayRunner:
                 prefix = f" ({config.table_prefix}…)" if config.table_prefix else ""
                 database = mask_database_url(url_of(resolve_database(config))) + prefix
                 log.info("relay %s: database %s, broker %s", relay_id, database, describe_location(config.broker))
-                limit_malloc_caching()
-                with reduced_garbage_collection():
-                    relay.run(
-                        until_empty=until_empty,
-                        broker_timeout=broker_timeout,
-                        restart_on_any_error=self._has_other_outboxes,
-                    )
+                relay.run(
+                    until_empty=until_empty,
+                    broker_timeout=broker_timeout,
+                    restart_on_any_error=self._has_other_outboxes,
+                )
         finally:
             self._relay, self._not_running_reason = None, "the relay has stopped"
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import importlib
 import re
 import sys
+from contextlib import nullcontext
 from typing import Final
 
 from pillarbox.errors import ObjectImportError, PillarboxError
+from pillarbox.text.logs import without_command_handler
 
 _IMPORT_PATH: Final = re.compile(r"[^\W\d][\w.]*:[^\W\d][\w.]*")
 
@@ -44,7 +46,8 @@ def import_object(path: str) -> object:
 
 def _import_module(name: str) -> object:
     try:
-        return importlib.import_module(name)
+        with nullcontext() if name in sys.modules else without_command_handler():
+            return importlib.import_module(name)
     except PillarboxError:
         raise
     except Exception as error:  # The user's module can raise any exception.

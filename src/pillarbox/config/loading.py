@@ -345,6 +345,12 @@ def _check_runs_no_code(path: Path, settings: Mapping[str, object]) -> None:
             )
 
 
+def imports_user_code(config: Config) -> bool:
+    """Return whether a relay with these settings would run code that is not Pillarbox's."""
+    settings = {"database": config.database, "broker": config.broker, "archive": config.retention.archive}
+    return any(isinstance(value, str) and _runs_code(name, value) for name, value in settings.items())
+
+
 def _runs_code(name: str, value: str) -> bool:
     """Return whether the value names a Python object to import (`module:attribute`), or makes librdkafka run code."""
     if name == "broker":

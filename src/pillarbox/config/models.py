@@ -137,8 +137,8 @@ class LogConfig(Section):
     """The logs that the command line writes to stderr.
 
     Attributes:
-        level: The lowest level to log.
-        json_lines: Write each record as one line of JSON.
+        level: The lowest level that Pillarbox's own loggers record.
+        json_lines: Write each record as one line of JSON. Your application's log handlers keep their format.
     """
 
     level: Level = "info"

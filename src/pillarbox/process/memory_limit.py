@@ -1,4 +1,4 @@
-"""Detect the process's memory limit, and tune memory management in relay and consumer processes.
+"""Detect the process's memory limit, and tune memory management in a relay that has its process to itself.
 
 Buffers must fit the limit. Otherwise a large batch of events would crash the process on every attempt.
 """
@@ -39,11 +39,10 @@ def memory_limit() -> int:
     return min([_NO_LIMIT, *_read_cgroup_limits(), *_read_resource_limits()])
 
 
-def limit_malloc_caching() -> None:
+def _limit_malloc_caching() -> None:
     """Make glibc return large freed blocks to the system if the memory limit is small.
 
-    By default, each thread keeps the memory that it has freed, which adds up with large events. The setting affects
-    the whole process, so call this only in processes that Pillarbox's commands start.
+    By default, each thread keeps the memory that it has freed, which adds up with large events.
     """
     if sys.platform == "linux" and memory_limit() <= _SMALL_LIMIT:
         import ctypes
@@ -53,13 +52,17 @@ def limit_malloc_caching() -> None:
 
 
 @contextmanager
-def reduced_garbage_collection() -> Iterator[None]:
-    """Run the cyclic garbage collector less often. Use this only in processes that Pillarbox's commands start.
+def tuned_memory_management() -> Iterator[None]:
+    """Run the cyclic garbage collector less often, and limit malloc's caching.
+
+    Never use this in a process that runs users' code, whose reference cycles would accumulate.
 
     By default, the collector scans each buffered event many times. That is unnecessary, because reference counting
     already frees the batches. Objects that exist at startup never become garbage, so ``gc.freeze()`` excludes them
     from scanning.
     """
+    _limit_malloc_caching()
+    thresholds = gc.get_threshold()
     gc.freeze()
     gc.set_threshold(50_000)
     stopped = threading.Event()
@@ -70,6 +73,7 @@ def reduced_garbage_collection() -> Iterator[None]:
     finally:
         stopped.set()
         thread.join(1.0)
+        gc.set_threshold(*thresholds)
 
 
 def _collect_periodically(stopped: threading.Event) -> None:

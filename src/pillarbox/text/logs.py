@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import traceback
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from pillarbox.text.masking import MAX_TEXT, mask_text, printable
@@ -12,6 +13,9 @@ from pillarbox.text.masking import MAX_TEXT, mask_text, printable
 LOG_REPEAT_INTERVAL: Final = 60.0
 MAX_LOG_SUBJECTS: Final = 1_000
 """How many kinds of log lines `LogRateLimiter` remembers. With more kinds, a line may be logged again too early."""
+
+COMMAND_HANDLER_NAME: Final = "pillarbox-command"
+"""The name of the handler that a command adds to the root logger."""
 
 _MAX_TRACEBACK_LINES: Final = 400
 
@@ -24,6 +28,19 @@ def get_logger(name: str) -> logging.Logger:
     logger = logging.getLogger(name)  # noqa: TID251
     logger.addFilter(sanitize)
     return logger
+
+
+@contextmanager
+def without_command_handler() -> Iterator[None]:
+    """Remove a command's log handler during the block. ``logging.basicConfig`` does nothing if a handler exists."""
+    handlers = [handler for handler in logging.root.handlers if handler.name == COMMAND_HANDLER_NAME]
+    for handler in handlers:
+        logging.root.removeHandler(handler)
+    try:
+        yield
+    finally:
+        for handler in handlers:
+            logging.root.addHandler(handler)
 
 
 def sanitize(record: logging.LogRecord) -> bool:

@@ -75,9 +75,9 @@ with transaction.atomic():
 def test_relay_process_frees_reference_cycles_despite_reduced_garbage_collection() -> None:
     script = """
 import threading, weakref
-from pillarbox.process.memory_limit import reduced_garbage_collection
+from pillarbox.process.memory_limit import tuned_memory_management
 class Lost: pass
-with reduced_garbage_collection():
+with tuned_memory_management():
     freed, lost = threading.Event(), Lost()
     lost.parts = [[lost] for _ in range(1_000)]
     weakref.finalize(lost, freed.set)

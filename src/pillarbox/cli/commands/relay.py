@@ -34,13 +34,17 @@ def relay(
     config = next(iter(outboxes.values()))  # The [relay] settings are the same for all outboxes.
     from pillarbox.cli.relay_runner import RelayGroup, plan_relays
     from pillarbox.cli.signals import run_until_signaled
+    from pillarbox.config.loading import imports_user_code
+    from pillarbox.process.memory_limit import tuned_memory_management
     from pillarbox.telemetry.server import ListenAddress, relay_routes, serve
 
     address = ListenAddress.parse(config.relay.http) if config.relay.http else None
     relays = RelayGroup(plan_relays(outboxes))
     broker_timeout = OUTAGE_TIMEOUT if until_empty and timeout is None else None
     http_server = serve(address, relay_routes(relays)) if address else nullcontext()
-    with http_server, stop_after(timeout, relays.stop) as timed_out:
+    runs_user_code = context.application is not None or any(map(imports_user_code, outboxes.values()))
+    memory_tuning = nullcontext() if runs_user_code else tuned_memory_management()
+    with memory_tuning, http_server, stop_after(timeout, relays.stop) as timed_out:
         work = partial(relays.run, until_empty=until_empty, broker_timeout=broker_timeout)
         run_until_signaled(work, relays.stop, config.relay.shutdown_timeout)
     report = relays.report(count_remaining=until_empty)

@@ -50,7 +50,7 @@ def start() -> None:
         return
     try:
         if should_run_relay(None, default=conf.current().values["RUN_RELAY"] and not test_mode.is_enabled()):
-            if os.environ.get(DJANGO_AUTORELOAD_ENV) == "true":
+            if os.environ.get(DJANGO_AUTORELOAD_ENV) == "true" and crash_log.level == logging.NOTSET:
                 # When runserver is stopped, its reloader kills this process. The next relay must not report a crash.
                 crash_log.setLevel(logging.ERROR)
             for alias, config in engines.load_config_by_alias().items():
