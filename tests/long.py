@@ -69,6 +69,7 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "mysql-8.0": VersionPart("mysql=8.0"),
     "mysql-8.4": VersionPart("mysql=8.4"),
     "mariadb-11.8": VersionPart("mariadb=11.8"),
+    "monitoring": Part(["integration/telemetry/"], workers=4),
     "dashboard": Part(["integration/dashboard/", "integration/doctor/"]),
     "browser": Part(["integration/dashboard/test_browser.py", "docs/test_search.py"], workers=1),
     "acceptance": Part(["acceptance/"]),

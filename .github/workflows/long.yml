@@ -31,6 +31,7 @@ jobs:
           - mysql-8.0
           - mysql-8.4
           - mariadb-11.8
+          - monitoring
           - dashboard
           - browser
           - acceptance

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from pillarbox.inbox.deduplication import AsyncInbox, Inbox
     from pillarbox.outbox import AsyncOutbox, CancelResult, Outbox, Queued
     from pillarbox.outbox.after_commit import after_commit
+    from pillarbox.process.background_work import is_background_work
     from pillarbox.relay import Relay, RelaySettings
     from pillarbox.schemas.avro import AvroCodec
     from pillarbox.schemas.protobuf import ProtobufCodec
@@ -49,6 +50,7 @@ _NAMES_BY_MODULE = {
     "pillarbox.inbox.deduplication": ["AsyncInbox", "Inbox"],
     "pillarbox.outbox": ["AsyncOutbox", "CancelResult", "Outbox", "Queued"],
     "pillarbox.outbox.after_commit": ["after_commit"],
+    "pillarbox.process.background_work": ["is_background_work"],
     "pillarbox.relay": ["Relay", "RelaySettings"],
     "pillarbox.wiring.relays": ["relay_for"],
     "pillarbox.config.retry": ["RetryPolicy"],
@@ -88,6 +90,7 @@ __all__ = [
     "event_type",
     "include_object",
     "install",
+    "is_background_work",
     "relay_for",
     "sqlite_engine",
     "tables",

@@ -1,6 +1,5 @@
 """The commands of docs/operations/tracing.md, with a Jaeger server."""
 
-import hashlib
 import os
 import re
 import shlex
@@ -12,11 +11,10 @@ import pytest
 
 from pillarbox_lab.ports import free_port
 from services import jaeger
-from services.cache import kept
 from services.layout import Layout
-from services.process import run
 from tests.acceptance.processes import COMMAND
 from tests.deploy.orders import TIMEOUT, Orders, deploy_orders, get_data, is_ready, stop
+from tests.extra_packages import install_packages
 from tests.paths import ROOT, python_path
 from tests.waiting import wait_until
 
@@ -37,25 +35,6 @@ with trace.get_tracer("shop").start_as_current_span("POST /orders"):
 """
 
 
-def install_launcher() -> Path:
-    """Return a cached folder with OpenTelemetry's launcher and exporter."""
-    layout, lock_file = Layout.of_checkout(), REQUIREMENTS.with_suffix(".txt")
-    name = f"tracing-{sys.implementation.cache_tag}-{hashlib.sha256(lock_file.read_bytes()).hexdigest()[:12]}"
-    install = [
-        sys.executable,
-        "-m",
-        "pip",
-        "install",
-        "--quiet",
-        "--require-hashes",
-        "--no-compile",
-        "-r",
-        str(lock_file),
-    ]
-    log = layout.path("log") / "tracing-install.log"
-    return kept(layout.cache / name, lambda new: run([*install, "--target", new], log, seconds=600))
-
-
 def start_jaeger(orders: Orders) -> tuple[str, str]:
     """Return the URLs of the query API and of the OTLP receiver."""
     addresses = {name: f"127.0.0.1:{free_port()}" for name in JAEGER_LISTENERS}
@@ -70,7 +49,7 @@ def test_one_trace_leads_from_the_request_through_the_relay_to_the_handler(tmp_p
     page = (ROOT / "docs/operations/tracing.md").read_text()
     install, *exports, relay_command, consumer_command = map(shlex.split, re.findall(r"(?m)^\$ (.*)", page))
     assert install == ["pip", "install", *re.findall(r"(?m)^[\w-]+$", REQUIREMENTS.read_text())]
-    packages = install_launcher()
+    packages = install_packages("tracing")
     launcher = [sys.executable, str(packages / "bin" / "opentelemetry-instrument")]
 
     with deploy_orders(tmp_path, postgres_url) as orders:

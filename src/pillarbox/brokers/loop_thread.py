@@ -20,6 +20,7 @@ from pillarbox.brokers.publishing import BrokerIdentity, Publisher, check_not_fo
 from pillarbox.config import retry
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import BrokerUnavailableError, PillarboxError
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers")
@@ -34,7 +35,7 @@ class LoopThread:
     def __init__(self, name: str, selector: selectors.BaseSelector | None = None) -> None:
         self._name = name
         self._loop = asyncio.SelectorEventLoop(selector)
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread = create_thread(target=self._run, name=name, daemon=True)
         self._start_lock = threading.Lock()
         self._pid = os.getpid()
         self._stopped = False  # stop() was called, so no new work is accepted

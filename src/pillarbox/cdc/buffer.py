@@ -21,6 +21,7 @@ from pillarbox.cdc.interface import Checkpoint, Chunk, LoggedEvent, LogStream
 from pillarbox.db.queries.event_rows import count_within_bytes
 from pillarbox.db.queries.ranges import Range, build_ranges, merge_ranges
 from pillarbox.errors import LogPositionLostError
+from pillarbox.process.background_work import create_thread
 from pillarbox.relay.batch import Columns
 from pillarbox.relay.store import DeliveryKey, ReadResult
 
@@ -61,7 +62,7 @@ class Prefetcher:
         self._position, self._offset = position, 0
         self._error: Exception | None = None
         self._stopping = self._paused = False
-        self._thread = threading.Thread(target=self._run, name="pillarbox-log", daemon=True)
+        self._thread = create_thread(target=self._run, name="pillarbox-log", daemon=True)
         self._thread.start()
 
     def take(self, timeout: float = 0.0) -> Chunk:

@@ -42,6 +42,7 @@ from pillarbox.errors import (
     MigrationLockedError,
     SourceMismatchError,
 )
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.cdc")
@@ -113,7 +114,7 @@ class BackgroundRecovery:
     def start(self, fence: Fence, wake: Callable[[], None]) -> None:
         """Start a recovery, unless the last one was too recent. ``wake`` is called when it ends."""
         if time.monotonic() >= self._next_start_at:
-            self._thread = threading.Thread(target=self._run, args=(fence, wake), name="pillarbox-recover", daemon=True)
+            self._thread = create_thread(target=self._run, args=(fence, wake), name="pillarbox-recover", daemon=True)
             self._thread.start()
 
     def is_running(self, timeout: float = 0.0) -> bool:

@@ -20,6 +20,7 @@ from pillarbox.db.queries.event_rows import DEAD_STATES
 from pillarbox.db.queries.outbox_state import record_scheduled_run
 from pillarbox.errors import ConfigError
 from pillarbox.ops.sql.facts import read_backlog
+from pillarbox.process.background_work import create_thread
 from pillarbox.process.health import Health
 from pillarbox.relay.health import RelayStats
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
@@ -187,7 +188,7 @@ class RelayGroup:
                     log.error("outbox %s has no relay until this process is restarted: %s", runner.plan.outbox, error)
 
         threads = [
-            threading.Thread(target=run_relay, args=(runner,), name=f"relay-{runner.plan.outbox}", daemon=True)
+            create_thread(target=run_relay, args=(runner,), name=f"relay-{runner.plan.outbox}", daemon=True)
             for runner in self._runners
         ]
         for thread in threads:

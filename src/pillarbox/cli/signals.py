@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Final, NamedTuple
 
 from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.process.background_work import create_thread
 from pillarbox.process.signals import StopSignals
 from pillarbox.text.logs import get_logger
 
@@ -51,7 +52,7 @@ def run_until_signaled(work: Callable[[], object], stop: Callable[[], None], tim
             errors.append(error)
 
     with _record_signals() as signals:
-        thread = threading.Thread(target=run_work, name="pillarbox-work", daemon=True)
+        thread = create_thread(target=run_work, name="pillarbox-work", daemon=True)
         thread.start()
         _supervise_thread(thread, signals, stop, timeout)
     if errors:

@@ -31,6 +31,7 @@ from pillarbox.db.schema import sanitize_error
 from pillarbox.errors import DatabaseBusyError, InvalidUrlError, PillarboxError
 from pillarbox.inbox import heartbeats
 from pillarbox.inbox.claims import have_scheduled_holds
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -187,7 +188,7 @@ class _Sender:
         self._pool: SharedPool | None = None
         self._stack = ExitStack()
         self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name="pillarbox-consumer-heartbeat", daemon=True)
+        self._thread = create_thread(target=self._run, name="pillarbox-consumer-heartbeat", daemon=True)
         self._thread.start()
 
     def close(self) -> None:

@@ -14,6 +14,7 @@ from typing import Final
 from pillarbox.consumer.handling.handler_timeout import ShutdownInterrupted
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.errors import PillarboxError
+from pillarbox.process.background_work import create_thread
 from pillarbox.process.signals import StopSignals
 from pillarbox.text.logs import get_logger
 
@@ -74,7 +75,7 @@ class RunningConsumer:
         self._ready = threading.Event()
         self._error: BaseException | None = None
         self._start_waits_for_ready = start_timeout != 0  # A timeout of 0 makes start() return immediately.
-        self._thread = threading.Thread(target=self._main, args=(run,), name=f"pillarbox-consumer-{name}", daemon=True)
+        self._thread = create_thread(target=self._main, args=(run,), name=f"pillarbox-consumer-{name}", daemon=True)
         self._thread.start()
         if self._start_waits_for_ready:
             self._wait_until_ready(start_timeout)

@@ -55,6 +55,7 @@ from pillarbox.errors import (
 from pillarbox.events.message import Message, to_headers
 from pillarbox.inbox.claims import Claimant, read_clock
 from pillarbox.inbox.deduplication_sql import find_records, insert_records
+from pillarbox.process.background_work import background_work
 from pillarbox.process.health import Health
 from pillarbox.text.logs import get_logger
 
@@ -115,6 +116,7 @@ class ConsumerRuntime:
         registry = {"schema_registry": self._schema_registry_url} if self._schema_registry_url else {}
         return load_in_application({"database": self._database, "broker": self._broker, **registry}, self.config_file)
 
+    @background_work()
     def run(self, on_ready: Callable[[], None], *, retry_on_start: bool = True) -> None:
         """Consume until the stop flag is set.
 

@@ -31,6 +31,7 @@ from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.scheduler import Job
 from pillarbox.consumer.shared_connections import AsyncSharedConnections, SharedConnections
 from pillarbox.consumer.work_queue import WorkQueue
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -138,7 +139,7 @@ class ThreadWorkers(Workers):
 
     def _start_thread(self, role: str, worker: Callable[[], None]) -> threading.Thread:
         name = f"pillarbox-{role}-{self._name}"
-        thread = threading.Thread(target=self._report_errors, args=(worker,), name=name, daemon=True)
+        thread = create_thread(target=self._report_errors, args=(worker,), name=name, daemon=True)
         thread.start()
         return thread
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from pillarbox.errors import PillarboxError
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.dashboard")
@@ -51,7 +52,7 @@ class CachedQuery(Generic[T]):
     def start(self, read: Callable[[], T], cache_seconds: float) -> None:
         self.idle.clear()
         self._started_at = time.monotonic()
-        threading.Thread(target=self._run, args=(read, cache_seconds), name="pillarbox-dashboard", daemon=True).start()
+        create_thread(target=self._run, args=(read, cache_seconds), name="pillarbox-dashboard", daemon=True).start()
 
     def result(self, timeout: float | None = None) -> QueryResult[T]:
         """Wait for the result.

@@ -6,7 +6,6 @@ import hmac
 import re
 import secrets
 import socket
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -23,6 +22,7 @@ from pillarbox.dashboard.options import DashboardOptions, User
 from pillarbox.dashboard.outbox_list import OutboxList, build_site
 from pillarbox.dashboard.site import Site
 from pillarbox.errors import AuthenticationRequiredError, ListenError
+from pillarbox.process.background_work import create_thread
 from pillarbox.telemetry.server import ListenAddress
 from pillarbox.text.i18n import gettext
 
@@ -119,7 +119,7 @@ def running(app: ASGIApp, listener: socket.socket) -> Iterator[None]:
         proxy_headers=False, timeout_graceful_shutdown=10,
     )  # fmt: skip
     server = uvicorn.Server(settings)
-    thread = threading.Thread(target=server.run, args=([listener],), name="pillarbox-dashboard", daemon=True)
+    thread = create_thread(target=server.run, args=([listener],), name="pillarbox-dashboard", daemon=True)
     thread.start()
     try:
         yield

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, TypeVar
 
 from pillarbox.errors import PillarboxError
+from pillarbox.process.background_work import create_thread
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -39,7 +40,7 @@ def map_concurrently(work: Callable[[A], T], arguments: Mapping[str, A]) -> dict
 
     # The threads of a ThreadPoolExecutor would continue after Ctrl-C, because Python waits for them at exit.
     count = min(MAX_THREADS, len(arguments))
-    threads = [threading.Thread(target=run, name="pillarbox-outboxes", daemon=True) for _ in range(count)]
+    threads = [create_thread(target=run, name="pillarbox-outboxes", daemon=True) for _ in range(count)]
     for thread in threads:
         thread.start()
     for thread in threads:

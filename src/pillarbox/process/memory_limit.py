@@ -14,6 +14,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from pillarbox.process.background_work import create_thread
+
 _CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 _NO_LIMIT: Final = 1 << 60
 """cgroups v1 reports "no limit" as a number near 2**63."""
@@ -66,7 +68,7 @@ def tuned_memory_management() -> Iterator[None]:
     gc.freeze()
     gc.set_threshold(50_000)
     stopped = threading.Event()
-    thread = threading.Thread(target=_collect_periodically, args=(stopped,), name="pillarbox-gc", daemon=True)
+    thread = create_thread(target=_collect_periodically, args=(stopped,), name="pillarbox-gc", daemon=True)
     thread.start()
     try:
         yield

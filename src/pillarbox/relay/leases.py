@@ -16,6 +16,7 @@ from typing import Final, Literal, NamedTuple
 from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import DatabaseError, DuplicateRelayIdError
+from pillarbox.process.background_work import create_thread
 from pillarbox.relay import crash_recovery
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.partitions import OwnedPartitions
@@ -64,7 +65,7 @@ class Heartbeat:
         self._no_takeover_until = 0.0
         self._wakeup = threading.Event()
         self._stopping = False
-        self._thread = threading.Thread(target=self._run, name="pillarbox-heartbeat", daemon=True)
+        self._thread = create_thread(target=self._run, name="pillarbox-heartbeat", daemon=True)
 
     def start(self) -> None:
         """Start the thread. Call this right after the relay has registered."""

@@ -12,6 +12,7 @@ from typing import Final, Self
 from pillarbox.brokers.publishing import BrokerRegistry, Publisher
 from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker, is_transient
+from pillarbox.process.background_work import background_work, create_thread
 from pillarbox.process.clock import Clock, SystemClock
 from pillarbox.process.health import Health
 from pillarbox.relay.health import RelayStats
@@ -137,7 +138,11 @@ class Relay:
         state.until_empty, state.broker_timeout = until_empty, broker_timeout
         may_restart = not until_empty and broker_timeout is None
         run_pruner = None if until_empty else self._run_pruner
-        with state.liveness.running(), run_pruner(self._is_leader, self.stats) if run_pruner else nullcontext():
+        with (
+            background_work(),
+            state.liveness.running(),
+            run_pruner(self._is_leader, self.stats) if run_pruner else nullcontext(),
+        ):
             while True:
                 started_at = state.clock.monotonic()
                 try:
@@ -167,7 +172,7 @@ class Relay:
                 serve_requests()
         """
         self._run_state.check_not_forked()
-        thread = threading.Thread(target=self.run, name="pillarbox-relay", daemon=True)
+        thread = create_thread(target=self.run, name="pillarbox-relay", daemon=True)
         thread.start()
         try:
             yield self

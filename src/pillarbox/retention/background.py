@@ -21,6 +21,7 @@ from pillarbox.errors import (
     DatabaseError,
     PillarboxError,
 )
+from pillarbox.process.background_work import create_thread
 from pillarbox.relay.health import RelayStats
 from pillarbox.retention.pruner import PruneBroker, Pruner, PruneSettings, prune_messages, record_retention
 from pillarbox.text.logs import get_logger
@@ -63,7 +64,7 @@ class BackgroundPruner:
         """Prune until the `with` block ends."""
         log.info("pruning is enabled: published events are deleted after %s", age(self._settings.keep.sent))
         stopping = threading.Event()
-        thread = threading.Thread(
+        thread = create_thread(
             target=self._run, args=(is_leader, stats, stopping), name="pillarbox-pruner", daemon=True
         )
         thread.start()

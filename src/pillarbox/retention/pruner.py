@@ -29,6 +29,7 @@ from pillarbox.db.queries.outbox_state import write_state
 from pillarbox.db.queries.ranges import expand_ranges
 from pillarbox.db.schema import sanitize_text
 from pillarbox.errors import ArchiveFailedError, DatabaseBusyError
+from pillarbox.process.background_work import application_work
 from pillarbox.retention.archive import ArchivedEvent, copy_to_archive, create_archive, load_for_archive
 from pillarbox.retention.lock import create_prune_lock
 from pillarbox.retention.policy import RetentionPeriods, Throttle
@@ -299,7 +300,8 @@ class Pruner:
             return
         events = self._database.read(partial(load_for_archive, ids=ids))
         try:
-            archive(events)
+            with application_work():
+                archive(events)
         except Exception as error:
             raise ArchiveFailedError(
                 f"The archive function failed for {len(events)} events: {type(error).__name__}: {error}."

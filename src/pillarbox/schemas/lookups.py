@@ -16,6 +16,7 @@ from sqlalchemy.util.concurrency import await_only, in_greenlet
 
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import PillarboxError, SchemaRegistryUnavailableError
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.schemas")
@@ -78,7 +79,7 @@ class Lookups:
 
     def _start_lookup(self, key: Hashable, look_up: Callable[[], object]) -> None:
         try:
-            threading.Thread(target=self._run, args=(key, look_up), name="pillarbox-registry", daemon=True).start()
+            create_thread(target=self._run, args=(key, look_up), name="pillarbox-registry", daemon=True).start()
         except RuntimeError as error:  # Callers would blame the event for any other error, and dead-letter it.
             raise SchemaRegistryUnavailableError(
                 f"{self._name} was not contacted: {error}.",

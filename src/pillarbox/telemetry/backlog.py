@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from pillarbox.db.outages import MAX_RETRY_DELAY, OutageTracker
 from pillarbox.errors import PillarboxError
+from pillarbox.process.background_work import create_thread
 from pillarbox.process.clock import Clock, SystemClock
 from pillarbox.text.logs import get_logger
 
@@ -75,7 +76,7 @@ class BacklogCache:
             if self._refreshing or self._clock.monotonic() < self._next_refresh_at:
                 return
             self._refreshing = True
-        threading.Thread(target=self._refresh, name="pillarbox-backlog", daemon=True).start()
+        create_thread(target=self._refresh, name="pillarbox-backlog", daemon=True).start()
 
     def _refresh(self) -> None:
         started_at, previous_errors = self._clock.monotonic(), self._errors

@@ -14,6 +14,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any, Final, NamedTuple
 
 from pillarbox.errors import ConfigError, ListenError
+from pillarbox.process.background_work import create_thread
 from pillarbox.telemetry.metrics import (
     ConsumerCollector,
     MergedCollector,
@@ -144,7 +145,7 @@ def serve(address: ListenAddress, routes: Routes) -> Iterator[ListenAddress]:
         server = _Server(address, routes)
     except OSError as error:
         raise ListenError(f"Cannot listen on {address}: {error.strerror or error}.") from error
-    thread = threading.Thread(target=server.serve_forever, args=(0.5,), name="pillarbox-http", daemon=True)
+    thread = create_thread(target=server.serve_forever, args=(0.5,), name="pillarbox-http", daemon=True)
     thread.start()
     bound = ListenAddress(address.host, server.server_address[1])
     log.info("health, readiness and metrics on http://%s/health, /ready, /metrics", bound)

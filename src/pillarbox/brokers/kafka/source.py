@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -31,6 +30,7 @@ from pillarbox.brokers.kafka.topics import TopicIdMonitor
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError, InvalidUrlError
 from pillarbox.events.foreign import BROKER_TIMESTAMP
 from pillarbox.events.message import OCCURRED_AT
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.kafka")
@@ -222,7 +222,7 @@ class KafkaSource:
         if client is not None:
             # Use a thread, because closing the client blocks while the brokers do not respond.
             name = f"pillarbox-kafka-leave-{self._consumer}"
-            thread = threading.Thread(target=self._commit_and_close, args=(client,), name=name, daemon=True)
+            thread = create_thread(target=self._commit_and_close, args=(client,), name=name, daemon=True)
             thread.start()
             thread.join(CLOSE_SECONDS)
 

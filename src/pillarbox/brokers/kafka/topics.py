@@ -17,6 +17,7 @@ from pillarbox.brokers.kafka.errors import CAUSES_BY_CODE
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Cause, Rejected
 from pillarbox.errors import BrokerUnavailableError
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.kafka")
@@ -131,7 +132,7 @@ class ReplicationLogger:
             if self._busy:
                 return
             self._busy = True
-        threading.Thread(target=self._run, name="pillarbox-kafka-replication", daemon=True).start()
+        create_thread(target=self._run, name="pillarbox-kafka-replication", daemon=True).start()
 
     def _run(self) -> None:
         admin = self._make_admin()

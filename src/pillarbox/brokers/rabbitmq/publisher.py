@@ -21,6 +21,7 @@ from pillarbox.brokers.rabbitmq.pika_logs import silence_pika_in_this_thread
 from pillarbox.brokers.rabbitmq.private_pika import CorkedConnection, abort_connection
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.events.message import Message
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.rabbitmq")
@@ -48,7 +49,7 @@ class PublisherSession:
         self._timeout = timeout
         self._blocked_timeout = blocked_timeout
         self._ioloop = IOLoop()
-        self._thread = threading.Thread(target=self._run, name="pillarbox-rabbitmq", daemon=True)
+        self._thread = create_thread(target=self._run, name="pillarbox-rabbitmq", daemon=True)
         self._connection: Any = None
         self._connecting = False
         self._node_index = 0

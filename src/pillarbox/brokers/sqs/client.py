@@ -18,6 +18,7 @@ from botocore.session import get_session
 
 from pillarbox.brokers.url import parse_broker_url, refuse_unknown_options
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, InvalidUrlError, SourceMissingError
+from pillarbox.process.background_work import create_thread
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -222,7 +223,7 @@ def start_call(call: Callable[[], T], label: K, results: SimpleQueue[tuple[K, T 
         except Exception as error:  # noqa: BLE001 - for example, a response that lacks a required field
             results.put((label, RequestError("unknown", f"Unexpected response from AWS: {error!r}")))
 
-    threading.Thread(target=run, name="pillarbox-sqs-request", daemon=True).start()
+    create_thread(target=run, name="pillarbox-sqs-request", daemon=True).start()
 
 
 def call_all(calls: Sequence[Callable[[], T]], timeout: float, concurrency: int = 16) -> list[T | RequestError]:

@@ -18,6 +18,7 @@ from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 from pillarbox.brokers.sqs.client import MAX_ENTRIES, Client, RequestError, call_all
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.sqs")
@@ -159,7 +160,7 @@ class HeldMessages:
         self._held: dict[Delivery, None] = {}  # in the order of arrival
         self._undeleted: set[Delivery] = set()  # Deleting these has failed, and is retried.
         self._closed = threading.Event()
-        self._extender = threading.Thread(target=self._keep_extending, name="pillarbox-sqs-visibility", daemon=True)
+        self._extender = create_thread(target=self._keep_extending, name="pillarbox-sqs-visibility", daemon=True)
         self._extender.start()
 
     def receive(self, queue: Queue, wait: int) -> list[tuple[Delivery, dict[str, Any]]]:

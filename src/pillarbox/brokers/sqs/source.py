@@ -27,6 +27,7 @@ from pillarbox.brokers.sqs.queues import (
 from pillarbox.config import retry
 from pillarbox.errors import DeliveryLimitError, InvalidConsumerError
 from pillarbox.events.message import ID, KEY
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.sqs")
@@ -98,7 +99,7 @@ class SqsSource:
         self._held = HeldMessages(self._client, self._visibility_timeout, self._timeout)
         for source in self._queues:
             name = f"pillarbox-sqs-{source}"
-            thread = threading.Thread(target=self._keep_receiving, args=(source,), name=name, daemon=True)
+            thread = create_thread(target=self._keep_receiving, args=(source,), name=name, daemon=True)
             self._receivers.append(thread)
             thread.start()
 
@@ -143,7 +144,7 @@ class SqsSource:
         # A waiting request can still receive messages, which its thread then releases. If the process exited before
         # that, they would stay hidden for the visibility timeout. Python waits for a non-daemon thread.
         with suppress(RuntimeError):  # The interpreter is already shutting down.
-            threading.Thread(target=close_after_receivers, name="pillarbox-sqs-close", daemon=False).start()
+            create_thread(target=close_after_receivers, name="pillarbox-sqs-close", daemon=False).start()
 
     def _look_up_queue(self, source: str) -> None:
         self._queues[source] = describe_queue(self._client, source, self._client.url.account)

@@ -23,6 +23,7 @@ from sqlalchemy.util import await_only
 
 from pillarbox.brokers.greenlets import detect_monkey_patching
 from pillarbox.errors import HandlerTimeoutError
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -210,7 +211,7 @@ class HandlerWatchdog:
         """Run the watchdog's thread until the block ends."""
         if self.timeout is not None:
             name = f"pillarbox-handler-timeout-{self._consumer}"
-            threading.Thread(target=self._watch_deadlines, args=(self.timeout,), name=name, daemon=True).start()
+            create_thread(target=self._watch_deadlines, args=(self.timeout,), name=name, daemon=True).start()
         try:
             yield
         finally:

@@ -24,6 +24,7 @@ from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.raw_sql import execute
 from pillarbox.inbox.claims import PAGE_SIZE, Claimant
 from pillarbox.inbox.parking import Hold, Usage, read_usage
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -246,7 +247,7 @@ class LeaseRenewer:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Run the thread until the block ends."""
-        threading.Thread(target=self._main, name=f"pillarbox-leases-{self._claimant.consumer}", daemon=True).start()
+        create_thread(target=self._main, name=f"pillarbox-leases-{self._claimant.consumer}", daemon=True).start()
         try:
             yield
         finally:

@@ -20,6 +20,7 @@ from pillarbox.errors import HandlerEndedTransactionError
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import DEAD_LETTER_OF, TYPE, dead_letter_being_reported, read_header
 from pillarbox.inbox.parking import Failure
+from pillarbox.process.background_work import application_work
 
 T = TypeVar("T")
 
@@ -87,7 +88,7 @@ def run_callback(
     )
     token = dead_letter_being_reported.set(event_id)
     try:
-        with inbox.guard.protect(session):
+        with application_work(), inbox.guard.protect(session):
             inbox.call(callback, (event,), session)
             inbox.guard.check(callback.name)
             session.flush()

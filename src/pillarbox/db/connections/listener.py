@@ -16,11 +16,12 @@ from typing import Any, Final
 
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.engines import relay_engine
-from pillarbox.db.connections.pooler import transaction_setup_sql
+from pillarbox.db.connections.pooler import leads_to_pooler
 from pillarbox.db.connections.sharing import Registry, database_key
 from pillarbox.db.errors import translate_error
 from pillarbox.db.notify import IS_ENABLED_SQL
 from pillarbox.db.outages import OutageTracker
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.db")
@@ -63,7 +64,7 @@ class Listener:
         self._stopping = threading.Event()
         self._outage = OutageTracker(_log, "the process polls while it", "its wake-up connection", time.monotonic)
         if self.is_supported:
-            threading.Thread(target=self._run, name="pillarbox-listener", daemon=True).start()
+            create_thread(target=self._run, name="pillarbox-listener", daemon=True).start()
 
     @contextmanager
     def subscribe(self, channel_sql: str, on_notify: Callable[[Collection[str]], object]) -> Iterator[Subscription]:
@@ -99,7 +100,8 @@ class Listener:
         self._replace_at = time.monotonic() + _MAX_CONNECTION_AGE
         with self._engine.connect() as connection:
             driver_connection: Any = connection.connection.dbapi_connection
-            is_pooled = bool(transaction_setup_sql(connection))
+            is_pooled = leads_to_pooler(connection)
+            connection.rollback()
             connection.detach()  # Listening changes the session, so the pool must not get it back.
             try:
                 driver_connection.autocommit = True

@@ -9,10 +9,13 @@ from __future__ import annotations
 import time
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any, Final, TypeVar
 
 import psycopg
 from sqlalchemy import Connection
+
+from pillarbox.errors import ConfigError
 
 T = TypeVar("T")
 _TIMEOUT_CHECK_INTERVAL: Final = 0.5
@@ -58,10 +61,24 @@ def connect(response_timeout: float, *args: Any, **kwargs: Any) -> RelayConnecti
 
 
 def add_timeout(connection: Any, response_timeout: float) -> None:
-    """Convert a plain psycopg connection to a `RelayConnection`. Instances of subclasses are left unchanged."""
-    if type(connection) is psycopg.Connection:
-        connection.__class__ = RelayConnection
-        connection.response_timeout = response_timeout  # type: ignore[attr-defined]
+    """Make a psycopg connection that the application has opened a `RelayConnection`."""
+    while hasattr(connection, "__wrapped__"):  # ddtrace and New Relic return a proxy.
+        connection = connection.__wrapped__
+    if not isinstance(connection, psycopg.Connection):
+        raise ConfigError(
+            f"The engine's creator returned a {type(connection).__name__}, on which Pillarbox cannot set a timeout.",
+            fix="Return a psycopg.Connection, or a proxy that has one as its __wrapped__ attribute.",
+        )
+    connection.__class__ = _extend_class(type(connection))  # type: ignore[arg-type]
+    connection.response_timeout = response_timeout  # type: ignore[attr-defined]
+
+
+@cache
+def _extend_class(original: type) -> type:
+    """Return a subclass of both `RelayConnection` and the application's connection class."""
+    return (
+        original if issubclass(original, RelayConnection) else type(original.__name__, (RelayConnection, original), {})
+    )
 
 
 @contextmanager

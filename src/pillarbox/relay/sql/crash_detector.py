@@ -36,6 +36,7 @@ from pillarbox.db.errors import ErrorKind, classify_error, translate_error
 from pillarbox.db.inspection import is_multi_primary
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.raw_sql import fetch
+from pillarbox.process.background_work import create_thread
 from pillarbox.relay.leases import crash_log
 from pillarbox.text.logs import get_logger
 
@@ -128,7 +129,7 @@ class SessionLockDetector:
         session = LockSession(self._engine, self._relay_id, on_relays_changed, renew_now)
         session.check()  # Take the lock before the relay publishes, because the first event may crash the process.
         self._stopping = threading.Event()
-        self._thread = threading.Thread(
+        self._thread = create_thread(
             target=session.run, args=(self._stopping,), name="pillarbox-crash-detector", daemon=True
         )
         self._thread.start()

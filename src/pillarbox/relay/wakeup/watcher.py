@@ -21,6 +21,7 @@ from pillarbox.db.connections.persistent_connection import MAX_CONNECTION_AGE
 from pillarbox.db.errors import translate_error
 from pillarbox.db.naming import naming_of
 from pillarbox.db.outages import OutageTracker
+from pillarbox.process.background_work import create_thread
 from pillarbox.relay.wakeup.detectors import MAX_WAIT, Detector, create_detector
 from pillarbox.text.logs import get_logger
 
@@ -58,7 +59,7 @@ class CommitWatcher:
         self._requested = threading.Event()
         self._stopping = threading.Event()
         self._outage = OutageTracker(log, "the relay polls while it", "its wake-up connection", time.monotonic)
-        self._thread = threading.Thread(target=self._run, name="pillarbox-watcher", daemon=True)
+        self._thread = create_thread(target=self._run, name="pillarbox-watcher", daemon=True)
 
     def request_wakeup(self, relay_count: int) -> None:
         self._relay_count = relay_count
