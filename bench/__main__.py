@@ -23,6 +23,7 @@ from bench.commands import (
     memory,
     peers,
     record,
+    scenarios,
     shards,
     sources,
     takeover,
@@ -34,6 +35,7 @@ from bench.servers import NoServerError
 COMMANDS = (
     peers,
     handlers,
+    scenarios,
     drain,
     sources,
     latency,

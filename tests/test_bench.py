@@ -18,6 +18,7 @@ from bench.commands.drain import Task, alternate_sides, format_table, summarize,
 from bench.commands.figures import render_charts, render_files, render_sections, replace_figures
 from bench.commands.latency import latency_percentiles
 from bench.commands.record import RESULTS, load_results
+from bench.commands.scenarios import SCENARIOS
 from bench.counters import Counters, dedicated_account, difference, per_event
 from bench.fill import fill
 from bench.handlers.cases import CASES
@@ -385,6 +386,14 @@ class TestHandlers:
         assert list(summary["median"]) == [contender.name for contender in CASES[case].contenders]
         sections = render_sections({f"handlers-{case}": summary})
         assert sections["handlers"].startswith("|")
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("postgres_url")
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_scenario_is_measured(scenario: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["scenarios", scenario, "--seconds", "1", "--json"]) == 0
+    assert min(value for values in json.loads(capsys.readouterr().out)["rounds"].values() for value in values) > 0
 
 
 class TestPeers:

@@ -38,15 +38,21 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--seconds", type=float, default=1.5, help="the duration of a backlog")
     parser.add_argument("--sparse-events", type=int, default=5, help="events per round for the latency")
     parser.add_argument("--waiting", type=int, default=WAITING_EVENTS, help="events that wait for a retry")
+    parser.add_argument("--baseline", metavar="PYTHON", help="also measure the Pillarbox of this interpreter")
+    parser.add_argument("--no-peers", action="store_true", help="measure only Pillarbox")
     parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> Summary:
     """Measure one case. Raise RuntimeError if a contender loses or repeats an event."""
     case = CASES[options.case]
-    peers = {peer.name: install_peers()[peer.package] for peer in case.contenders if peer.is_peer}
+    own = [contender for contender in case.contenders if not contender.is_peer]
+    contenders = [*(own if options.no_peers else case.contenders)]
+    if options.baseline:
+        contenders += [each._replace(name=f"{each.name} (baseline)", python=options.baseline) for each in own]
+    peers = {peer.name: install_peers()[peer.package] for peer in contenders if peer.is_peer}
     with ExitStack() as stack:
-        pipelines = [stack.enter_context(start_pipeline(contender, case)) for contender in case.contenders]
+        pipelines = [stack.enter_context(start_pipeline(contender, case)) for contender in contenders]
         for pipeline in pipelines:
             pipeline.send(1)  # This waits for the worker to start.
             if pipeline.contender.has_waiting_events:
@@ -99,4 +105,4 @@ def measure_latencies(pipelines: Sequence[Pipeline], rounds: int, events: int) -
 
 
 def format_table(summary: Summary) -> str:
-    return "\n".join(f"{name:24} {value:>8,.1f} {summary['unit']}" for name, value in summary["median"].items())
+    return "\n".join(f"{name:36} {value:>8,.1f} {summary['unit']}" for name, value in summary["median"].items())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import NamedTuple
 
 from bench.handlers import Insert
@@ -16,6 +17,7 @@ class Contender(NamedTuple):
     package: str
     is_async: bool
     has_waiting_events: bool = False
+    python: str = sys.executable
 
     @property
     def is_peer(self) -> bool:

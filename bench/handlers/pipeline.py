@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -95,7 +94,7 @@ def start_pipeline(contender: Contender, case: Case) -> Iterator[Pipeline]:
         settings = Worker(url, queue, log, contender.is_async, case.waits, case.insert, has_failures)
         module = f"bench.handlers.with_{contender.package}"
         config = {"module": module, "is_peer": contender.is_peer, "database": url, "queue": queue}
-        python = str(PEER_PYTHON) if contender.is_peer else sys.executable
+        python = str(PEER_PYTHON) if contender.is_peer else contender.python
         writer = stack.enter_context(start_child("peer", config, python=python))
         worker = stack.enter_context(start_child("peer", config | {"worker": settings}, python=python))
         if contender == CELERY:

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import Connection
 
+from pillarbox.consumer.parking.early_retries import schedule_similar
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import chunked
 from pillarbox.inbox import parking
@@ -19,7 +20,7 @@ LONG_KEY = 0
 """The hash of the key that has 10,000 events. The hashes from 1 to 10,000 have one event each."""
 
 CLAIMANT = Claimant("stock", ["orders"], "token", 30.0, skip_locked=False)
-FAILURE = Failure("down", 1, 3600.0)
+FAILURE = Failure("down", 1, 3600.0, fingerprint=1, min_delay=0)
 
 pytestmark = pytest.mark.services
 
@@ -88,6 +89,11 @@ def test_claiming_and_releasing_do_not_scan(connection: Connection, key_hash: in
         assert CLAIMANT.renew(connection, [key_hash]) == ({key_hash}, set())
         assert CLAIMANT.release(connection, [Release(key_hash, finished, (failed, FAILURE))])[0] == {failed}
     assert len(hold.events) == events
+
+
+def test_scheduling_early_retries_does_not_scan(connection: Connection) -> None:
+    with reads_at_most(connection, 50):
+        schedule_similar(connection, CLAIMANT, fingerprint=1, max_attempts=2, count=2)
 
 
 @pytest.mark.parametrize("event_id", ["long-0", "short-5000"])

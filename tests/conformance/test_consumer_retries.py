@@ -3,7 +3,7 @@
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -149,6 +149,14 @@ class SucceededHandlers:
         send(harness, 1)
         run_until(consumer, applied=1)
         assert harness.notes() == ["attempt 2"]
+
+    def test_middleware_gets_no_session_for_a_handler_that_may_be_skipped(self, harness: ConsumerHarness) -> None:
+        consumer = Service().register(Service().register(harness.consumer(), "email"), "crm", atomic=True)
+        has_session: list[bool] = []
+        consumer.add_middleware(lambda call: nullcontext(has_session.append(call.session is not None)))
+        send(harness, 1)
+        run_until(consumer, applied=1)
+        assert has_session == [False, True]
 
 
 class RetryTimes:

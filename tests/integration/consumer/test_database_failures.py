@@ -104,7 +104,9 @@ def test_outage_between_events_does_not_count_as_an_attempt(proxied: ProxiedData
 
 
 @pytest.mark.parametrize("atomic", [True, False], ids=["in a transaction", "without a transaction"])
-def test_outage_during_a_handler_does_not_count_as_an_attempt(proxied: ProxiedDatabase, atomic: bool) -> None:
+def test_outage_during_a_handler_does_not_count_as_an_attempt(
+    proxied: ProxiedDatabase, atomic: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     consumer = proxied.harness.consumer(database=proxied.engine, retry=RetryPolicy(max_attempts=1))
     attempts, has_tried_to_write = list[int](), threading.Event()
 
@@ -129,6 +131,8 @@ def test_outage_during_a_handler_does_not_count_as_an_attempt(proxied: ProxiedDa
         proxied.proxy.heal()
         proxied.harness.wait_until_finished(running, consumer, 1)
     assert (len(attempts), len(proxied.harness.effects())) == (2, 1)
+    assert "without using an attempt" in caplog.text
+    assert "failed (attempt" not in caplog.text
     assert (consumer.stats.retried, consumer.stats.dead) == (0, 0)
 
 

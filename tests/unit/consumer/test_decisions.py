@@ -11,7 +11,7 @@ from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.rabbitmq.encoding import text_headers
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer.error_text import MAX_REASON_LENGTH, format_reason
-from pillarbox.consumer.handling.failure_handling import decide_after_failure
+from pillarbox.consumer.handling.failure_handling import compute_fingerprint, decide_after_failure
 from pillarbox.consumer.handling.handlers import DecodedEvent, HandlerRegistry, Unhandled, decode_message
 from pillarbox.consumer.settings import FailurePolicy
 from pillarbox.errors import DeserializationError
@@ -137,3 +137,19 @@ def test_message_delivered_before_a_revocation_is_never_committed_after_it() -> 
 def test_omitted_retry_fields_keep_the_defaults_of_a_consumer(retry: RetryPolicy, expected: tuple[int, ...]) -> None:
     policy = FailurePolicy(retry=retry).retry
     assert (policy.base, policy.cap, policy.max_attempts) == expected
+
+
+def test_fingerprint_depends_on_the_event_type_and_the_function_but_not_on_the_message() -> None:
+    def email(order: int) -> None:
+        raise ConnectionError(order)
+
+    def crm(order: int) -> None:
+        raise ConnectionError(order)
+
+    fingerprints = []
+    for order, (event_type, handler) in enumerate([("a", email), ("a", email), ("a", crm), ("b", email)]):
+        with pytest.raises(ConnectionError) as caught:
+            handler(order)
+        fingerprints.append(compute_fingerprint(event_type, caught.value))
+    assert fingerprints[0] == fingerprints[1]
+    assert len(set(fingerprints)) == 3

@@ -51,9 +51,11 @@ class EarlyRetries:
     def schedule(self, inbox: InboxConnection, outcomes: Iterable[JobOutcome]) -> bool:
         """Schedule the early tries that these stored outcomes allow. Return whether a hold may have become due."""
         tries = self._count_tries(outcomes)
+        schedule = partial(schedule_similar, claimant=self._claimant)
         try:
             for fingerprint, count in tries.items():
-                inbox.write(partial(self._schedule_similar, fingerprint=fingerprint, count=count))
+                max_attempts = self._successes[fingerprint].attempts * EARLY_TRY_ATTEMPT_RATIO
+                inbox.write(partial(schedule, fingerprint=fingerprint, max_attempts=max_attempts, count=count))
         except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything
             inbox.close()
             template = "consumer %s: could not schedule early retries, so the events wait for their backoff: %s"
@@ -79,39 +81,43 @@ class EarlyRetries:
                     tries[step.failure.fingerprint] += 1
         return tries
 
-    def _schedule_similar(self, connection: Connection, fingerprint: int, count: int) -> None:
-        dialect, consumer = dialect_of(connection), self._claimant.consumer
-        max_attempts = self._successes[fingerprint].attempts * EARLY_TRY_ATTEMPT_RATIO
-        dialect.prefer_indexes(connection)
-        sql = (
-            f"SELECT key_hash, event_id FROM inbox_parked{dialect.force_index('inbox_parked_similar')}"
-            f" WHERE fingerprint = {fingerprint:d} AND consumer = ? AND min_delay >= 0 AND attempts <= {max_attempts:d}"
-            f" ORDER BY min_delay, failed_at LIMIT {min(count, _MAX_TRIES_PER_TRANSACTION):d}"
-        )
-        events = [(row.key_hash, row.event_id) for row in execute(connection, sql, consumer)]
-        self._make_due(connection, fingerprint, events)
 
-    def _make_due(self, connection: Connection, fingerprint: int, events: Sequence[tuple[int, str]]) -> None:
-        """Make each event, given by its hash and ID, due when its minimum delay ends."""
-        dialect, consumer = dialect_of(connection), self._claimant.consumer
-        hashes = {key_hash for key_hash, _ in events}
-        holds = parking.lock_holds(connection, consumer, hashes, skip_locked=self._claimant.skip_locked)
-        columns = f"p.event_id, p.fingerprint, p.min_delay - {dialect.seconds_since('p.failed_at')}"
-        heads = parking.read_first_events(connection, consumer, holds, columns)
-        for key_hash, event_id in events:
-            if key_hash not in heads:
-                continue
-            hold, (first_id, first_fingerprint, remaining) = holds[key_hash], heads[key_hash]
-            if first_id == event_id and (first_fingerprint != fingerprint or remaining is None):
-                continue  # Another process changed the event before this transaction got the lock.
-            delay, regular_retry_at = max(0.0, float(remaining or 0)), "NULL"
-            is_waiting = first_id == event_id and not hold.claim and not hold.crashes
-            if is_waiting and hold.due_in is not None and hold.due_in > delay:
-                parking.schedule_holds(connection, consumer, [key_hash], parking.Schedule(delay))
-                regular_retry_at = dialect.now_plus(f"{hold.due_in:.3f}")
-            # Any other event cannot run earlier. It also loses its `min_delay`, so that the next search skips it.
-            sql = (
-                f"UPDATE inbox_parked SET min_delay = NULL, regular_retry_at = {regular_retry_at}"
-                " WHERE event_id = ? AND consumer = ?"
-            )
-            execute(connection, sql, event_id, consumer)
+def schedule_similar(
+    connection: Connection, claimant: Claimant, fingerprint: int, max_attempts: int, count: int
+) -> None:
+    """Schedule early tries for up to ``count`` events, beginning with those that may run first."""
+    dialect, consumer = dialect_of(connection), claimant.consumer
+    dialect.prefer_indexes(connection)
+    sql = (
+        f"SELECT key_hash, event_id FROM inbox_parked{dialect.force_index('inbox_parked_similar')}"
+        f" WHERE fingerprint = {fingerprint:d} AND consumer = ? AND min_delay >= 0 AND attempts <= {max_attempts:d}"
+        f" ORDER BY min_delay, failed_at LIMIT {min(count, _MAX_TRIES_PER_TRANSACTION):d}"
+    )
+    events = [(row.key_hash, row.event_id) for row in execute(connection, sql, consumer)]
+    _make_due(connection, claimant, fingerprint, events)
+
+
+def _make_due(connection: Connection, claimant: Claimant, fingerprint: int, events: Sequence[tuple[int, str]]) -> None:
+    """Make each event, given by its hash and ID, due when its minimum delay ends."""
+    dialect, consumer = dialect_of(connection), claimant.consumer
+    hashes = {key_hash for key_hash, _ in events}
+    holds = parking.lock_holds(connection, consumer, hashes, skip_locked=claimant.skip_locked)
+    columns = f"p.event_id, p.fingerprint, p.min_delay - {dialect.seconds_since('p.failed_at')}"
+    heads = parking.read_first_events(connection, consumer, holds, columns)
+    for key_hash, event_id in events:
+        if key_hash not in heads:
+            continue
+        hold, (first_id, first_fingerprint, remaining) = holds[key_hash], heads[key_hash]
+        if first_id == event_id and (first_fingerprint != fingerprint or remaining is None):
+            continue  # Another process changed the event before this transaction got the lock.
+        delay, regular_retry_at = max(0.0, float(remaining or 0)), "NULL"
+        is_waiting = first_id == event_id and not hold.claim and not hold.crashes
+        if is_waiting and hold.due_in is not None and hold.due_in > delay:
+            parking.schedule_holds(connection, consumer, [key_hash], parking.Schedule(delay))
+            regular_retry_at = dialect.now_plus(f"{hold.due_in:.3f}")
+        # Any other event cannot run earlier. It also loses its `min_delay`, so that the next search skips it.
+        sql = (
+            f"UPDATE inbox_parked SET min_delay = NULL, regular_retry_at = {regular_retry_at}"
+            " WHERE event_id = ? AND consumer = ?"
+        )
+        execute(connection, sql, event_id, consumer)
