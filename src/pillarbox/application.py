@@ -128,6 +128,7 @@ class Pillarbox:
         self._flask: FlaskMiddleware | None = None
         self._relay_settings = relay_settings
         self._retention = retention
+        self._routes = dict(routes or {})
         self._options = options
         self._webhooks = webhooks
         self._table_prefix = table_prefix

@@ -44,6 +44,7 @@ SECTIONS: Final = {
     "Set up": {
         "init": "setup:init",
         "config": "setup:config_app",
+        "asyncapi": "asyncapi:asyncapi",
         "switch-broker": "setup:switch_broker",
         "debezium": "debezium:app",
     },
@@ -162,4 +163,4 @@ def _load_application(path: str) -> Application:
             f"{path} is a {type(pillarbox).__name__}, not a Pillarbox.",
             fix="Name the variable that holds your Pillarbox(...) object, for example --app shop:pillarbox.",
         )
-    return Application(pillarbox._settings(), lambda: pillarbox.consumers)
+    return Application(pillarbox._settings(), lambda: pillarbox.consumers, pillarbox._routes)

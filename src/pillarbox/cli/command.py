@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from pillarbox.config.models import Config
     from pillarbox.consumer import Consumer
     from pillarbox.db.connections.transactions import Transactions
+    from pillarbox.outbox.drafts import Routes
 
 P = ParamSpec("P")
 
@@ -94,11 +95,13 @@ class Application(NamedTuple):
     Attributes:
         settings: Settings in the same structure as the configuration file.
         consumers: Returns the application's consumers by name.
+        routes: The destinations of its event types.
         find_database: Returns the engine that a value of `--database` names, such as a Django alias, or else None.
     """
 
     settings: Mapping[str, Any]
     consumers: Callable[[], Mapping[str, Consumer]]
+    routes: Routes
     find_database: Callable[[str], Engine | None] = lambda _: None
 
 

@@ -91,7 +91,8 @@ class ConsumerRuntime:
         self.settings = settings
         self.handlers = HandlerRegistry()
         self.stats = ConsumerStats()
-        self.instruments = Instruments(name, scheme_of(broker) if isinstance(broker, str) else "other")
+        self.broker_scheme = scheme_of(broker) if isinstance(broker, str) else "other"
+        self.instruments = Instruments(name, self.broker_scheme)
         self.stop_flag = Flag()
         self.pause_flag = Flag()
         self.interval: float | None = None  # The seconds between scheduled runs, for the last heartbeat.

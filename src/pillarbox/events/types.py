@@ -127,6 +127,17 @@ def find_declared_type(cls: object) -> EventType | None:
     return cls.__dict__.get(_TYPE_ATTRIBUTE) if isinstance(cls, type) else None
 
 
+def list_declared_classes() -> list[type]:
+    """Return the ``@event_type`` classes of all imported modules. This is slow, because it looks at every class."""
+    classes: dict[int, type] = {}  # A metaclass can make a class unhashable.
+    pending = [object]
+    while pending:
+        subclasses = {id(cls): cls for cls in type.__subclasses__(pending.pop()) if id(cls) not in classes}
+        classes |= subclasses
+        pending += subclasses.values()
+    return [cls for cls in classes.values() if find_declared_type(cls)]
+
+
 def find_codec(cls: object) -> Codec | None:
     """Return the codec from the class's own ``@event_type`` decorator, or None if its payloads are JSON."""
     return cls.__dict__.get(_CODEC_ATTRIBUTE) if isinstance(cls, type) else None

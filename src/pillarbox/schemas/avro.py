@@ -272,3 +272,8 @@ def _remove_branches(datum: Any) -> Any:
 @lru_cache(maxsize=64)
 def load_stored_schema(compressed: bytes) -> AvroSchema:
     return AvroSchema(stored.decompress_schema(compressed).decode())
+
+
+def schema_text_of(codec: AvroCodec) -> str:
+    """Return the schema that a codec writes, as JSON."""
+    return codec._schema.text

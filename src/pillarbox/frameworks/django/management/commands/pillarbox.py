@@ -30,7 +30,8 @@ class Command(BaseCommand):
         parser.add_argument("args", metavar="run | relay | consume | status | dead-letters …", nargs=argparse.REMAINDER)
 
     def handle(self, *arguments: str, **options: Any) -> None:
-        application = Application(engines.project_settings(), discover, engines.find_engine)
+        routes = conf.current().values["ROUTES"]
+        application = Application(engines.project_settings(), discover, routes, engines.find_engine)
         try:
             with (
                 redirect_stdout(options.get("stdout") or sys.stdout),
