@@ -84,6 +84,7 @@ def test_three_consumers_with_both_kinds_of_handlers_open_six_connections_in_a_b
     request: pytest.FixtureRequest, database_url: str, is_async: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_pool, "OVERFLOW_WAIT_SECONDS", FOREVER)
+    monkeypatch.setattr(connection_pool, "SLOW_CONNECT_SECONDS", FOREVER)
     monkeypatch.setattr(connection_pool, "IDLE_SECONDS", FOREVER)
     engine, opened = make_engine(database_url, is_async=is_async), list[None]()
     listen(getattr(engine, "sync_engine", engine), "connect", lambda *_: opened.append(None))

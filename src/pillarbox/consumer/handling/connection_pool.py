@@ -28,7 +28,13 @@ IDLE_SECONDS: Final = 10.0
 """`ConnectionPool.close_unused` closes the connections that nobody has used for this long."""
 
 OVERFLOW_WAIT_SECONDS: Final = 0.5
-"""How long a borrower waits for a full pool. It then opens another connection, so slow transactions cannot stop it."""
+"""A full pool opens another connection if none has come back for this long, so slow transactions cannot stop others.
+
+A long queue alone is no reason. More connections would not help a busy process or server.
+"""
+
+SLOW_CONNECT_SECONDS: Final = 5.0
+"""Replaces `OVERFLOW_WAIT_SECONDS` while a connection is being opened."""
 
 CONNECT_RETRY_SECONDS: Final = 2.0
 """After the server has refused a connection, a pool that still has connections does not try again for this long."""
@@ -96,6 +102,7 @@ class ConnectionPool:
         self._lent: dict[Borrower, OpenConnection | None] = {}  # None while the borrower is connecting
         self._waiting: dict[Borrower, Future[None]] = {}
         self._connect_after = 0.0
+        self._progress_at = 0.0  # when a connection was last given back, or began or finished connecting
         self._log_limiter = LogRateLimiter()
         self._is_closed = False
 
@@ -120,6 +127,7 @@ class ConnectionPool:
                 if self._may_connect(borrower, has_waited=has_waited):
                     self._waiting.pop(borrower, None)
                     turn = self._lent[borrower] = None
+                    self._progress_at = time.monotonic()
                 else:
                     turn = self._waiting[borrower] = Future()  # An existing key keeps its position.
             if turn is None:
@@ -131,8 +139,10 @@ class ConnectionPool:
     def _may_connect(self, borrower: Borrower, *, has_waited: bool) -> bool:
         if not self._lent or (has_waited and borrower.must_give_up()):
             return True
-        has_room = has_waited or borrower.has_own_limit or len(self._lent) < self.size
-        return has_room and time.monotonic() >= self._connect_after
+        now = time.monotonic()
+        max_wait = OVERFLOW_WAIT_SECONDS if all(self._lent.values()) else SLOW_CONNECT_SECONDS
+        is_stalled = has_waited and now - self._progress_at >= max_wait
+        return (is_stalled or borrower.has_own_limit or len(self._lent) < self.size) and now >= self._connect_after
 
     def _connect(self, borrower: Borrower, connect: Callable[[], OpenConnection]) -> None:
         try:
@@ -152,6 +162,7 @@ class ConnectionPool:
         else:
             with self._lock:
                 self._lent[borrower], self._connect_after = opened, 0.0
+                self._progress_at = time.monotonic()
 
     def give_back(self, borrower: Borrower, *, is_closed: bool = False) -> None:
         """Take back the borrower's connection, if it has one. With ``is_closed``, only stop counting it."""
@@ -160,6 +171,7 @@ class ConnectionPool:
             opened = self._lent.pop(borrower, None)
             if opened is None or is_closed:
                 return
+            self._progress_at = time.monotonic()
             if self._waiting:
                 first = next(iter(self._waiting))
                 self._lent[first] = opened

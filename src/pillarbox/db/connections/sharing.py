@@ -35,6 +35,7 @@ CONSUMERS_PER_CONNECTION: Final = 3
 
 _BUSY_WAIT: Final = 0.5
 """Seconds for which a statement waits for a busy connection before the pool opens another one."""
+_MAX_BUSY_WAITS: Final = 3
 _IDLE_TRANSACTION_TIMEOUT: Final = 15
 """Seconds after which the server ends the transaction of a frozen process. It equals a relay's default lease."""
 
@@ -175,16 +176,23 @@ class SharedPool:
     def _wait_for_turn(self, *, periodic: bool) -> None:
         """Return when a connection is free, or when the caller may open another one."""
         if periodic:
-            self._changed.wait_for(self._is_available, _BUSY_WAIT)
+            self._wait_while_others_progress()
             return
         self._waiting += 1
         try:
             if self._waiting <= CONSUMERS_PER_CONNECTION * len(self._in_use):
-                self._changed.wait_for(self._is_available, _BUSY_WAIT)
+                self._wait_while_others_progress()
             if not self._changed.wait_for(lambda: self._free or len(self._in_use) < POOL_SIZE, self._timeout):
                 raise DatabaseBusyError(f"All {POOL_SIZE} shared connections were busy for {self._timeout:g} s.")
         finally:
             self._waiting -= 1
+
+    def _wait_while_others_progress(self) -> None:
+        """Wait for a free connection. Give up early if all connections are running slow statements."""
+        for _ in range(_MAX_BUSY_WAITS):
+            in_use = self._in_use.copy()
+            if self._changed.wait_for(self._is_available, _BUSY_WAIT) or self._in_use == in_use:
+                return
 
     def _take_free_or_new(self) -> tuple[PersistentConnection, float]:
         """Return a connection, and the seconds since its last use."""
