@@ -5,7 +5,7 @@ tests:
   - name: a healthy outbox fires no alert
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_oldest_seconds{outbox="shop"}', values: 4x120}
     promql_expr_test:
       - expr: &rang group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[30m]))
@@ -14,7 +14,7 @@ tests:
   - name: events wait for the next scheduled run
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 0x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 0x120}
       - {series: 'pillarbox_outbox_oldest_seconds{outbox="shop"}', values: 200x120}
       - {series: 'pillarbox_outbox_between_runs{outbox="shop"}', values: 1x120}
     promql_expr_test:
@@ -24,7 +24,7 @@ tests:
   - name: the last relay crashes, and `pillarbox metrics` reports it
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x20 0x100}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x20 0x100}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="no-relay"}', values: _x20 2x100}
     promql_expr_test:
       - expr: *rang
@@ -33,8 +33,8 @@ tests:
   - name: the last relay crashes, and nothing else exports metrics
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x20 stale}
-      - {series: 'pillarbox_outbox_relays{outbox="billing"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x20 stale}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="billing"}', values: 1x120}
     promql_expr_test:
       - expr: *rang
         eval_time: 30m
@@ -49,8 +49,8 @@ tests:
   - name: a rolling update, with a minute without any relay, fires no alert
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop",instance="a"}', values: 2x20 stale _x5 2x95}
-      - {series: 'pillarbox_outbox_relays{outbox="shop",instance="b"}', values: 2x22 stale _x5 2x95}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop",instance="a"}', values: 2x20 stale _x5 2x95}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop",instance="b"}', values: 2x22 stale _x5 2x95}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="no-relay"}', values: _x22 2x4 stale}
       - {series: 'pillarbox_outbox_oldest_seconds{outbox="shop"}', values: 0x22 0+15x4 0x95}
     promql_expr_test:
@@ -60,7 +60,7 @@ tests:
   - name: lag above 5 s
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_oldest_seconds{outbox="shop"}', values: 0x20 6x100}
     promql_expr_test:
       - expr: *rang
@@ -69,7 +69,7 @@ tests:
   - name: dead letters
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="dead-letters"}', values: _x20 1x100}
     promql_expr_test:
       - expr: *rang
@@ -78,7 +78,7 @@ tests:
   - name: a crash loop
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="crash-loop"}', values: _x20 2x100}
     promql_expr_test:
       - expr: *rang
@@ -87,7 +87,7 @@ tests:
   - name: orphans
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="orphans"}', values: _x20 2x100}
     promql_expr_test:
       - expr: *rang
@@ -96,7 +96,7 @@ tests:
   - name: the metrics are stale
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_refresh_age_seconds{outbox="shop"}', values: 0+15x120}
     promql_expr_test:
       - expr: *rang
@@ -105,7 +105,7 @@ tests:
   - name: a consumer that restarts for a minute and then catches up fires no alert
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-down"}', values: _x20 2x4 stale}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-behind"}', values: _x25 1x12 stale}
     promql_expr_test:
@@ -115,7 +115,7 @@ tests:
   - name: a stopped consumer for which no events wait fires no alert
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-down"}', values: _x20 1x100}
     promql_expr_test:
       - expr: *rang
@@ -124,7 +124,7 @@ tests:
   - name: a consumer is down while events wait
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-down"}', values: _x20 2x100}
     promql_expr_test:
       - expr: *rang
@@ -133,7 +133,7 @@ tests:
   - name: a consumer stays behind
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-behind"}', values: _x20 1x100}
     promql_expr_test:
       - expr: *rang
@@ -142,7 +142,7 @@ tests:
   - name: a handler is stuck
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="handler-stuck"}', values: _x20 1x100}
     promql_expr_test:
       - expr: *rang
@@ -151,7 +151,7 @@ tests:
   - name: two environments share a consumer
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-shared"}', values: _x20 2x100}
     promql_expr_test:
       - expr: *rang
@@ -160,7 +160,7 @@ tests:
   - name: a consumer has missed events
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-missed-events"}', values: _x20 2x100}
     promql_expr_test:
       - expr: *rang
@@ -169,7 +169,7 @@ tests:
   - name: nobody consumes a destination
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="destination-unconsumed"}', values: _x20 1x100}
     promql_expr_test:
       - expr: *rang
@@ -178,7 +178,7 @@ tests:
   - name: a consumer fails every event
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-failing"}', values: _x20 2x100}
     promql_expr_test:
       - expr: *rang
@@ -187,7 +187,7 @@ tests:
   - name: a consumer holds a key behind a dead letter
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-held-keys"}', values: _x20 2x100}
     promql_expr_test:
       - expr: *rang
@@ -196,7 +196,7 @@ tests:
   - name: a consumer has reached its limit of parked events
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-parked-limit"}', values: _x20 2x100}
     promql_expr_test:
       - expr: *rang
@@ -205,7 +205,7 @@ tests:
   - name: a consumer has reached half of that limit
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-parked-limit"}', values: _x20 1x100}
     promql_expr_test:
       - expr: *rang
@@ -214,7 +214,7 @@ tests:
   - name: a consumer's brief retries fire no alert
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-retries"}', values: _x20 0.5x100}
     promql_expr_test:
       - expr: *rang

@@ -170,8 +170,8 @@ groups:
       # was seen within the last week but is missing now, and also if Prometheus has never seen any outbox.
       - alert: OutboxMetricsMissing
         expr: |
-          max by (outbox) (max_over_time(pillarbox_outbox_relays[7d])) unless max by (outbox) (pillarbox_outbox_relays)
-            or absent(max_over_time(pillarbox_outbox_relays[7d]))
+          max by (outbox) (max_over_time(pillarbox_outbox_refresh_duration_seconds[7d])) unless max by (outbox) (pillarbox_outbox_refresh_duration_seconds)
+            or absent(max_over_time(pillarbox_outbox_refresh_duration_seconds[7d]))
         for: 2m
         labels: {severity: page}
         annotations:

@@ -1,11 +1,22 @@
-"""Replay dead letters inside a test's own transaction."""
+"""Repair the relay's failures as an operator does."""
 
-from sqlalchemy import Connection
+from typing import Any
 
-from pillarbox.ops.sql.dead_letters import DeadLetterFilter, iter_dead_rows
+from sqlalchemy import Connection, Engine
+
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.ops.failures import Failures, Owner
+from pillarbox.ops.failures.actions import Action
+from pillarbox.ops.repair_plan import make_plan
+from pillarbox.ops.sql.relay_failures import FailureFilter, iter_failed_rows
 from pillarbox.ops.sql.repair import replay_rows
 
 
-def replay_matching(connection: Connection, criteria: DeadLetterFilter, *, by: str, reason: str) -> int:
-    """Replay all dead letters that match, and return the number of deliveries."""
-    return replay_rows(connection, list(iter_dead_rows(connection, criteria)), by=by, reason=reason)
+def replay_matching(connection: Connection, criteria: FailureFilter, *, by: str, reason: str) -> int:
+    """Replay all failures that match, and return the number of deliveries."""
+    return replay_rows(connection, list(iter_failed_rows(connection, criteria)), by=by, reason=reason)
+
+
+def repair(engine: Engine, action: Action, **criteria: Any) -> int:
+    plan = make_plan(Failures([Owner(Transactions(engine))]), action, FailureFilter(**criteria))
+    return plan.apply(by="ann", reason="checked").changed

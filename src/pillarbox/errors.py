@@ -620,12 +620,10 @@ class EffectNotFoundError(OperationError, code="PB-047"):
     fix = "Run `pillarbox effects list` to see the unresolved effects."
 
 
-class DeadLetterNotFoundError(OperationError, code="PB-050"):
-    """No dead letter has this event ID."""
+class FailureNotFoundError(OperationError, code="PB-050"):
+    """No failed event has this ID, or no consumer has this name."""
 
-    fix = (
-        "For a consumer's dead letter, add --consumer NAME. Run `pillarbox dead-letters list` to see the dead letters."
-    )
+    fix = "Run `pillarbox failures list`. If a consumer has its own database, add --inbox URL."
 
 
 class PruneLockedError(OperationError, code="PB-070"):

@@ -18,9 +18,9 @@ COMMANDS = (
     ["relay"],
     ["consume"],
     ["status"],
-    ["dead-letters", "list"],
-    ["dead-letters", "show"],
-    ["dead-letters", "replay"],
+    ["failures", "list"],
+    ["failures", "show"],
+    ["failures", "replay"],
     ["demo"],
     ["config", "show"],
 )
@@ -82,7 +82,7 @@ def test_config_show_prints_the_source_of_each_value_and_masks_passwords(inline:
 
 def test_an_unknown_key_in_the_file_stops_every_command_that_reads_it(inline: Inline, tmp_path: Path) -> None:
     (tmp_path / "other.toml").write_text("[relay]\nbacth = 5\n", encoding="utf-8")
-    for command in (["status"], ["relay"], ["init"], ["config", "show"], ["dead-letters", "list"], ["consume", "a:b"]):
+    for command in (["status"], ["relay"], ["init"], ["config", "show"], ["failures", "list"], ["consume", "a:b"]):
         result = inline.run(*command, "--config", "other.toml")
         assert result.code == 3
         result.assert_stderr("[PB-001] Unknown setting `relay.bacth` in other.toml", "Did you mean `relay.batch`?")

@@ -1,4 +1,4 @@
-"""With `--consumer`, the commands `dead-letters` and `holds` work on a consumer's parked events, without a broker."""
+"""With `--consumer`, `pillarbox failures` works on a consumer's parked events, without a broker."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ import pytest
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, install, relay_for
 from pillarbox.config import Config
 from pillarbox.db.connections.engines import relay_engine
-from pillarbox.ops import dead_letters
-from pillarbox.ops.sql.dead_letters import DeadLetterFilter
+from pillarbox.ops.failures import Failures, Owner
+from pillarbox.ops.repair_plan import make_plan
+from pillarbox.ops.sql.relay_failures import FailureFilter
 from pillarbox.wiring.databases import open_tables
 from tests.acceptance.incidents import until
 from tests.acceptance.processes import Finished, Inline
@@ -41,16 +42,15 @@ def run(shop: Shop, inline: Inline) -> Run:
 
 
 def listed(run: Run, *options: str) -> list[str]:
-    return [letter["event_id"] for letter in run("dead-letters", "list", *options, "--json").json["dead_letters"]]
+    return [letter["event_id"] for letter in run("failures", "list", *options, "--json").json["failures"]]
 
 
 def states(shop: Shop, consumer: str = "stock") -> dict[Any, Any]:
     return dict(shop.rows(f"SELECT event_id, state FROM inbox_parked WHERE consumer = '{consumer}'"))
 
 
-def holds(run: Run, *options: str) -> dict[str, tuple[str, str, int]]:
-    page = run("holds", "list", *options, "--json").json["holds"]
-    return {hold["key"]: (hold["mode"], hold["head_event_id"], hold["waiting"]) for hold in page}
+def count_held(run: Run) -> dict[str, int]:
+    return {row["event_id"]: row["held"] for row in run("failures", "list", "--json").json["failures"]}
 
 
 @on_servers
@@ -64,32 +64,30 @@ def test_dead_letters_are_listed_filtered_grouped_and_shown(shop: Shop, run: Run
     )
     shop.park(parked_event("e-1", "b", "KeyError: other consumer"), consumer="billing")
 
-    assert sorted(listed(run)) == ["A-1", "b-1", "c-1"]
+    assert sorted(listed(run, "--state", "dead")) == ["A-1", "b-1", "c-1"]
     assert listed(run, "--key", "ä") == ["A-1"]
     assert listed(run, "--type", "order.paid") == listed(run, "--source", "payments") == ["c-1"]
     assert listed(run, "--error", "%") == ["c-1"]
-    groups = run("dead-letters", "list", "--group-by", "reason", "--json").json
+    groups = run("failures", "list", "--state", "dead", "--group-by", "reason", "--json").json
     assert [(group["count"], group["destination"]) for group in groups["reasons"]] == [(2, "orders"), (1, "payments")]
-    assert "source" in run("dead-letters", "list").out
-    shown = run("dead-letters", "show", "A-1").out
+    assert "stock on orders" in run("failures", "list").out
+    shown = run("failures", "show", "A-1").out
     assert 'File "shop.py", line 7\n| KeyError: article 17' in shown
     assert '{"n": 1}' in shown
-    assert run("dead-letters", "show", "c-1", "--json").json["message"]["payload_base64"] == "/w=="
-    assert "it waits for a retry" in run("dead-letters", "show", "d-1").out
-    run("dead-letters", "show", "e-1").assert_stderr("[PB-050]", "list --consumer stock")
-    assert holds(run) == {"ä": ("dead", "A-1", 1), "b": ("dead", "b-1", 0), "d": ("backoff", "d-1", 0)}
-    assert [*holds(run, "--key", "b")] == ["b"]
-    assert "and 2 more" in run("holds", "list", "--limit", "1").out
+    assert run("failures", "show", "c-1", "--json").json["message"]["payload_base64"] == "/w=="
+    assert "next attempt" in run("failures", "show", "d-1").out
+    run("failures", "show", "e-1").assert_stderr("[PB-050]", "failures list")
+    assert count_held(run) == {"A-1": 1, "b-1": 0, "c-1": 0, "d-1": 0}
 
 
 @on_servers
 def test_pages_contain_each_dead_letter_once(shop: Shop, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.ops.sql.consumer_dead_letters.PAGE_SIZE", 3)
+    monkeypatch.setattr("pillarbox.ops.sql.consumer_failures.PAGE_SIZE", 3)
     for batch in range(4):  # The events of one batch can have the same time.
         shop.park(*(parked_event(f"e-{batch}-{n}", None, "KeyError: 1") for n in range(batch + 2)))
     pages = [listed(run, "--limit", "4")]
     while pages[-1]:
-        pages.append(listed(run, "--limit", "4", "--after", pages[-1][-1]))
+        pages.append(listed(run, "--limit", "4", "--offset", str(4 * len(pages))))
     assert [event_id for page in pages for event_id in page] == listed(run) == sorted(states(shop))
 
 
@@ -103,11 +101,11 @@ def test_replay_and_discard_change_only_the_selected_dead_letters_of_one_consume
     shop.park(*events)
     shop.park(*events, consumer="billing")
 
-    assert run("dead-letters", "replay", "--all").code == 2  # It needs a confirmation.
-    assert "2 dead letters match" in run("dead-letters", "replay", "--all", "--dry-run").out
-    assert "1 of 1" in run("dead-letters", "replay", "A-1", "--by", "ann", "--reason", "fixed").out
-    run("dead-letters", "discard", "A-1", "b-2", "--reason", "no").assert_stderr("A-1 (retry), b-2 (held)")
-    assert run("dead-letters", "discard", "--error", "Value", "--by", "bo", "--reason", "spam", "--yes").code == 0
+    assert run("failures", "replay", "--all").code == 2  # It needs a confirmation.
+    assert "2 events match" in run("failures", "replay", "--all", "--dry-run").out
+    assert "Replayed 1" in run("failures", "replay", "A-1", "--by", "ann", "--reason", "fixed").out
+    run("failures", "discard", "b-2", "--reason", "no").assert_stderr("b-2 (held)")
+    assert run("failures", "discard", "--error", "Value", "--by", "bo", "--reason", "spam", "--yes").code == 0
 
     assert states(shop) == {"A-1": "RETRY", "b-2": "HELD"}
     assert states(shop, "billing") == {"A-1": "DEAD", "b-1": "DEAD", "b-2": "HELD"}
@@ -118,42 +116,42 @@ def test_replay_and_discard_change_only_the_selected_dead_letters_of_one_consume
         ("A-1", "replay", "ann", "fixed", "KeyError: 1"),
         ("b-1", "discard", "bo", "spam", "ValueError: 2"),
     ]
-    assert [row["acted_by"] for row in run("dead-letters", "show", "A-1", "--json").json["repairs"]] == ["ann"]
+    assert [row["acted_by"] for row in run("failures", "show", "A-1", "--json").json["repairs"]] == ["ann"]
 
 
 @on_servers
-def test_holds_are_retried_released_and_skipped(shop: Shop, run: Run) -> None:
+def test_holds_are_retried_released_and_discarded(shop: Shop, run: Run) -> None:
     for key, delay in (("a", None), ("b", None), ("c", 3_600.0)):
         shop.park(parked_event(f"{key}-1", key, "KeyError: 1", delay=delay), parked_event(f"{key}-2", key))
     due_at = "SELECT MAX(due_at) FROM inbox_hold"
     (in_an_hour,) = shop.rows(due_at)
 
-    assert run("holds", "retry", "--all", "--json").json == {"retried": 1}
+    assert run("failures", "replay", "--state", "retry", "--yes", "--json").json["replayed"] == 1
     assert shop.rows(due_at)[0] < in_an_hour
-    assert run("holds", "release", "a", "--json").json == {"released": 1}
-    assert run("holds", "skip", "b", "--reason", "spam", "--json").json == {"skipped": 1}
-    assert run("holds", "skip", "b", "--reason", "again").code == 1  # The next event has not failed.
+    assert run("failures", "release", "a-1", "--json").json["released"] == 1
+    discard = partial(run, "failures", "discard", "--key", "b", "--reason", "spam", "--yes")
+    assert [discard().code, discard().code] == [0, 1]  # The next event has not failed.
 
-    assert holds(run) == {"a": ("drain", "a-2", 0), "b": ("drain", "b-2", 0), "c": ("backoff", "c-1", 1)}
+    assert count_held(run) == {"a-1": 0, "c-1": 1}
     assert listed(run, "--key", "a") == ["a-1"]
-    assert run("dead-letters", "replay", "a-1").code == 0
-    assert holds(run, "--key", "a-1") == {"a-1": ("backoff", "a-1", 0)}
+    assert run("failures", "replay", "a-1").code == 0
     actions = shop.rows("SELECT action FROM inbox_repair ORDER BY seq")
     assert actions == [("retry",), ("release",), ("discard",), ("replay",)]
 
 
 def test_an_action_leaves_out_a_dead_letter_that_failed_after_the_confirmation(shop: Shop) -> None:
     shop.park(parked_event("a-1", "a", "KeyError: 1"), parked_event("b-1", "b", "KeyError: 1"))
+    shop.park(parked_event("c-1", "c", "KeyError: 1", delay=1))  # A retry stays selected although it fails again.
     with open_tables(Config(database=shop.database), "inbox") as transactions:
-        letters = transactions.read(partial(dead_letters.take_snapshot, selection=DeadLetterFilter(), consumer="stock"))
-        shop.execute("UPDATE inbox_parked SET failed_at = '2999-01-01 00:00:00.000' WHERE event_id = 'a-1'")
-        assert dead_letters.discard(transactions, letters, by="ann", reason="spam") == 1
+        plan = make_plan(Failures([Owner(transactions, "stock")]), "discard", FailureFilter())
+        shop.execute("UPDATE inbox_parked SET failed_at = '2999-01-01 00:00:00.000' WHERE event_id <> 'b-1'")
+        assert plan.apply(by="ann", reason="spam").changed == 2
     assert states(shop) == {"a-1": "DEAD"}
 
 
 def test_a_canary_that_no_consumer_processes_stops_the_replay(shop: Shop, run: Run) -> None:
     shop.park(parked_event("a-1", "a", "KeyError: 1"), parked_event("b-1", "b", "KeyError: 1"))
-    result = run("dead-letters", "replay", "--all", "--yes", "--canary", "--canary-timeout", "0.1")
+    result = run("failures", "replay", "--all", "--yes", "--canary", "--canary-timeout", "0.1")
     assert (result.code, "is still RETRY" in result.out) == (1, True)
     assert states(shop) == {"a-1": "RETRY", "b-1": "DEAD"}
 
@@ -172,14 +170,15 @@ def test_a_running_consumer_processes_replayed_events_in_order_after_a_canary(sh
 
     first, second = shop.add_events(2), shop.add_events(2)  # Two events for each of two keys.
     relay_for(shop.database, "database").run(until_empty=True)
-    replay = partial(run, "dead-letters", "replay", "--all", "--yes", "--canary", "--rate", "100")
+    replay = partial(run, "failures", "replay", "--all", "--yes", "--canary", "--rate", "100")
     with consumer.start():
         until(lambda: states(shop) == dict.fromkeys(first, "DEAD") | dict.fromkeys(second, "HELD"), "two dead letters")
-        assert ", in reserve" in run("dead-letters", "show", first[0]).out
+        (failure,) = run("failures", "show", first[0], "--json").json["failures"]
+        assert failure["traceback"].splitlines()[1].endswith(", in reserve")
         assert "failed again (last error: KeyError" in replay().out
         assert shop.rows("SELECT COUNT(*) FROM inbox_repair") == [(1,)]
         is_fixed = True
-        assert "2 of 2 dead letters" in replay().out
+        assert "Replayed 2 events" in replay().out
         until(lambda: not states(shop), "the replay")
     assert sorted(handled) == sorted(first + second)
     assert all(handled.index(earlier) < handled.index(later) for earlier, later in zip(first, second, strict=True))
@@ -192,8 +191,30 @@ def test_a_consumer_may_have_its_own_database_without_an_outbox(run: Run, inline
     engine.dispose()
     inbox.park(parked_event("a-1", "a", "KeyError: 1"))
 
-    run("dead-letters", "list").assert_stderr("[PB-050]", "no consumer 'stock'", "--inbox URL")
+    run("failures", "list").assert_stderr("[PB-050]", "no consumer 'stock'", "--inbox URL")
     assert listed(run, "--inbox", inbox.database) == listed(run, "--database", inbox.database) == ["a-1"]
-    assert "a-1" in inline.run("holds", "list", "--consumer", "stock", "--inbox", inbox.database).out
-    misspelled = inline.run("dead-letters", "list", "--consumer", "stok", "--database", inbox.database)
+    assert "a-1" in inline.run("failures", "list", "--consumer", "stock", "--inbox", inbox.database).out
+    misspelled = inline.run("failures", "list", "--consumer", "stok", "--database", inbox.database)
     misspelled.assert_stderr("Its consumers are: stock.")
+
+
+@on_servers
+def test_without_options_the_commands_cover_the_relay_and_all_consumers(shop: Shop, inline: Inline) -> None:
+    run = partial(inline.run, env=shop.env)
+    dead, retried = shop.add_events(2)
+    shop.dead_letter_all("too large")
+    shop.execute("UPDATE outbox_parked SET state = 'RETRY', due_at = '2999-01-01 00:00:00.000' WHERE id = 2")
+    shop.park(parked_event("a-1", "a", "KeyError: 1"), parked_event("a-2", "a"))
+    shop.park(parked_event("a-1", "a", "KeyError: 2", delay=3_600), consumer="billing")
+
+    assert listed(run) == listed(run, "--inbox", shop.database) == [dead, retried, "a-1", "a-1"]
+    assert listed(run, "--offset", "1", "--limit", "2") == [retried, "a-1"]
+    assert len(run("failures", "show", "a-1", "--json").json["failures"]) == 2
+    for options, count in ((["--error", "KeyError", "--since", "1h"], 2), (["a-1", "--consumer", "stock"], 1)):
+        assert len(run("find", *options, "--json").json["failures"]) == count
+    run("failures", "discard", "a-1", "--reason", "one ID, two consumers").assert_stderr("2 events match", "--yes")
+    run("failures", "replay", "--all").assert_stderr("relay to orders", "stock on orders", "billing on orders", "--yes")
+
+    assert run("failures", "replay", "--all", "--yes").out == "Replayed 4 events.\n"
+    assert run("relay", "--until-empty", "--timeout", "30", "--json").json["sent"] == 2
+    assert sorted(shop.rows("SELECT consumer, action FROM inbox_repair")) == [("billing", "retry"), ("stock", "replay")]

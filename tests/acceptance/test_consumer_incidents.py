@@ -54,7 +54,7 @@ def test_incident_is_diagnosed_alerted_and_resolved(
             _, *arguments = shlex.split(line)
             result = run(*arguments, *["--yes"] * bool({"replay", "redirect"} & {*arguments}))
             log.append(f"$ {line}\n{result.out}{result.err}")
-            if arguments[:2] == ["holds", "retry"] and "No hold matches" in result.out:
+            if arguments[:2] == ["failures", "replay"] and "No failed event matches" in result.out:
                 continue  # The consumer has already retried the events automatically.
             assert result.code == (1 if arguments[0] == "reconcile" else 0)  # 1 means that it found the events
 

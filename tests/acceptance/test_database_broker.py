@@ -61,8 +61,8 @@ def test_an_operator_can_inspect_replay_erase_retire_and_prune(inline: Inline, d
     assert "old on orders: 0 processes, 3 waiting" in run("doctor", "--only", "database-broker", codes=(7,))
     assert "no such order" in run("trace", event_ids[1], "--consumer", "stock=orders", codes=(0, 1, 7))
     dead_letters = ("--consumer", "stock")
-    assert event_ids[1] in run("dead-letters", "list", *dead_letters, "--json")
-    run("dead-letters", "replay", event_ids[1], *dead_letters, "--reason", "fixed")
+    assert event_ids[1] in run("failures", "list", *dead_letters, "--json")
+    run("failures", "replay", event_ids[1], *dead_letters, "--reason", "fixed")
     consume(shop, "stock", 1)
     assert shop.rows("SELECT COUNT(*) FROM inbox_event") == [(3,)]
 

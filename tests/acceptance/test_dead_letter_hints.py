@@ -23,16 +23,14 @@ def test_suggested_commands_keep_the_application(cli: Cli, tmp_path: Path) -> No
         assert program == "pillarbox"
         return cli.run(*arguments, *more).out
 
-    no_letters = cli.run("--app", "shop:pillarbox", "dead-letters", "list").out
-    assert no_letters.startswith("The relay has no dead letters.")
-    assert "KeyError: 'total'" in paste(no_letters, "--consumer stock")
+    assert cli.run("--app", "shop:pillarbox", "failures", "list").out.count("KeyError: 'total'") == 1
     status = cli.run("--app", "shop:pillarbox", "status").out
-    assert "1 of 1 dead letter will be processed again" in paste(status, "dead-letters replay", "--yes")
+    assert "Replayed 1 event" in paste(status, "failures replay", "--yes")
 
 
 def test_suggested_commands_keep_the_database(cli: Cli, tmp_path: Path) -> None:
     database = f"sqlite:///{tmp_path / 'my shop.db'}"
     Shop.create(database, "database").park(parked_event("e-1", "a", "KeyError: 'total'"))
     status = cli.run("status", "--database", database).out
-    _, *arguments = shlex.split(next(line for line in status.splitlines() if "dead-letters replay" in line))
-    assert "1 of 1 dead letter will be processed again" in cli.run(*arguments, "--yes").out
+    _, *arguments = shlex.split(next(line for line in status.splitlines() if "failures replay" in line))
+    assert "Replayed 1 event" in cli.run(*arguments, "--yes").out

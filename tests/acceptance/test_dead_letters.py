@@ -1,4 +1,4 @@
-"""`pillarbox dead-letters` shows dead letters and replays them with the same event ID and an audit record."""
+"""`pillarbox failures` shows dead letters and replays them with the same event ID and an audit record."""
 
 import os
 import subprocess
@@ -26,57 +26,54 @@ def dead_letters(shop: Shop) -> DeadLetters:
 
 def test_dead_letters_are_listed_in_pages_with_their_reason(inline: Inline, dead_letters: DeadLetters) -> None:
     shop, ids = dead_letters
-    first = inline.run("dead-letters", "list", "--limit", "8", "--json", env=shop.env).json
-    second = inline.run("dead-letters", "list", "--limit", "8", "--after", first["next"], "--json", env=shop.env).json
-    letters = first["dead_letters"] + second["dead_letters"]
+    first = inline.run("failures", "list", "--limit", "8", "--json", env=shop.env).json
+    second = inline.run("failures", "list", "--limit", "8", "--offset", str(first["next"]), "--json", env=shop.env).json
+    letters = first["failures"] + second["failures"]
     assert [letter["event_id"] for letter in letters] == [event_id for group in ids.values() for event_id in group]
     assert second["next"] is None
     assert letters[0]["event_type"] == "order.created"
     assert letters[0]["destination"] == "to-order.created"
     assert (letters[0]["attempts"], letters[0]["replays"]) == (3, 0)
 
-    table = inline.run("dead-letters", "list", "--type", "order.paid", env=shop.env).out
+    table = inline.run("failures", "list", "--type", "order.paid", env=shop.env).out
     assert table.count("order.paid") >= 4
     assert "mail.sent" not in table
     assert "unroutable: [bold] no such exchange" in table
-    unmatched = inline.run("dead-letters", "list", "--error", "nonsense", env=shop.env)
-    assert unmatched.out.startswith("The relay has no dead letters that match.")
+    unmatched = inline.run("failures", "list", "--error", "nonsense", env=shop.env)
+    assert unmatched.out.startswith("No failed event matches.")
 
 
 def test_show_prints_the_payload_and_the_history(inline: Inline, dead_letters: DeadLetters) -> None:
     shop, ids = dead_letters
     event_id = ids["mail.sent"][2]
     assert (
-        inline.run("dead-letters", "replay", event_id, "--by", "anna", "--reason", "exchange made", env=shop.env).code
-        == 0
+        inline.run("failures", "replay", event_id, "--by", "anna", "--reason", "exchange made", env=shop.env).code == 0
     )
     shop.dead_letter_all("unroutable: still not there")
 
-    shown = inline.run("dead-letters", "show", event_id, "--json", env=shop.env).json
+    shown = inline.run("failures", "show", event_id, "--json", env=shop.env).json
     assert shown["message"]["payload"] == '{"n":2}'
-    assert shown["dead_letters"][0]["replays"] == 1
-    assert shown["dead_letters"][0]["error"] == "unroutable: still not there"
+    assert shown["failures"][0]["replays"] == 1
+    assert shown["failures"][0]["error"] == "unroutable: still not there"
     assert shown["repairs"][0]["acted_by"] == "anna"
     assert shown["repairs"][0]["error"] == "unroutable: [bold] no such exchange"
 
-    text = inline.run("dead-letters", "show", event_id, env=shop.env).out
+    text = inline.run("failures", "show", event_id, env=shop.env).out
     assert all(part in text for part in (event_id, '{"n":2}', "anna", "exchange made", "[bold]"))
 
-    result = inline.run("dead-letters", "show", "0197c2a4-7a5e-7c1b-9d3e-0f6a1b2c3d4e", env=shop.env)
+    result = inline.run("failures", "show", "0197c2a4-7a5e-7c1b-9d3e-0f6a1b2c3d4e", env=shop.env)
     assert result.code == 1
-    result.assert_stderr("[PB-050]", "pillarbox dead-letters list")
+    result.assert_stderr("[PB-050]", "pillarbox failures list")
 
 
 def test_replay_by_type_keeps_event_ids_and_leaves_other_types_alone(inline: Inline, dead_letters: DeadLetters) -> None:
     shop, ids = dead_letters
-    dry_run = inline.run("dead-letters", "replay", "--type", "order.paid", "--dry-run", "--json", env=shop.env)
-    assert dry_run.json.items() >= {"matched": 4, "replayed": 0, "dry_run": True, "not_dead": []}.items()
+    dry_run = inline.run("failures", "replay", "--type", "order.paid", "--dry-run", "--json", env=shop.env)
+    assert dry_run.json.items() >= {"matched": 4, "replayed": 0, "dry_run": True, "left_out": {}}.items()
 
-    result = inline.run(
-        "dead-letters", "replay", "--type", "order.paid", "--yes", "--reason", "route fixed", env=shop.env
-    )
+    result = inline.run("failures", "replay", "--type", "order.paid", "--yes", "--reason", "route fixed", env=shop.env)
     assert result.code == 0
-    assert result.out == "4 of 4 dead letters will be sent again.\n"
+    assert result.out == "Replayed 4 events.\n"
 
     due = "FROM outbox_parked p JOIN outbox_event e ON e.id = p.id WHERE p.state = 'RETRY'"
     assert shop.rows(f"SELECT e.event_id, p.attempts {due} ORDER BY e.id") == [
@@ -90,15 +87,15 @@ def test_replay_by_type_keeps_event_ids_and_leaves_other_types_alone(inline: Inl
 
 def test_bulk_replay_without_a_terminal_requires_yes(inline: Inline, dead_letters: DeadLetters) -> None:
     shop, _ = dead_letters
-    result = inline.run("dead-letters", "replay", "--all", env=shop.env)
+    result = inline.run("failures", "replay", "--all", env=shop.env)
     assert result.code == 2
-    result.assert_stderr("12 dead letters match", "--yes")
+    result.assert_stderr("12 events match", "--yes")
     assert shop.rows("SELECT 1 FROM outbox_repair") == []
 
 
 @pytest.mark.parametrize("arguments", [[], ["--all", "--type", "x"], ["some-id", "--all"]], ids=" ".join)
 def test_exactly_one_of_ids_filters_and_all_is_required(inline: Inline, shop: Shop, arguments: list[str]) -> None:
-    assert inline.run("dead-letters", "replay", *arguments, env=shop.env).code == 2
+    assert inline.run("failures", "replay", *arguments, env=shop.env).code == 2
 
 
 def test_ids_that_are_not_dead_letters_are_reported_and_the_others_are_replayed(
@@ -106,19 +103,19 @@ def test_ids_that_are_not_dead_letters_are_reported_and_the_others_are_replayed(
 ) -> None:
     shop, ids = dead_letters
     event_id = ids["order.paid"][0]
-    result = inline.run("dead-letters", "replay", event_id, event_id, "not-an-id", env=shop.env)
+    result = inline.run("failures", "replay", event_id, event_id, "not-an-id", env=shop.env)
     assert result.code == 1
-    assert result.out == "1 of 1 dead letter will be sent again.\n"
-    result.assert_stderr("not a dead letter: not-an-id (no such event)")
+    assert result.out == "Replayed 1 event.\n"
+    result.assert_stderr("left out: not-an-id (no such event)")
 
 
 def test_second_replay_reports_the_current_state_of_the_event(inline: Inline, dead_letters: DeadLetters) -> None:
     shop, ids = dead_letters
     event_id = ids["order.paid"][0]
-    inline.run("dead-letters", "replay", event_id, env=shop.env)
-    inline.run("dead-letters", "replay", event_id, env=shop.env).assert_stderr(f"not a dead letter: {event_id} (retry)")
+    inline.run("failures", "replay", event_id, env=shop.env)
+    inline.run("failures", "replay", event_id, env=shop.env).assert_stderr(f"left out: {event_id} (pending)")
     shop.send_all()
-    inline.run("dead-letters", "replay", event_id, env=shop.env).assert_stderr(f"not a dead letter: {event_id} (sent)")
+    inline.run("failures", "replay", event_id, env=shop.env).assert_stderr(f"left out: {event_id} (sent)")
 
 
 def test_dead_letter_without_an_event_can_only_be_discarded_and_an_orphan_can_be_replayed(
@@ -130,22 +127,19 @@ def test_dead_letter_without_an_event_can_only_be_discarded_and_an_orphan_can_be
     shop.execute(f"DELETE FROM outbox_event WHERE event_id = '{lost}'")
     shop.execute(f"DELETE FROM outbox_parked WHERE id = (SELECT id FROM outbox_event WHERE event_id = '{kept}')")
     name = f"row:{row_id}"
-    result = inline.run("dead-letters", "replay", name, env=shop.env)
+    result = inline.run("failures", "replay", name, env=shop.env)
     assert result.code == 1
-    result.assert_stderr(f"can only be discarded, because the event was deleted: {name}")
-    inline.run("dead-letters", "show", name, env=shop.env).assert_stderr(
-        "PB-050", "was deleted manually", f"dead-letters discard {name}"
+    result.assert_stderr(f"{name} (its event was deleted, so it can only be discarded)")
+    inline.run("failures", "show", name, env=shop.env).assert_stderr(
+        "PB-050", "was deleted manually", f"failures discard {name}"
     )
-    assert inline.run("dead-letters", "replay", kept, env=shop.env).out == "1 of 1 dead letter will be sent again.\n"
-    assert (
-        inline.run("dead-letters", "discard", name, "--reason", "deleted", env=shop.env).out
-        == "Discarded 1 dead letter.\n"
-    )
+    assert inline.run("failures", "replay", kept, env=shop.env).out == "Replayed 1 event.\n"
+    assert inline.run("failures", "discard", name, "--reason", "deleted", env=shop.env).out == "Discarded 1 event.\n"
 
 
 def test_replay_without_matches_exits_with_1(inline: Inline, shop: Shop) -> None:
-    result = inline.run("dead-letters", "replay", "--all", "--yes", env=shop.env)
-    assert (result.code, result.out) == (1, "No dead letter matches.\n")
+    result = inline.run("failures", "replay", "--all", "--yes", env=shop.env)
+    assert (result.code, result.out) == (1, "No failed event matches.\n")
 
 
 @pytest.mark.parametrize("database_name", ["mysql", "mariadb102", "postgres"], indirect=True)
@@ -157,8 +151,7 @@ def test_replayed_dead_letters_are_published_by_the_next_relay_on_each_server(
     shop.add_events(300)
     shop.dead_letter_all()
     assert (
-        inline.run("dead-letters", "replay", "--error", "no queue is bound", "--yes", "--rate", "0", env=shop.env).code
-        == 0
+        inline.run("failures", "replay", "--error", "no queue is bound", "--yes", "--rate", "0", env=shop.env).code == 0
     )
     drained = inline.run("relay", "--until-empty", "--json", env=shop.env)
     assert (drained.code, drained.json["sent"], drained.json["remaining"]) == (0, 300, 0), drained.err
@@ -172,7 +165,7 @@ def test_replay_on_a_terminal_asks_for_confirmation_and_shows_progress(
     shop, _ = dead_letters
     controller, terminal = os.openpty()
     with subprocess.Popen(
-        [*COMMAND, "dead-letters", "replay", "--all"],
+        [*COMMAND, "failures", "replay", "--all"],
         stdin=terminal,
         stdout=terminal,
         stderr=terminal,
@@ -188,6 +181,6 @@ def test_replay_on_a_terminal_asks_for_confirmation_and_shows_progress(
             pass
         assert process.wait(20) == code
     os.close(controller)
-    assert b"Replay 12 dead letters?" in output
-    assert (b"replaying" in output) == (code == 0)
+    assert b"Replay 12 events?" in output
+    assert (b"100%" in output) == (code == 0)
     assert len(shop.rows("SELECT 1 FROM outbox_parked WHERE state = 'DEAD'")) == remaining

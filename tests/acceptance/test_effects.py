@@ -33,7 +33,7 @@ def test_effects_in_doubt_are_listed_shown_and_resolved_with_an_audit_record(sho
     result = inline.run(
         "effects", "resolve", effect_id, "--done", '{"id": 7}', "--by", "bert", "--reason", "asked them", env=shop.env
     )
-    assert (result.code, "dead-letters replay e-1 --consumer billing" in result.out) == (0, True)
+    assert (result.code, "failures replay e-1 --consumer billing" in result.out) == (0, True)
     shown = inline.run("effects", "show", effect_id, "--json", env=shop.env).json
     assert (shown["effect"]["state"], shown["answer"]) == ("done", '{"id": 7}')
     assert [

@@ -16,7 +16,7 @@ from tests.acceptance.shop import Shop
 from tests.paths import python_path
 
 CLOSED_PORT = "127.0.0.1:1"
-NEEDS_TABLES = (["status"], ["relay", "--until-empty"], ["dead-letters", "list"], ["dead-letters", "replay", "--all"])
+NEEDS_TABLES = (["status"], ["relay", "--until-empty"], ["failures", "list"], ["failures", "replay", "--all"])
 NEEDS_DATABASE = (*NEEDS_TABLES, ["init"])
 WithoutPackages = Callable[..., dict[str, str]]
 
@@ -204,7 +204,7 @@ def test_a_relay_that_is_started_before_its_tables_and_their_migration_waits_for
 @pytest.mark.parametrize("database_name", ["mysql", "mysql57", "mariadb", "postgres"], indirect=True)
 def test_missing_tables_and_schema_mismatch_are_reported_on_each_server(inline: Inline, database_url: str) -> None:
     env = with_database(database_url)
-    result = inline.run("dead-letters", "list", env=env)
+    result = inline.run("failures", "list", env=env)
     assert result.code == 5
     result.assert_stderr("error [PB-006]", "pillarbox init")
 

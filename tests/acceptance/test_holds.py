@@ -1,4 +1,4 @@
-"""`pillarbox holds` and `dead-letters discard` show and unblock a key that is held behind a dead letter."""
+"""`pillarbox failures` shows and unblocks a key that is held behind a dead letter."""
 
 from __future__ import annotations
 
@@ -11,8 +11,6 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
-
-NOTHING_HELD = "Nothing is held in the outbox. To list the holds of a consumer, add --consumer NAME.\n"
 
 
 class HeldShop(NamedTuple):
@@ -69,55 +67,41 @@ def test_holds_appear_in_status_and_in_the_list_with_their_reason(inline: Inline
     counts = inline.run("status", "--json", env=held.env).json
     assert (counts["counts"]["HELD"], counts["counts"]["DEAD"], counts["waiting"]) == (2, 1, 2)
     assert "blocked by another event of their key or destination" in inline.run("status", env=held.env).out
-    listing = inline.run("holds", "list", "--json", env=held.env).json
-    (hold,) = listing["holds"]
-    assert listing["total"] == 1
-    assert {name: hold[name] for name in ("key", "destination", "mode", "head_event_id", "waiting", "due_at")} == {
-        "key": "7",
-        "destination": "orders",
-        "mode": "dead",
-        "head_event_id": held.ids[0],
-        "waiting": 2,
-        "due_at": None,
-    }
-    table = inline.run("holds", "list", env=held.env).out
-    assert all(part in table for part in (held.ids[0], "orders", "dead", "[no] such exchange"))
-    assert inline.run("holds", "list", "--destination", "others", env=held.env).out == NOTHING_HELD
+    listing = inline.run("failures", "list", "--json", env=held.env).json
+    (failure,) = listing["failures"]
+    expected = {"key": "7", "destination": "orders", "state": "DEAD", "event_id": held.ids[0], "held": 2}
+    assert failure.items() >= expected.items()
+    table = inline.run("failures", "list", env=held.env).out
+    assert all(part in table for part in (held.ids[0], "orders", "DEAD", "[no] such exchange"))
 
 
 def test_a_replayed_head_is_sent_first_and_the_others_follow_in_order(inline: Inline, held: HeldShop) -> None:
     assert drain(inline, held.shop) == 0
-    assert inline.run("dead-letters", "replay", held.ids[0], env=held.env).code == 0
+    assert inline.run("failures", "replay", held.ids[0], env=held.env).code == 0
     assert drain(inline, held.shop) == 3
     assert held.published_ids() == held.ids
-    assert inline.run("holds", "list", "--json", env=held.env).json["total"] == 0
+    assert inline.run("failures", "list", "--json", env=held.env).json["failures"] == []
 
 
 def test_release_lets_later_events_overtake_the_dead_letter(inline: Inline, held: HeldShop) -> None:
-    released = inline.run("holds", "release", "7", env=held.env)
-    assert (released.code, released.out) == (0, "1 held key was released.\n")
-    listed = inline.run("holds", "list", env=held.env).out  # no relay has run yet
-    assert "drain" in listed
-    assert "released" in listed
-    assert "unroutable" not in listed
+    released = inline.run("failures", "release", held.ids[0], env=held.env)
+    assert (released.code, released.out) == (0, "Released 1 event.\n")
     assert drain(inline, held.shop) == 2
-    assert inline.run("holds", "list", env=held.env).out == NOTHING_HELD
+    assert "its key was released" in inline.run("trace", held.ids[0], env=held.env).out
     assert held.states() == ["DEAD", "SENT", "SENT"]
     assert held.published_ids() == held.ids[1:]
 
 
 def test_a_whole_destination_is_released_at_once(inline: Inline, held: HeldShop) -> None:
-    assert inline.run("holds", "release", "--all", "--destination", "orders", "--json", env=held.env).json == {
-        "released": 1
-    }
+    assert inline.run("failures", "release", "--destination", "orders", "--yes", env=held.env).code == 0
     assert drain(inline, held.shop) == 2
 
 
-@pytest.mark.parametrize("command", ["skip", "discard"])
-def test_skip_and_discard_keep_the_head_for_auditing_and_unblock_later_events(
-    inline: Inline, held: HeldShop, command: str
+@pytest.mark.parametrize("by_key", [True, False])
+def test_discard_keeps_the_head_for_auditing_and_unblocks_later_events(
+    inline: Inline, held: HeldShop, by_key: bool
 ) -> None:
-    arguments = ("holds", "skip", "7") if command == "skip" else ("dead-letters", "discard", held.ids[0])
+    arguments = ["failures", "discard", *(["--key", "7", "--yes"] if by_key else held.ids[:1])]
     result = inline.run(*arguments, "--reason", "order was cancelled", "--by", "anna", env=held.env)
     assert result.code == 0, result.err
     assert drain(inline, held.shop) == 2
@@ -125,24 +109,22 @@ def test_skip_and_discard_keep_the_head_for_auditing_and_unblock_later_events(
     audit = held.shop.rows("SELECT action, acted_by, reason, attempts, error FROM outbox_repair")
     assert audit == [("discard", "anna", "order was cancelled", 3, "unroutable: [no] such exchange")]
     assert "will never be published" in inline.run("status", env=held.env).out
-    assert inline.run("dead-letters", "replay", held.ids[0], env=held.env).code == 1
-    shown = inline.run("dead-letters", "show", held.ids[0], "--json", env=held.env).json
-    assert [letter["state"] for letter in shown["dead_letters"]] == ["DISCARDED"]
+    assert inline.run("failures", "replay", held.ids[0], env=held.env).code == 1
+    shown = inline.run("failures", "show", held.ids[0], "--json", env=held.env).json
+    assert [letter["state"] for letter in shown["failures"]] == ["DISCARDED"]
     assert shown["repairs"][0]["acted_by"] == "anna"
-    assert "discarded" in inline.run("dead-letters", "show", held.ids[0], env=held.env).out
+    assert "DISCARDED" in inline.run("failures", "show", held.ids[0], env=held.env).out
 
 
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
-        (("holds", "release"), 2),
-        (("holds", "release", "7", "--all", "--destination", "orders"), 2),
-        (("holds", "release", "--all"), 2),
-        (("holds", "skip", "7"), 2),
-        (("dead-letters", "discard", "some-id"), 2),
-        (("holds", "release", "nobody"), 1),
-        (("holds", "skip", "nobody", "--reason", "x"), 1),
-        (("dead-letters", "discard", "nobody", "--reason", "x"), 1),
+        (("failures", "release"), 2),
+        (("failures", "release", "7", "--all", "--destination", "orders"), 2),
+        (("failures", "release", "--all"), 1),
+        (("failures", "discard", "some-id"), 2),
+        (("failures", "release", "nobody"), 1),
+        (("failures", "discard", "nobody", "--reason", "x"), 1),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else str(value),
 )

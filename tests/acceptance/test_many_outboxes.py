@@ -79,7 +79,7 @@ def test_a_finding_about_a_shared_inbox_is_shown_once(inline: Inline, shops: dic
     assert inline.run("status", "--inbox", DOWN.database).out.count("pillarbox runbook partial-view") == 1
 
 
-@pytest.mark.parametrize("command", ["doctor --only unique-event-id", "prune", "prune --part inbox", "holds list"])
+@pytest.mark.parametrize("command", ["doctor --only unique-event-id", "prune", "prune --part inbox", "failures list"])
 def test_an_unavailable_outbox_is_listed_first(inline: Inline, shops: dict[str, Shop], command: str) -> None:
     write_settings(inline.folder, **shops, down=DOWN)
     assert exit_codes(inline.run(*command.split(), "--json")) == [("down", 4), ("a", 0), ("b", 0), ("c", 0)]
@@ -112,28 +112,28 @@ def test_replay_previews_all_outboxes_and_asks_once(
     add_dead_letters(shops["a"], 2)
     add_dead_letters(shops["c"], 3)
     write_settings(inline.folder, **shops, down=DOWN)
-    refused = inline.run("dead-letters", "replay", "--all")
-    refused.assert_stderr("a: 2", "c: 3", "down: left out", "5 dead letters match")
+    refused = inline.run("failures", "replay", "--all")
+    refused.assert_stderr("a: 2", "c: 3", "down: left out", "5 events match")
     assert (refused.code, count_dead(shops)) == (2, [2, 0, 3])
 
     questions: list[str] = []
     monkeypatch.setattr("pillarbox.cli.outboxes.confirm", lambda context, question, error: questions.append(question))
-    result = inline.run("dead-letters", "replay", "--all")
-    assert (result.code, questions, count_dead(shops)) == (4, ["Replay 5 dead letters?"], [0, 0, 0])
+    result = inline.run("failures", "replay", "--all")
+    assert (result.code, questions, count_dead(shops)) == (4, ["Replay 5 events?"], [0, 0, 0])
 
 
 def test_event_ids_are_looked_up_in_all_outboxes(inline: Inline, shops: dict[str, Shop]) -> None:
     in_a, in_c = add_dead_letters(shops["a"], 2), add_dead_letters(shops["c"], 2)
     for command in (("list",), ("show", in_c[0])):
-        result = inline.run("dead-letters", *command)
+        result = inline.run("failures", *command)
         assert (result.code, in_c[0] in result.out) == (0, True)
-    result = inline.run("dead-letters", "discard", in_a[0], in_c[0], "--reason", "test")
-    assert (result.code, result.err, count_dead(shops)) == (0, "", [1, 0, 1])
+    result = inline.run("failures", "discard", in_a[0], in_c[0], "--reason", "test")
+    assert (result.code, "left out" in result.err, count_dead(shops)) == (0, False, [1, 0, 1])
     unknown = "00000000-0000-7000-8000-000000000000"
-    result = inline.run("dead-letters", "replay", in_a[1], unknown)
+    result = inline.run("failures", "replay", in_a[1], unknown)
     assert (result.code, result.err.count(unknown), count_dead(shops)) == (1, 1, [0, 0, 1])
-    assert inline.run("dead-letters", "show", unknown).code == 1
-    assert inline.run("dead-letters", "discard", "row:2", "--reason", "test").code == 2
+    assert inline.run("failures", "show", unknown).code == 1
+    assert inline.run("failures", "discard", "row:2", "--reason", "test").code == 2
 
 
 def test_reconcile_reads_a_shared_topic_once_and_finds_each_shards_problems(

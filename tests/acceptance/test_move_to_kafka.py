@@ -95,9 +95,7 @@ def test_no_event_is_lost_repeated_or_reordered_by_the_move(
 
     def replay(consumer: str) -> None:
         shop.execute(f"DELETE FROM faults WHERE consumer = '{consumer}' AND kind = 'dead'")
-        result = cli.run(
-            "dead-letters", "replay", "--consumer", consumer, "--all", "--reason", "move", "--yes", env=old
-        )
+        result = cli.run("failures", "replay", "--consumer", consumer, "--all", "--reason", "move", "--yes", env=old)
         assert result.code == 0, result.err
 
     with ExitStack() as application:

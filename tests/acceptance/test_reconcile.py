@@ -42,7 +42,7 @@ def test_each_injected_inconsistency_is_found_and_repaired_once(pipeline: Pipeli
 
     requeue = ("requeue", "--file", "found", "--unapplied", "--json")
     assert pipeline.run(*requeue).json["requeued"] == 4
-    assert pipeline.run("dead-letters", "replay", "--file", "found", "--yes", "--json").json["replayed"] == 1
+    assert pipeline.run("failures", "replay", "--file", "found", "--yes", "--json").json["replayed"] == 1
     pipeline.relay()
     assert pipeline.run(*requeue).json["requeued"] == 0
     assert not {"orphan", "dead", "lost"} & pipeline.run(*RECONCILE_ALL, "--json").json["found"].keys()

@@ -117,16 +117,16 @@ def test_each_command_uses_the_selected_outbox(inline: Inline, tmp_path: Path) -
     assert run("init", "--part", "outbox")["done"][0] == "The outbox is up to date (revision 1)."
     assert "two_outbox_event" in str(run("init", "--sql")["sql"])
     shops[1].dead_letter_all()
-    ids = [letter["event_id"] for letter in run("dead-letters", "list")["dead_letters"]]  # type: ignore[attr-defined]
+    ids = [letter["event_id"] for letter in run("failures", "list")["failures"]]  # type: ignore[attr-defined]
     assert len(ids) == 3
-    assert run("dead-letters", "show", ids[0])
-    assert run("dead-letters", "discard", ids[0], "--reason", "none")["discarded"] == 1
-    assert run("dead-letters", "replay", ids[1])["replayed"] == 1
-    assert run("holds", "list")["total"] == 0
+    assert run("failures", "show", ids[0])
+    assert run("failures", "discard", ids[0], "--reason", "none")["discarded"] == 1
+    assert run("failures", "replay", ids[1])["replayed"] == 1
+    assert run("failures", "list", "--key", "k")["failures"] == []
     assert run("relay", "--until-empty")["sent"] == 1
     assert run("prune", "--keep", "0s")["removed"] == 1
     assert inline.run("status", "--json", "--outbox", "one").json["counts"]["SENT"] == 0
-    for missing in (("holds", "release", "k"), ("holds", "skip", "k", "--reason", "none")):
+    for missing in (("failures", "release", "k"), ("failures", "discard", "k", "--reason", "none")):
         assert inline.run(*missing, "--outbox", "two").code == 1
 
 
@@ -135,7 +135,7 @@ def test_each_command_uses_the_selected_outbox(inline: Inline, tmp_path: Path) -
     [
         (("ack", "late", "--reason", "test"), 3, "Choose one with --outbox: one, two"),
         (
-            ("dead-letters", "list", "--outbox", "three"),
+            ("failures", "list", "--outbox", "three"),
             3,
             "no outbox 'three' in the settings. fix: Choose one with --outbox:",
         ),

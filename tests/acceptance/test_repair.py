@@ -33,7 +33,7 @@ def test_file_with_a_malformed_last_line_changes_nothing(inline: Inline, shop: S
     shop.execute("DELETE FROM outbox_ready")
     (inline.folder / "found").write_text("\n".join([*lines, '{"kind":"orph']))
     inline.run("requeue", "--file", "found", env=shop.env).assert_stderr("PB-078", "Line 251")
-    inline.run("dead-letters", "replay", "--file", "nothing", env=shop.env).assert_stderr("PB-078", "cannot be read")
+    inline.run("failures", "replay", "--file", "nothing", env=shop.env).assert_stderr("PB-078", "cannot be read")
     assert states(shop) == {"ORPHAN": 250}
 
 
@@ -41,25 +41,25 @@ def test_errors_that_differ_only_in_numbers_are_grouped_together(inline: Inline,
     for error in ("permanent: 1,048,577 bytes", "permanent: 2000 bytes", "unknown: timed out"):
         shop.add_events(2)
         shop.dead_letter_all(error, "unconfirmed" if "timed out" in error else "rejected")
-    report = inline.run("dead-letters", "list", "--group-by", "reason", "--json", env=shop.env).json
-    assert [(reason["count"], reason["error_prefix"]) for reason in report["reasons"]] == [
-        (4, "permanent: "),
+    report = inline.run("failures", "list", "--group-by", "reason", "--json", env=shop.env).json
+    assert [(reason["count"], reason["error"]) for reason in report["reasons"]] == [
+        (4, "permanent: 1,048,577 bytes"),
         (2, "unknown: timed out"),
     ]
-    assert "1,048,577 bytes" in inline.run("dead-letters", "list", "--group-by", "reason", env=shop.env).out
-    assert len(inline.run("dead-letters", "list", "--key", "1", "--json", env=shop.env).json["dead_letters"]) == 3
-    result = inline.run("dead-letters", "replay", "--key", "1", "--yes", env=shop.env).assert_stderr(
-        "1 dead letter may have arrived"
+    assert "1,048,577 bytes" in inline.run("failures", "list", "--group-by", "reason", env=shop.env).out
+    assert len(inline.run("failures", "list", "--key", "1", "--json", env=shop.env).json["failures"]) == 3
+    result = inline.run("failures", "replay", "--key", "1", "--yes", env=shop.env).assert_stderr(
+        "1 event may have arrived"
     )
-    assert result.out.startswith("3 of 3")
+    assert result.out.startswith("Replayed 3 events")
 
 
 def test_all_dead_letters_without_an_event_can_be_discarded_at_once(inline: Inline, shop: Shop) -> None:
     shop.add_events(5)
     shop.dead_letter_all()
     shop.execute("DELETE FROM outbox_event WHERE id <= 3")
-    discard = ("dead-letters", "discard", "--without-event", "--reason", "deleted")
-    inline.run(*discard, env=shop.env).assert_stderr("3 dead letters match", "--yes")
+    discard = ("failures", "discard", "--without-event", "--reason", "deleted")
+    inline.run(*discard, env=shop.env).assert_stderr("3 events match", "--yes")
     assert inline.run(*discard, "--yes", env=shop.env).code == 0
     assert states(shop) == {"DISCARDED": 3, "DEAD": 2}
 
@@ -70,34 +70,34 @@ def test_payload_is_truncated_at_a_character_boundary(inline: Inline, shop: Shop
         event_id = str(Outbox(bind=engine).add(connection, Event({"a": "€" * 2_000}, type="long"), to="t").id)
     engine.dispose()
     shop.dead_letter_all()
-    message = inline.run("dead-letters", "show", event_id, "--json", env=shop.env).json["message"]
+    message = inline.run("failures", "show", event_id, "--json", env=shop.env).json["message"]
     assert (message["payload"].count("€"), message["payload_truncated"], message["payload_bytes"]) == (680, True, 6_008)
-    assert "--full" in inline.run("dead-letters", "show", event_id, env=shop.env).out
-    assert inline.run("dead-letters", "show", event_id, "--full", env=shop.env).out.count("€") == 2_000
+    assert "--full" in inline.run("failures", "show", event_id, env=shop.env).out
+    assert inline.run("failures", "show", event_id, "--full", env=shop.env).out.count("€") == 2_000
 
 
 def test_canary_must_be_published_before_the_rest_is_replayed(inline: Inline, shop: Shop) -> None:
     shop.add_events(5)
     shop.dead_letter_all()
-    replay = ("dead-letters", "replay", "--all", "--yes", "--canary")
+    replay = ("failures", "replay", "--all", "--yes", "--canary")
     stopped = inline.run(*replay, "--canary-timeout", "0.01", env=shop.env)
     assert (stopped.code, states(shop)) == (1, {"RETRY": 1, "DEAD": 4})
     assert "4 more not replayed" in stopped.out
     with relay_for(shop.database, shop.broker).started():
-        assert inline.run(*replay, "--canary-timeout", "60", env=shop.env).out.startswith("4 of 4")
+        assert inline.run(*replay, "--canary-timeout", "60", env=shop.env).out.startswith("Replayed 4 events")
 
 
 def test_killed_replay_can_be_resumed_with_its_original_selection(cli: Cli, inline: Inline, shop: Shop) -> None:
     shop.add_events(20)
     shop.dead_letter_all()
-    replay = ("dead-letters", "replay", "--all", "--yes")
+    replay = ("failures", "replay", "--all", "--yes")
     with cli.started(*replay, "--rate", "0.01", env=shop.env) as slow:
         slow.until(lambda: shop.rows("SELECT 1 FROM outbox_repair"), timeout=60)
         slow.process.kill()
         (hint,) = re.findall(r"--failed-before \S+", slow.ended().err)
     shop.add_events(3)
     shop.dead_letter_all("the one that was replayed, and three new ones")
-    assert inline.run(*replay, *hint.split(), env=shop.env).out.startswith("19 of 19")
+    assert inline.run(*replay, *hint.split(), env=shop.env).out.startswith("Replayed 19 events")
     assert shop.rows("SELECT id FROM outbox_repair ORDER BY id") == [(n,) for n in range(1, 21)]
 
 

@@ -92,9 +92,9 @@ def test_commands_escape_keys_payloads_and_errors(shop: Shop, inline: Inline) ->
     shop.dead_letter_all(f"{FORGED} nats://{SECRET}@h")
 
     commands = [
-        ["dead-letters", "list"],
-        ["dead-letters", "list", "--group-by", "reason"],
-        ["dead-letters", "show", event_id],
+        ["failures", "list"],
+        ["failures", "list", "--group-by", "reason"],
+        ["failures", "show", event_id],
         ["status"],
         ["find"],
     ]
@@ -122,9 +122,9 @@ def test_handler_error_is_escaped_in_log_records_and_stored_without_secrets(
         wait_until(lambda: consumer.stats.dead == 1, interval=0.1)
 
     assert_escaped("\n".join(map(logging.Formatter().format, caplog.records)))
-    listed = inline.run("dead-letters", "list", "--consumer", "stock", "--source", "orders", env=shop.env)
+    listed = inline.run("failures", "list", "--consumer", "stock", "--source", "orders", env=shop.env)
     assert_escaped(listed.out)
-    assert_escaped(inline.run("dead-letters", "show", event_id, "--consumer", "stock", env=shop.env).out)
+    assert_escaped(inline.run("failures", "show", event_id, "--consumer", "stock", env=shop.env).out)
     engine = relay_engine(shop.database)
     with engine.connect() as connection:
         assert_escaped(repr(connection.execute(text("SELECT error, traceback FROM inbox_parked")).all()))

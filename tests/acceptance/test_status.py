@@ -47,5 +47,5 @@ def test_read_only_commands_take_no_write_lock(inline: Inline, shop: Shop) -> No
     engine = relay_engine(shop.database)
     with engine.begin():  # SQLite: holds the write lock
         assert inline.run("status", env=shop.env).code == 0
-        assert inline.run("dead-letters", "list", env=shop.env).code == 0
+        assert inline.run("failures", "list", env=shop.env).code == 0
     engine.dispose()

@@ -54,7 +54,7 @@ def test_attempts_are_in_the_timeline(inline: Inline, shop: Shop) -> None:
     shop.dead_letter_all()
     assert "no response from orders (relay r1)" in inline.run("trace", event_id, env=shop.env).out
     assert event_id in inline.run("find", "--error", "timed out", env=shop.env).out
-    inline.run("dead-letters", "replay", event_id, "--dry-run", env=shop.env).assert_stderr("may have arrived")
+    inline.run("failures", "replay", event_id, "--dry-run", env=shop.env).assert_stderr("may have arrived")
     assert event_id in inline.run("find", "--error", "unroutable", env=shop.env).out
 
 

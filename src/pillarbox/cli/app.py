@@ -31,8 +31,7 @@ SECTIONS: Final = {
         "runbook": "status:runbook",
     },
     "Repair": {
-        "dead-letters": "dead_letters:app",
-        "holds": "holds:app",
+        "failures": "failures:app",
         "requeue": "reconcile:requeue",
         "redirect": "events:redirect",
         "cancel": "events:cancel",
@@ -46,6 +45,7 @@ SECTIONS: Final = {
         "config": "setup:config_app",
         "asyncapi": "asyncapi:asyncapi",
         "switch-broker": "setup:switch_broker",
+        "discard-unfinished": "events:discard_unfinished",
         "debezium": "debezium:app",
     },
 }

@@ -7,7 +7,7 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, ParamSpec
 
 import typer
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from pillarbox.config.loading import LoadedConfig
     from pillarbox.config.models import Config
     from pillarbox.consumer import Consumer
-    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.outbox.drafts import Routes
 
 P = ParamSpec("P")
@@ -34,7 +33,7 @@ _SHARED_OPTIONS: Final[Mapping[str, object]] = {
     "database": options.Database,
     "broker": options.Broker,
     "outbox": options.OutboxName,
-    "inbox": options.ConsumerInbox,
+    "inbox": options.Inboxes,
     "table_prefix": options.TablePrefix,
     **options.LOG_OPTIONS,
     **options.RELAY_OPTIONS,
@@ -161,12 +160,6 @@ class CommandContext:
         if self.outbox is None and self.database is None:
             return config_by_outbox(self.load().config)
         return {self.outbox or DEFAULT_OUTBOX: self.settings()}
-
-    def open_outbox(self) -> AbstractContextManager[Transactions]:
-        """Connect to the selected outbox, and provide an object that runs transactions on its database."""
-        from pillarbox.wiring.databases import open_tables
-
-        return open_tables(self.settings())
 
     @contextmanager
     def open_inbox(self, config: Config | None = None, *, lock_timeout: int = 5) -> Iterator[Engine]:

@@ -69,7 +69,6 @@ Broker = Annotated[
 TablePrefix = Annotated[str | None, option("--table-prefix TEXT", "Prefix of the outbox's table names, e.g. shop_.")]
 OutboxName = Annotated[str | None, option("--outbox NAME", "Use only the outbox under [outboxes.NAME].")]
 Inboxes = Annotated[list[str] | None, option("--inbox URL", "Another database with a consumer inbox. Repeatable.")]
-ConsumerInbox = Annotated[str | None, option("--inbox URL", "With --consumer: its database, if it has its own.")]
 ConfigFile = Annotated[
     Path | None, option("--config FILE", "Configuration file (default: PILLARBOX_CONFIG, or pillarbox.toml).")
 ]
@@ -146,12 +145,10 @@ DestinationOrSource = Annotated[
         "--destination",
         "--source",
         metavar="NAME",
-        help="Only events for this topic or exchange. With --consumer: only events from this topic or queue.",
+        help="Only events for this topic or exchange, or that a consumer has read from this topic or queue.",
     ),
 ]
-ConsumerName = Annotated[
-    str | None, option("--consumer NAME", "Work on the events that this consumer has parked, not on the relay's.")
-]
+ConsumerName = Annotated[str | None, option("--consumer NAME", "Only the failures of this consumer.")]
 ErrorText = Annotated[str | None, option("--error TEXT", "Only events whose error contains this text.")]
 Key = Annotated[str | None, option("--key KEY", "Only events with this ordering key.")]
 Since = Annotated[

@@ -6,21 +6,19 @@ and its result or error is passed on unchanged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from pillarbox.cli.command import CommandContext, Result, confirm, reject_options
+from pillarbox.cli.command import CommandContext, Result, confirm
 from pillarbox.cli.exit_codes import ExitCode, error_to_json, exit_code
 from pillarbox.cli.output import print_lines
-from pillarbox.errors import DeadLetterNotFoundError, PillarboxError, TablesMissingError
+from pillarbox.errors import FailureNotFoundError, PillarboxError
 from pillarbox.process.concurrency import map_concurrently
 from pillarbox.text.wording import adapt_commands
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
-    from pillarbox.db.connections.transactions import Transactions
+    from pillarbox.wiring.failures import FailureDatabases
 
 P = TypeVar("P")
 T = TypeVar("T")
@@ -32,57 +30,28 @@ _CODES_WORST_FIRST: Final = (
 )
 
 
-def select_databases(context: CommandContext, consumer: str | None) -> dict[str, Config]:
-    """Return the selected outboxes by name. With `consumer`, return the databases that have its inbox instead.
-
-    Raises:
-        DeadLetterNotFoundError: The consumer has never run on any of the selected databases (PB-050).
-    """
-    inbox_url = context.values["inbox"]
-    if consumer is None:
-        reject_options({"--inbox": inbox_url}, "requires --consumer")
-        return context.settings_by_outbox()
+def select_failures(context: CommandContext, consumer: str | None) -> dict[str, FailureDatabases]:
+    """Return the selected outboxes, with the inboxes from `--inbox` and those of the application's consumers."""
     from pillarbox.config import Config
     from pillarbox.config.models import DEFAULT_OUTBOX
-    from pillarbox.ops.sql import consumer_dead_letters, inbox
+    from pillarbox.wiring.failures import assign_inboxes
 
-    outboxes = context.settings_by_outbox()
-    if inbox_url is not None:
-        outboxes = {DEFAULT_OUTBOX: Config(database=inbox_url)}
-    is_selected = (inbox_url, context.database, context.outbox) != (None, None, None)
-    if not is_selected and context.application and (defined := context.application.consumers().get(consumer)):
-        return {DEFAULT_OUTBOX: Config(database=defined._runtime.database_for_probe())}
-    # Outboxes with different table prefixes share the inbox of their database.
-    databases = dict({config.database: (name, config) for name, config in outboxes.items()}.values())
-
-    def list_consumers(config: Config) -> set[str]:
-        with open_database(config, consumer) as transactions:
-            parked = transactions.read(consumer_dead_letters.list_consumers)
-            return {*parked, *(transactions.read(partial(inbox.list_consumers, optional=False)) or ())}
-
-    found = map_outboxes(databases, list_consumers)
-    # A database that cannot be read may have the consumer. It stays selected, so that the command reports its error.
-    selected = {
-        name: databases[name]
-        for name, names in found.items()
-        if (consumer in names if isinstance(names, set) else not isinstance(names, TablesMissingError))
-    }
-    if not selected:
-        known = ", ".join(sorted(set[str]().union(*without_errors(found).values()))) or "none"
-        raise DeadLetterNotFoundError(
-            f"The database has no consumer {consumer!r}. Its consumers are: {known}.",
-            fix="Check the name. If the consumer has its own database, add --inbox URL.",
-        )
-    return selected
+    outboxes, inboxes = context.settings_by_outbox(), [*(context.values["inbox"] or ())]
+    if context.application and (context.database, context.outbox) == (None, None):
+        defined = context.application.consumers()
+        inboxes += [defined[name]._runtime.database_for_probe() for name in defined if consumer in (None, name)]
+    if consumer is not None and inboxes:  # The outbox is not needed, and may be unavailable.
+        outboxes = {DEFAULT_OUTBOX: Config(database=inboxes[0])}
+    return assign_inboxes(outboxes, inboxes)
 
 
-@contextmanager
-def open_database(config: Config, consumer: str | None) -> Iterator[Transactions]:
-    """Connect to a database from `select_databases`. A consumer's database does not need to have an outbox."""
-    from pillarbox.wiring.databases import open_tables
-
-    with open_tables(config, "outbox" if consumer is None else "inbox") as transactions:
-        yield transactions
+def map_failures(
+    databases: Mapping[str, FailureDatabases], work: Callable[[FailureDatabases], T]
+) -> dict[str, T | PillarboxError]:
+    """Like `map_outboxes`. Omit the outboxes that lack the selected event or consumer, unless all of them lack it."""
+    outcomes = _map_responding(databases, lambda selected: selected.config, work)
+    found = {name: outcome for name, outcome in outcomes.items() if not isinstance(outcome, FailureNotFoundError)}
+    return found or outcomes
 
 
 def run_on_outboxes(context: CommandContext, work: Callable[[Config], Result]) -> Result:
@@ -92,14 +61,20 @@ def run_on_outboxes(context: CommandContext, work: Callable[[Config], Result]) -
 
 def map_outboxes(outboxes: Mapping[str, Config], work: Callable[[Config], T]) -> dict[str, T | PillarboxError]:
     """Call `work` for each outbox whose database responds. Return each outbox's result or error."""
+    return _map_responding(outboxes, lambda config: config, work)
+
+
+def _map_responding(
+    outboxes: Mapping[str, P], get_config: Callable[[P], Config], work: Callable[[P], T]
+) -> dict[str, T | PillarboxError]:
     from pillarbox.wiring.databases import check_database_responds
 
-    def check_and_work(config: Config) -> T:
-        check_database_responds(config)
-        return work(config)
+    def check_and_work(outbox: P) -> T:
+        check_database_responds(get_config(outbox))
+        return work(outbox)
 
     if len(outboxes) == 1:
-        return {name: work(config) for name, config in outboxes.items()}
+        return {name: work(outbox) for name, outbox in outboxes.items()}
     return map_concurrently(check_and_work, outboxes)
 
 
@@ -128,18 +103,14 @@ def apply_plans(plans: Mapping[str, P | PillarboxError], apply: Callable[[P], Re
     return combine({name: plan if isinstance(plan, PillarboxError) else results[name] for name, plan in plans.items()})
 
 
-def combine(outcomes: Mapping[str, Result | PillarboxError], not_found: type[PillarboxError] | None = None) -> Result:
+def combine(outcomes: Mapping[str, Result | PillarboxError]) -> Result:
     """List the outboxes worst first, and use the exit code of the worst. Outboxes that rank the same keep their order.
 
-    An empty result counts as a success if another outbox has a result that is not empty. An error of the class
-    `not_found` is treated as an empty result.
+    An empty result counts as a success if another outbox has a result that is not empty.
     """
     results = {name: _to_result(outcome) for name, outcome in outcomes.items()}
     if len(results) == 1:
         return results.popitem()[1]
-    for name, outcome in outcomes.items():
-        if not_found and isinstance(outcome, not_found):
-            results[name] = results[name]._replace(render=partial(str, outcome.message), empty=True)
     if not all(result.empty for result in results.values()):
         results |= {name: result._replace(code=ExitCode.OK) for name, result in results.items() if result.empty}
     results = dict(sorted(results.items(), key=lambda item: (_CODES_WORST_FIRST.index(item[1].code), item[1].empty)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import traceback
+from types import TracebackType
 from typing import Final
 
 from pillarbox.events.codec import error_text
@@ -11,6 +12,8 @@ from pillarbox.text.masking import mask_text
 MAX_REASON_LENGTH: Final = 2_000
 MAX_TRACEBACK_LENGTH: Final = 10_000
 """The maximum number of characters in a stored error, and in its traceback."""
+
+_CALLING_PACKAGES: Final = ("pillarbox", "sqlalchemy", "django", "asgiref", "asyncio", "concurrent", "contextlib")
 
 
 def format_reason(error: BaseException) -> str:
@@ -21,9 +24,18 @@ def format_reason(error: BaseException) -> str:
 
 
 def format_traceback(error: BaseException) -> str:
-    """Format the end of an error's traceback, without the credentials of any URL in it."""
-    parts = (mask_text(part, MAX_REASON_LENGTH) for part in traceback.format_exception(error)[-200:])
+    """Format an error's traceback from the handler's frame on, without the credentials of any URL in it."""
+    lines = traceback.format_exception(type(error), error, _skip_to_handler(error.__traceback__))
+    parts = (mask_text(part, MAX_REASON_LENGTH) for part in lines[-200:])
     return _make_storable("\n".join(part.rstrip("\n") for part in parts))[-MAX_TRACEBACK_LENGTH:]
+
+
+def _skip_to_handler(first: TracebackType | None) -> TracebackType | None:
+    """Skip the frames that call the handler. Keep them all if the error did not pass through the application."""
+    entry = first
+    while entry and str(entry.tb_frame.f_globals.get("__name__")).partition(".")[0] in _CALLING_PACKAGES:
+        entry = entry.tb_next
+    return entry or first
 
 
 def _make_storable(text: str) -> str:

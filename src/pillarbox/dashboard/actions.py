@@ -4,8 +4,9 @@ Each action has two functions. The first builds a preview for the confirmation f
 the form is submitted, on exactly the data that the preview showed.
 
 The links to the forms have these query fields: `id` is an event ID, `to` is a destination, and `why` identifies a group
-of dead letters with the same error. The button "Try one first" sets the form field `first`, to replay only one event.
-For a consumer's dead letters and holds, `consumer` is its name, `inbox` its database, and `to` the source it reads.
+of failures with the same error. The button "Try one first" sets the form field `first`, to replay only one event.
+For a consumer's failures, `consumer` is its name, `inbox` its database, and `to` the source it reads.
+A form with checkboxes sends `selected`, and the checked event IDs as `id0`, `id1` and so on.
 """
 
 from __future__ import annotations
@@ -22,15 +23,19 @@ from pillarbox.dashboard.http import NOT_FOUND, Fields, HttpError
 from pillarbox.dashboard.sources import Sources
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import PillarboxError
-from pillarbox.ops import dead_letters, effects, holds, previews, requeue
+from pillarbox.ops import effects, previews, requeue
 from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES
+from pillarbox.ops.failures import actions
+from pillarbox.ops.failures.actions import ConsumerSnapshot, FailureSnapshot, RelaySnapshot
+from pillarbox.ops.failures.reading import EXAMPLES_PER_GROUP
 from pillarbox.ops.find import parse_event_id
 from pillarbox.ops.sql import repair
-from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import get_by_event_ids
+from pillarbox.ops.sql.relay_failures import FailureFilter
 from pillarbox.ops.status import acknowledge
 from pillarbox.ops.systems import InboxAccess
+from pillarbox.text.i18n import gettext
 
 CANARY_TIMEOUT: Final = 6.0
 """After replaying a single event (a canary), wait this many seconds to see whether it succeeds."""
@@ -45,7 +50,7 @@ class Preview:
         count: The number of affected items. 0 means that there is nothing to do.
         data: Identifies the affected items. The form carries this value in a signed hidden field (the ticket).
         context: The values for the form's template.
-        event_id: The event that the operator selected, for the audit log. `event_key` is the selected ordering key.
+        event_id: The event that the operator selected, for the audit log.
     """
 
     subject: str
@@ -53,7 +58,6 @@ class Preview:
     data: Any
     context: Mapping[str, Any]
     event_id: str | None = None
-    event_key: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,52 +123,57 @@ def _close(sources: Sources, submission: Submission) -> Outcome:
     return _acknowledge(sources, submission, resolved=True)
 
 
-# Dead letters, and orphans
+# Failures and orphans
 
 
 def _get_database(sources: Sources, inbox: str, consumer: str | None) -> Transactions:
     return _get_inbox(sources, inbox).transactions if consumer else sources.transactions
 
 
-def _preview_dead_letters(sources: Sources, query: Fields) -> Preview:
-    consumer = query["consumer"] or None
-    selection: DeadLetterFilter | list[str] = DeadLetterFilter(
-        query.get("type"), query.get("to"), without_event=not query["to"]
-    )
-    if query["id"]:  # A consumer also receives the events of other producers, whose IDs need not be UUIDs.
-        selection = [query["id"] if consumer else parse_event_id(query["id"])]
+def _select_failures(query: Fields) -> FailureFilter | list[str]:
+    if not (query["id"] or query["selected"]):
+        return FailureFilter(query.get("type"), query.get("to"), without_event=not query["to"])
+    event_ids = [query[name] for name in ("id", *_CHECKBOX_FIELDS) if query[name]]
+    if not event_ids:
+        raise HttpError(400, gettext("Select at least one event."))
+    # A consumer also receives the events of other producers, whose IDs need not be UUIDs.
+    return event_ids if query["consumer"] else [*map(parse_event_id, event_ids)]
+
+
+def _preview_failures(sources: Sources, query: Fields) -> Preview:
+    consumer, selection = query["consumer"] or None, _select_failures(query)
     preview = _get_database(sources, query["inbox"], consumer).read(
-        lambda conn: previews.preview_dead_letters(conn, selection, query["to"], query["why"], consumer)
+        lambda conn: previews.preview_failures(conn, selection, query["to"], query["why"], consumer)
     )
-    letters = preview.letters
-    if isinstance(letters, dead_letters.ConsumerSnapshot):
-        ids: Any = letters.event_ids
+    snapshot = preview.snapshot
+    if isinstance(snapshot, ConsumerSnapshot):
+        ids: Any = snapshot.event_ids
     else:
-        ids = [[*letters.row_ids], [*letters.destination_nos]]
+        ids = [[*snapshot.row_ids], [*snapshot.destination_nos]]
     subject = " → ".join(filter(None, (query["id"] or query["type"], query["to"], consumer)))
-    data = [query["inbox"], consumer, ids, letters.last_failed_at]
-    context = {"dead": preview, "status": sources.status().result()}
-    return Preview(subject, len(letters), data, context, event_id=selection[0] if isinstance(selection, list) else None)
+    data = [query["inbox"], consumer, ids, [*snapshot.was_dead], snapshot.last_failed_at]
+    context = {"failures": preview, "status": sources.status().result()}
+    event_id = selection[0] if isinstance(selection, list) else None
+    return Preview(subject, len(snapshot), data, context, event_id=event_id)
 
 
-def _submitted_dead_letters(
-    sources: Sources, submission: Submission
-) -> tuple[Transactions, dead_letters.DeadLetterSnapshot]:
-    inbox, consumer, ids, failed_at = submission.data
+def _submitted_failures(sources: Sources, submission: Submission) -> tuple[Transactions, FailureSnapshot]:
+    inbox, consumer, ids, was_dead, failed_at = submission.data
     transactions, last_failed_at = _get_database(sources, inbox, consumer), datetime.fromisoformat(failed_at)
     if consumer:
-        return transactions, dead_letters.ConsumerSnapshot(consumer, ids, last_failed_at)
-    return transactions, dead_letters.RelaySnapshot(ids[0], ids[1], last_failed_at, possibly_delivered=0)
+        return transactions, ConsumerSnapshot(consumer, ids, was_dead, last_failed_at)
+    return transactions, RelaySnapshot(ids[0], ids[1], was_dead, last_failed_at)
 
 
 def _replay(sources: Sources, submission: Submission) -> Outcome:
-    transactions, letters = _submitted_dead_letters(sources, submission)
-    letters = letters[: 1 if submission.form["first"] else None]
-    replayed = sum(dead_letters.replay(transactions, letters, by=submission.by, reason=submission.reason))
-    if not replayed or len(letters) > 1:
-        return Outcome(replayed)
-    unfinished = dead_letters.wait_for_first(transactions, letters, CANARY_TIMEOUT)
-    is_consumer = isinstance(letters, dead_letters.ConsumerSnapshot)
+    transactions, snapshot = _submitted_failures(sources, submission)
+    if len(snapshot) > 1 and not submission.form["first"]:
+        return _change_failures("replay", sources, submission, rate=actions.REPLAY_RATE)
+    by, reason = submission.by, submission.reason
+    replayed, unfinished = actions.replay_first(transactions, snapshot, CANARY_TIMEOUT, by=by, reason=reason)
+    if not replayed:
+        return Outcome(0)
+    is_consumer = isinstance(snapshot, ConsumerSnapshot)
     if unfinished is None:
         return Outcome(1, "applied" if is_consumer else "confirmed")
     if unfinished.has_failed:
@@ -172,9 +181,10 @@ def _replay(sources: Sources, submission: Submission) -> Outcome:
     return Outcome(1, "unconfirmed")
 
 
-def _discard(sources: Sources, submission: Submission) -> Outcome:
-    transactions, letters = _submitted_dead_letters(sources, submission)
-    return Outcome(dead_letters.discard(transactions, letters, by=submission.by, reason=submission.reason))
+def _change_failures(action: actions.Action, sources: Sources, submission: Submission, rate: float = 0.0) -> Outcome:
+    transactions, snapshot = _submitted_failures(sources, submission)
+    batches = actions.apply(transactions, snapshot, action, by=submission.by, reason=submission.reason, rate=rate)
+    return Outcome(sum(batches))
 
 
 def _preview_orphans(sources: Sources, query: Fields) -> Preview:
@@ -207,28 +217,6 @@ def _preview_scheduled(sources: Sources, query: Fields) -> Preview:
 def _cancel(sources: Sources, submission: Submission) -> Outcome:
     cancel = partial(repair.cancel, event_id=submission.data, by=submission.by, reason=submission.reason)
     return Outcome(1) if sources.transactions.write(cancel) else Outcome(0, "too_late")
-
-
-# Holds.
-
-
-def _preview_hold(sources: Sources, query: Fields) -> Preview:
-    consumer = query["consumer"] or None
-    hold, deliveries = _get_database(sources, query["inbox"], consumer).read(
-        partial(previews.preview_hold, key=query["key"], destination=query["to"], consumer=consumer)
-    )
-    if hold is None or hold.mode == "drain":  # "drain" means that the hold has already been released
-        return _NOTHING_TO_DO
-    data = [query["inbox"], consumer, hold.key, hold.destination, hold.head_event_id, hold.mode]
-    subject = " → ".join(filter(None, (hold.key, hold.destination, consumer)))
-    return Preview(subject, 1, data, {"hold": hold, "deliveries": deliveries}, event_key=hold.key)
-
-
-def _change_hold(change: Callable[..., int], sources: Sources, submission: Submission) -> Outcome:
-    inbox, consumer, key, destination, head_event_id, mode = submission.data
-    transactions, expected = _get_database(sources, inbox, consumer), holds.ExpectedHold(head_event_id, mode)
-    by, reason = submission.by, submission.reason
-    return Outcome(change(transactions, key, destination, expected=expected, consumer=consumer, by=by, reason=reason))
 
 
 # Consumers
@@ -267,17 +255,18 @@ def _resolve(sources: Sources, submission: Submission) -> Outcome:
     return _get_inbox(sources, inbox_name).transactions.write(resolve_unless_retried)
 
 
-_DEAD_LETTER_FIELDS: Final = ("type", "to", "why", "id", "consumer")
-_HOLD_FIELDS: Final = ("key", "to", "consumer")
+_CHECKBOX_FIELDS: Final = tuple(f"id{number}" for number in range(EXAMPLES_PER_GROUP))
+_FAILURE_FIELDS: Final = ("type", "to", "why", "id", "consumer", *_CHECKBOX_FIELDS)
 
 ACTIONS: Final = {
     "ack": Action("now", ("cause",), _preview_findings, _acknowledge),
     "close": Action("now", ("cause",), _preview_close, _close),
     "requeue": Action("now", ("id",), _preview_orphans, _requeue),
-    "replay": Action("dead", _DEAD_LETTER_FIELDS, _preview_dead_letters, _replay),
-    "discard": Action("dead", _DEAD_LETTER_FIELDS, _preview_dead_letters, _discard, irreversible=True),
-    "release": Action("waiting", _HOLD_FIELDS, _preview_hold, partial(_change_hold, holds.release_key)),
-    "skip": Action("waiting", _HOLD_FIELDS, _preview_hold, partial(_change_hold, holds.skip), irreversible=True),
+    "replay": Action("failures", _FAILURE_FIELDS, _preview_failures, _replay),
+    "discard": Action(
+        "failures", _FAILURE_FIELDS, _preview_failures, partial(_change_failures, "discard"), irreversible=True
+    ),
+    "release": Action("waiting", _FAILURE_FIELDS, _preview_failures, partial(_change_failures, "release")),
     "cancel": Action("waiting", ("id",), _preview_scheduled, _cancel),
     "resolve": Action("consumers", ("effect",), _preview_effect, _resolve),
 }

@@ -72,7 +72,7 @@ class Fields(dict[str, str]):
     @classmethod
     def parse(cls, encoded: str) -> Fields:
         try:
-            fields = cls(parse_qsl(encoded, max_num_fields=20))
+            fields = cls(parse_qsl(encoded, max_num_fields=40))
         except ValueError as error:
             raise HttpError(400, BAD_REQUEST) from error
         if any("\0" in value or (len(value) > 2_000 and name != "ticket") for name, value in fields.items()):
@@ -103,7 +103,7 @@ class Ticket:
 
     `action_id` becomes the action's unique ID in the audit log, so a ticket can be used only once. `subject` describes
     the affected items, `count` is their number, and `data` identifies them in a format that depends on the action.
-    `event_id` and `event_key` are those of the `Preview`.
+    `event_id` is that of the `Preview`.
     """
 
     action_id: str
@@ -111,7 +111,6 @@ class Ticket:
     count: int
     data: Any
     event_id: str | None = None
-    event_key: str | None = None
 
 
 class TicketSigner:

@@ -57,7 +57,7 @@ def build_pipeline(status: Status) -> list[Stage]:
     instances = [consumer.instances for consumer in by_name.values() if consumer.instances is not None]
     has_heartbeats = any(consumer.heartbeats for consumer in facts.consumers)
     relays = "Debezium" if facts.mode == "debezium" else _running(len(facts.active_relays()))
-    return [
+    producer = [
         Stage(gettext("Application"), _per_second(facts.write_rate)),
         Stage(
             gettext("Outbox"),
@@ -66,6 +66,9 @@ def build_pipeline(status: Status) -> list[Stage]:
             is_waiting=bool(findings) and (status.oldest_age or 0.0) > LATE_SECONDS,
         ),
         Stage(gettext("Relays"), relays, severities.get("relays", "")),
+    ]
+    return [
+        *(producer if facts.has_outbox else ()),
         Stage(
             gettext("Broker"),
             _waiting(sum(lags)) if lags else None,

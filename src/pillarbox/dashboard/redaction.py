@@ -17,11 +17,11 @@ from pydantic_core import from_json
 from pillarbox.dashboard.options import DashboardOptions, User
 from pillarbox.ops.audit import AuditEntry
 from pillarbox.ops.consumer_health import ParkedFacts
-from pillarbox.ops.dead_letters import DeadLetter, DeadLetterGroup
 from pillarbox.ops.diagnose.parked import CAUSES_QUOTING_HANDLERS
 from pillarbox.ops.effects import EffectDetails
 from pillarbox.ops.facts import Finding
-from pillarbox.ops.previews import ConsumerReasons, DeadLetterPreview
+from pillarbox.ops.failures.reading import ConsumerMatches, FailedEvent, FailureGroup
+from pillarbox.ops.previews import ConsumerReasons, FailurePreview
 from pillarbox.ops.sql import parked_health
 from pillarbox.ops.sql.events import EventContent
 from pillarbox.ops.sql.holds import HeldKey
@@ -118,13 +118,16 @@ def _redact(value: Any) -> Any:
     match value:
         case EventContent():
             return value._replace(payload=b"", headers=None)
-        case DeadLetterGroup(consumer=str()):
-            return replace(value, error=_hide_message(value.error), error_prefix="")
-        case DeadLetter(consumer=str()):
+        case FailureGroup(consumer=str()):
+            return replace(_redact_children(value), error=_hide_message(value.error))
+        case ConsumerMatches():  # Otherwise a user could guess a hidden message by searching for parts of it.
+            visible = [row for row in _redact(value.failures) if (value.criteria.error or "") in row.error]
+            return ConsumerMatches(value.criteria, visible, value.complete or len(visible) < len(value.failures))
+        case FailedEvent(consumer=str()):
             return value._replace(error=_hide_message(value.error))
         case HeldKey(consumer=str()):
             return value._replace(reason=value.reason and _hide_message(value.reason))
-        case DeadLetterPreview():
+        case FailurePreview():
             return replace(_redact_children(value), traceback="")
         case ConsumerReasons():
             return replace(_redact_children(value), tracebacks={})

@@ -14,12 +14,13 @@ from pillarbox.dashboard.http import BAD_REQUEST, NOT_FOUND, Fields, HttpError
 from pillarbox.dashboard.pipeline import build_pipeline
 from pillarbox.dashboard.sources import Sources
 from pillarbox.errors import InvalidEventIdError
-from pillarbox.ops import audit, coverage, dead_letters, holds, previews
+from pillarbox.ops import audit, coverage, holds, previews
 from pillarbox.ops.diagnose import runbooks
 from pillarbox.ops.diagnose.database import count_rewound_minutes, diagnose_database_error
+from pillarbox.ops.failures import reading
 from pillarbox.ops.find import parse_event_id
-from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.ops.sql.events import EventFilter
+from pillarbox.ops.sql.relay_failures import FailureFilter
 from pillarbox.text.i18n import gettext
 
 T = TypeVar("T")
@@ -31,7 +32,8 @@ def now(sources: Sources, query: Fields) -> Context:
     context = consumers(sources, query)
     status = context["status"]
     if status.value is None:
-        return context | {"findings": [diagnose_database_error(status.error)] if status.error else []}
+        findings = [diagnose_database_error(status.error)] if status.error else []
+        return context | {"findings": findings}
     return context | {
         "findings": status.value.findings,
         "pipeline": build_pipeline(status.value),
@@ -51,7 +53,13 @@ def events(sources: Sources, query: Fields) -> Context:
         since=_parse_time(query["since"]),
         until=_parse_time(query["until"]),
     )
-    return {"result": sources.find(criteria, int(query["before"]) if query["before"] else None).result()}
+    result = sources.find(criteria, int(query["before"]) if query["before"] else None).result()
+    # Without criteria, the screen refreshes itself. It must not scan the parked events each time.
+    inboxes = () if query["before"] or criteria == EventFilter() else sources.systems.inboxes
+    return {
+        "result": result,
+        "inboxes": {inbox.name: sources.find_in_inbox(inbox, criteria).result() for inbox in inboxes},
+    }
 
 
 def event(sources: Sources, query: Fields) -> Context:
@@ -68,25 +76,27 @@ def event(sources: Sources, query: Fields) -> Context:
     return {"event_id": event_id, "full_trace": full_trace, "result": result}
 
 
-def dead(sources: Sources, query: Fields) -> Context:
-    read_groups = partial(dead_letters.group_by_reason, criteria=DeadLetterFilter(), timeout=0.1)
-    relay_groups = sources.outbox("dead", read_groups)
-    inboxes = _wait_for_results(sources.each_inbox("dead", partial(previews.group_for_consumers, timeout=0.1)))
+def failures(sources: Sources, query: Fields) -> Context:
+    read_groups = partial(reading.group_by_reason, criteria=FailureFilter(), limit=previews.MAX_GROUPED)
+    relay_groups = sources.outbox("failures", read_groups, reading.FailureGroups())
+    inboxes = _wait_for_results(sources.each_inbox("failures", previews.group_for_consumers))
     by_consumer = [(name, reasons) for name, inbox in inboxes.items() for reasons in inbox.value or ()]
     return {"relay_groups": relay_groups.result(), "inboxes": inboxes, "by_consumer": by_consumer}
 
 
 def waiting(sources: Sources, query: Fields) -> Context:
-    """Load the keys that a failed event blocks ("held"), and the retries and scheduled events that are due next."""
+    """Load the keys that a failed event blocks ("held"), and the scheduled events that are due next."""
     key = query.get("key")
     list_holds = partial(holds.list_holds, destination=None, limit=25, key=key)
+    no_holds = holds.HeldPage([], 0)
     queries: dict[str, CachedQuery[Any]] = {
-        "held": sources.outbox("held", list_holds) if key is None else sources.search(("held", key), list_holds),
-        "retries": sources.outbox("retries", partial(previews.list_due_next, state="RETRY")),
-        "scheduled": sources.outbox("scheduled", partial(previews.list_due_next, state="SCHEDULED")),
+        "held": sources.outbox("held", list_holds, no_holds)
+        if key is None
+        else sources.search(("held", key), list_holds, no_holds),
+        "scheduled": sources.outbox("scheduled", previews.list_scheduled, []),
         "status": sources.status(),
     }
-    inboxes = _wait_for_results(sources.each_inbox("held", partial(previews.list_consumer_holds, limit=25)))
+    inboxes = _wait_for_results(sources.each_inbox("held", partial(holds.list_consumer_holds, limit=25)))
     return {**_wait_for_results(queries), "inboxes": inboxes}
 
 
@@ -139,7 +149,8 @@ def runbook(sources: Sources, query: Fields) -> Context:
 
 
 SCREENS: Final[Mapping[str, Callable[[Sources, Fields], Context]]] = {
-    screen.__name__: screen for screen in (now, events, event, dead, waiting, consumers, doctor, log, ghosts, runbook)
+    screen.__name__: screen
+    for screen in (now, events, event, failures, waiting, consumers, doctor, log, ghosts, runbook)
 }
 
 

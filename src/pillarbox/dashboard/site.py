@@ -31,9 +31,11 @@ from pillarbox.dashboard.rendering import static_files
 from pillarbox.dashboard.screens import SCREENS
 from pillarbox.dashboard.sources import Sources
 from pillarbox.dashboard.translation import preferred_language
+from pillarbox.db.inspection import is_inbox_only
 from pillarbox.db.queries import audit_log
 from pillarbox.errors import BrokerError, DatabaseError, InvalidEventIdError, PillarboxError
 from pillarbox.ops import audit
+from pillarbox.ops.diagnose import group_related
 from pillarbox.ops.find import parse_event_id
 from pillarbox.ops.sql.events import EventFilter
 from pillarbox.text.i18n import gettext
@@ -114,6 +116,8 @@ class Site:
             context[field] = self.sources.transactions.read(partial(audit.get_entry, action_id=action_id))
         # A banner means that an action has just cleared the cache. In that case, wait longer for the new status.
         context.setdefault("status", status_query.result(None if banners else SHORT_WAIT_SECONDS))
+        status = context["status"].value
+        context["incidents"] = group_related(status.findings if status else context.get("findings", ()))
         template = name if context.get("count", 1) else "nothing"  # A count of 0: the action would affect nothing.
         return self.render(request, template, query=query, **context)
 
@@ -128,7 +132,8 @@ class Site:
             return None
         search = self.sources.find(EventFilter(event_id=event_id), None).result().value
         # `search` is None if the lookup failed or has not finished. In that case, assume that the event exists.
-        return event_id if search is None or search.deliveries else None
+        may_exist = search is None or search.deliveries or self.sources.transactions.read(is_inbox_only)
+        return event_id if may_exist else None
 
     def _preview_action(self, user: User, name: str, query: Fields) -> dict[str, Any]:
         """Build the context of a confirmation form. Its "ticket" is a signed record of what the user confirms."""
@@ -139,7 +144,7 @@ class Site:
         # action on this subject runs afterward, that action takes the same ID, so this outdated form will be rejected.
         action_id, previous = self.sources.transactions.read(partial(audit.next_action_id, subject=subject))
         preview = action.preview(self.sources, query)
-        ticket = Ticket(action_id, preview.subject, preview.count, preview.data, preview.event_id, preview.event_key)
+        ticket = Ticket(action_id, preview.subject, preview.count, preview.data, preview.event_id)
         signed = self._signer.sign(ticket, self._name, self.sources.name, user.name, name)
         return {**preview.context, "action": action, "count": preview.count, "ticket": signed, "previous": previous}
 
@@ -154,7 +159,7 @@ class Site:
             raise HttpError(
                 400, gettext("The number you typed does not match the number of events. Nothing was changed.")
             )
-        entry = audit_log.Action(name, ticket.subject, by, reason, action_id, ticket.event_id, ticket.event_key)
+        entry = audit_log.Action(name, ticket.subject, by, reason, action_id, ticket.event_id)
         if not audit.start_action(transactions, entry):
             self.sources.clear_cache()
             return redirect(link(action.screen, conflict=action_id))

@@ -16,9 +16,10 @@ from pillarbox import doctor
 from pillarbox.config import Config
 from pillarbox.dashboard.cache import WAIT_SECONDS, CachedQuery, QueryCache
 from pillarbox.dashboard.options import DashboardOptions
-from pillarbox.db.inspection import check_schema
+from pillarbox.db.inspection import check_schema, is_inbox_only
 from pillarbox.errors import DeadlineExceededError
 from pillarbox.ops import audit, consumers
+from pillarbox.ops.failures.reading import ConsumerMatches, search_consumers
 from pillarbox.ops.find import SearchResult, find
 from pillarbox.ops.reconcile import Report, Scope, reconcile
 from pillarbox.ops.sql.events import EventFilter
@@ -58,13 +59,19 @@ class Sources:
     def status(self) -> CachedQuery[Status]:
         return self._panels.get("status", self.monitor.status)
 
-    def outbox(self, name: str, read: Callable[[Connection], T]) -> CachedQuery[T]:
-        """Run a query on the outbox that does not depend on user input, and cache the result under `name`."""
-        return self._panels.get(name, partial(self.transactions.read, read))
+    def outbox(self, name: str, read: Callable[[Connection], T], empty: T) -> CachedQuery[T]:
+        """Run a query on the outbox that does not depend on user input, and cache the result under `name`.
 
-    def search(self, key: Hashable, read: Callable[[Connection], T]) -> CachedQuery[T]:
-        """Run a query on the outbox that depends on user input."""
-        return self._searches.get(key, partial(self.transactions.read, read))
+        If the database has only an inbox, the result is `empty`.
+        """
+        return self._panels.get(name, partial(self._read_outbox, read, empty))
+
+    def search(self, key: Hashable, read: Callable[[Connection], T], empty: T) -> CachedQuery[T]:
+        """Like `outbox`, for a query that depends on user input."""
+        return self._searches.get(key, partial(self._read_outbox, read, empty))
+
+    def _read_outbox(self, read: Callable[[Connection], T], empty: T) -> T:
+        return self.transactions.read(lambda connection: empty if is_inbox_only(connection) else read(connection))
 
     def inboxes(self) -> dict[str, CachedQuery[consumers.InboxFacts]]:
         inboxes = self.systems.inboxes
@@ -85,7 +92,7 @@ class Sources:
         return {inbox.name: self._panels.get((name, inbox.name), partial(read_checked, inbox)) for inbox in inboxes}
 
     def audit_logs(self) -> dict[str, CachedQuery[list[audit.AuditEntry]]]:
-        return {"outbox": self.outbox("log", audit.read_outbox_entries)} | self.each_inbox(
+        return {"outbox": self.outbox("log", audit.read_outbox_entries, list[audit.AuditEntry]())} | self.each_inbox(
             "log", audit.read_inbox_entries
         )
 
@@ -121,6 +128,10 @@ class Sources:
         timeout = 0.1 if before is None else 1.5  # a user who asks for older events is willing to wait longer
         search = partial(find, self.transactions, criteria, limit=30, before=before, timeout=timeout)
         return self._searches.get((criteria, before), search)
+
+    def find_in_inbox(self, inbox: InboxAccess, criteria: EventFilter) -> CachedQuery[ConsumerMatches]:
+        search = partial(search_consumers, criteria=criteria, limit=30)
+        return self._searches.get((inbox.name, criteria), partial(inbox.transactions.read, search))
 
     def trace(self, event_id: str) -> CachedQuery[Trace]:
         return self._traces.get(event_id, partial(trace, self.systems, event_id))

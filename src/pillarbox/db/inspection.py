@@ -45,6 +45,25 @@ def has_table(connection: Connection, name: str, naming: Naming | None = None) -
     return inspect(connection).has_table(naming.name(name), schema=naming.schema or None)
 
 
+def is_inbox_only(connection: Connection) -> bool:
+    """Return True for the database of a service that only consumes: it has an inbox and no outbox.
+
+    A wrong or forgotten table prefix must remain an error, so an outbox with any prefix counts.
+    """
+    naming = naming_of(connection)
+    if naming.name(outbox_meta.name) != outbox_meta.name or has_table(connection, outbox_meta.name):
+        return False
+    tables = inspect(connection).get_table_names(schema=naming.schema or None)
+    return inbox_event.name in tables and not any(name.endswith(("outbox_meta", "outbox_ready")) for name in tables)
+
+
+def check_installation(connection: Connection) -> bool:
+    """Call `check_schema` for the outbox, or for the inbox if there is no outbox. Return True if there is an outbox."""
+    has_outbox = not is_inbox_only(connection)
+    check_schema(connection, "outbox" if has_outbox else "inbox")
+    return has_outbox
+
+
 def has_view(connection: Connection, name: str) -> bool:
     return naming_of(connection).name(name) in inspect(connection).get_view_names()
 

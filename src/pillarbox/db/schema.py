@@ -341,7 +341,8 @@ outbox_repair = Table(
     Column("seq", _ROW_ID, primary_key=True, autoincrement=True),  # The entry's sequence number.
     Column("id", _ROW_ID, nullable=False),
     Column("destination_no", SmallInteger, nullable=False),
-    Column("action", _ascii(16), nullable=False),  # "replay", "discard", "requeue", "redirect" or "cancel"
+    # "replay", "retry", "discard", "release", "requeue", "redirect" or "cancel"
+    Column("action", _ascii(16), nullable=False),
     Column("acted_at", _TIMESTAMP, nullable=False),  # When the operator acted.
     Column("acted_by", _text(255), nullable=False),  # The operator's name.
     Column("reason", _LONG_TEXT, nullable=False),  # The operator's reason.
@@ -368,7 +369,6 @@ outbox_audit = Table(
     Column("detail", _LONG_TEXT, nullable=True),  # More about the outcome, such as an error message.
     Column("request_id", _ascii(32), nullable=True),  # A random ID of the dashboard's request. NULL for a command.
     Column("event_id", _text(100), nullable=True),  # The event that the operator selected, if any.
-    Column("event_key", _text(255), nullable=True),  # The ordering key that the operator selected, if any.
     Column("cause", _ascii(32), nullable=True),  # The finding that the operator acknowledged or closed, if any.
     Column("retired_name", _text(255), nullable=True),  # The consumer, queue or destination that was retired, if any.
     Index("outbox_audit_action", "action", "acted_at"),
@@ -545,7 +545,9 @@ inbox_parked = Table(
     UniqueConstraint("event_id", "consumer", name="inbox_parked_event"),
     # Every row matches the condition, but only a query that names states can use the index. PostgreSQL would otherwise
     # scan all of it to find one event, with a plan that was cached while the table was empty.
-    Index("inbox_parked_state", "state", "consumer", "parked_at", "size", postgresql_where=text("state <> ''")),
+    Index(
+        "inbox_parked_state", "state", "consumer", "parked_at", "size", "key_hash", postgresql_where=text("state <> ''")
+    ),
     **_INNODB,
 )
 
@@ -619,11 +621,12 @@ inbox_effect = Table(
 )
 
 # The audit log of the inbox: one row for each prune, each erasure, and each effect that an operator has resolved.
+# In a database without an outbox, it also has the entries that `outbox_audit` would have.
 inbox_audit = Table(
     "inbox_audit",
     inbox_metadata,
     Column("action_id", _ascii(64, indexed=True), primary_key=True),
-    Column("action", _ascii(32), nullable=False),  # "prune", "erase" or "resolve"
+    Column("action", _ascii(32, indexed=True), nullable=False),  # For example, "prune", "erase" or "resolve".
     Column("acted_at", _TIMESTAMP, nullable=False),
     Column("acted_by", _text(255), nullable=False),
     Column("subject", _text(255), nullable=False),
@@ -634,6 +637,13 @@ inbox_audit = Table(
     Column("previous_state", _ascii(16), nullable=True),  # That effect's state before the resolution.
     Column("verdict", _ascii(16), nullable=True),  # The operator's decision: "done", "not_done" or "refused".
     Column("error", _LONG_TEXT, nullable=True),  # That effect's error before the resolution.
+    Column("outcome", _ascii(32), nullable=False, server_default="done"),
+    Column("detail", _LONG_TEXT, nullable=True),
+    Column("request_id", _ascii(32), nullable=True),
+    Column("event_id", _text(100), nullable=True),
+    Column("cause", _ascii(32), nullable=True),  # The finding that the operator acknowledged or closed, if any.
+    Column("retired_name", _text(255), nullable=True),
+    Index("inbox_audit_action", "action", "acted_at"),
     Index("inbox_audit_effect", "effect_id"),
     Index("inbox_audit_time", "acted_at"),
     sqlite_with_rowid=False,

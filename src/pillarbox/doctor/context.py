@@ -21,7 +21,7 @@ from pillarbox.db import modes
 from pillarbox.db.connections.credentials import Database as DatabaseArgument
 from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.db.errors import require_sqlite_file, translate_error
-from pillarbox.db.inspection import Capabilities, check_schema, detect_capabilities
+from pillarbox.db.inspection import Capabilities, check_schema, detect_capabilities, is_inbox_only
 from pillarbox.db.naming import naming_of
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.doctor.report import Evidence, Verdict
@@ -115,6 +115,10 @@ class NotApplicableError(Exception):
     """Raised to skip a check that does not apply to this setup."""
 
 
+class NoOutboxError(NotApplicableError):
+    """Raised to end a check that needs an outbox, if the database has only an inbox. Its results so far are kept."""
+
+
 class FailureTracker:
     """Collects the errors of one run and enforces its timeout.
 
@@ -191,6 +195,8 @@ class Database:
     def require_tables(self) -> None:
         """End the current check unless Pillarbox's tables are readable and have this release's schema version."""
         self._failures.raise_if_unavailable_or_timed_out(self.url)
+        if self.part == "outbox":
+            self.skip_without_outbox()
         if not self._schema_checked:
             self.query(check_schema, self.part)
             self._schema_checked = True
@@ -214,6 +220,18 @@ class Database:
     def capabilities(self) -> Capabilities:
         """The server's product name, version and features."""
         return self.query(detect_capabilities)
+
+    @cached_property
+    def is_inbox_only(self) -> bool:
+        """Whether the database belongs to a service that only consumes. False if it cannot be read."""
+        try:
+            return self.query(is_inbox_only)
+        except CannotCheckError:  # Each check that needs the database reports this error.
+            return False
+
+    def skip_without_outbox(self) -> None:
+        if self.is_inbox_only:
+            raise NoOutboxError("this database has only an inbox")
 
     def skip_on_sqlite(self) -> None:
         if self.dialect == "sqlite":
@@ -311,7 +329,8 @@ class CheckContext:
     def _read_status(self, database: Database, parts: Sequence[str]) -> Status:
         database.require_tables()
         if database.url not in self._statuses:
-            self.outbox.require_tables()
+            if not self.outbox.is_inbox_only:
+                self.outbox.require_tables()
             try:
                 self._statuses[database.url] = Monitor(self.outbox.engine, [database.engine]).status()
             except DatabaseError as error:

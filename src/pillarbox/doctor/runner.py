@@ -27,6 +27,7 @@ from pillarbox.doctor.context import (
     CheckContext,
     Database,
     FailureTracker,
+    NoOutboxError,
     NotApplicableError,
     Options,
 )
@@ -76,6 +77,14 @@ CHECKS: Final = (
     webhooks.webhook_endpoints,
 )
 """All checks, in the order in which the documentation lists them."""
+
+_PRODUCER_CHECKS: Final = (
+    *(transactions.atomic_writes, transactions.small_transactions, transactions.no_implicit_commit),
+    *(transactions.idle_locks, operations.fault_tests, database.auto_increment, brokers.direct_sends),
+    *(publishing.broker_confirms, publishing.partition_claims, publishing.leases, publishing.fencing),
+    publishing.retry_policy,
+)
+"""Skipped in a service that only consumes. Any other check ends when it first reads an outbox table."""
 
 _TIMEOUTS: Final = Timeouts(connect=REQUEST_TIMEOUT, statement=REQUEST_TIMEOUT, lock=1)
 
@@ -137,12 +146,15 @@ def _run_check(check: Check, context: CheckContext) -> Result | Skipped:
     """Run one check. If it raises an error, the evidence that it has yielded so far is kept."""
     evidence: list[Evidence] = []
     try:
+        if check in _PRODUCER_CHECKS:
+            context.outbox.skip_without_outbox()
         for observation in check.function(context):
             evidence.append(observation)
     except CannotCheckError as error:
         evidence.append(error.evidence)
     except NotApplicableError as error:
-        return Skipped(check.name, str(error))
+        if not (evidence and isinstance(error, NoOutboxError)):
+            return Skipped(check.name, str(error))
     except (ConfigError, InvalidUrlError, MissingDependencyError):
         raise  # Invalid arguments affect every check.
     except Exception as error:  # An unsupported server can crash a check, but the other checks must still run.

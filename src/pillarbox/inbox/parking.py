@@ -402,6 +402,13 @@ def read_first_events(
     connection: Connection, consumer: str, hashes: Collection[int], columns: str
 ) -> dict[int, Sequence[Any]]:
     """Return ``columns`` of each hold's first event. The alias of ``inbox_parked`` is ``p``."""
+    if hashes and dialect_of(connection) is POSTGRES:  # With keys combined by OR, it would read all parked events.
+        sql = (
+            "SELECT v.key_hash, head.* FROM unnest(CAST(? AS bigint[])) AS v(key_hash) CROSS JOIN LATERAL"
+            f" (SELECT {columns} FROM inbox_parked AS p WHERE p.key_hash = v.key_hash AND p.consumer = ?"
+            " ORDER BY p.key_position LIMIT 1) AS head"
+        )
+        return {row[0]: row[1:] for row in execute(connection, sql, [*hashes], consumer)}
     positions = _read_positions(connection, consumer, hashes, "ASC")
     rows: dict[int, Sequence[Any]] = {}
     for chunk in chunked([*positions.items()], _EVENTS_PER_INSERT):

@@ -11,7 +11,7 @@ import hashlib
 import re
 import secrets
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import groupby
@@ -23,7 +23,7 @@ from sqlalchemy.exc import IntegrityError
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.inspection import has_table
-from pillarbox.db.queries.audit_log import Action
+from pillarbox.db.queries.audit_log import Action, choose_table
 from pillarbox.db.schema import inbox_audit, inbox_repair, outbox_audit, outbox_repair, sanitize_text
 
 MAX_ENTRIES: Final = 100
@@ -78,7 +78,8 @@ def start_action(transactions: Transactions, action: Action) -> bool:
 
 
 def finish_action(connection: Connection, action_id: str, count: int, outcome: str, detail: str) -> None:
-    statement = update(outbox_audit).where(outbox_audit.c.action_id == action_id)
+    table = choose_table(connection)
+    statement = update(table).where(table.c.action_id == action_id)
     connection.execute(statement.values(affected=count, outcome=outcome, detail=sanitize_text(detail[:500])))
 
 
@@ -98,12 +99,8 @@ def read_inbox_entries(connection: Connection) -> list[AuditEntry]:
     """Return the most recent prunes, erasures, resolved effects and actions on parked events, if there is an inbox."""
     if not has_table(connection, inbox_audit.name):
         return []
-    columns = inbox_audit.c["acted_at", "acted_by", "action", "subject", "reason", "affected", "verdict", "action_id"]
-    rows = connection.execute(select(*columns).order_by(inbox_audit.c.acted_at.desc()).limit(MAX_ENTRIES))
-    entries = [
-        AuditEntry(clock.aware(at), by, action, subject, reason, count, detail=verdict or "", id=action_id)
-        for at, by, action, subject, reason, count, verdict, action_id in rows
-    ]
+    rows = connection.execute(select(inbox_audit).order_by(inbox_audit.c.acted_at.desc()).limit(MAX_ENTRIES))
+    entries = [replace(_to_entry(row), detail=row.verdict or row.detail or "") for row in rows]
     return [*entries, *_read_parked_entries(connection)]
 
 
@@ -125,9 +122,11 @@ def merge_entries(entries: Iterable[AuditEntry]) -> list[AuditEntry]:
 
 
 def _is_duplicate(entry: AuditEntry, dashboard_action: AuditEntry) -> bool:
-    # The dashboard's "skip" discards the failed event that blocks a key, so the operation records it as "discard".
-    # Its "release" of a key that waits for a retry is recorded as "retry".
-    actions = (dashboard_action.action, {"skip": "discard", "release": "retry"}.get(dashboard_action.action))
+    # A replay of an event that waits for a retry is recorded as "retry".
+    actions = (
+        dashboard_action.action,
+        {"replay": "retry", "discard-unfinished": "discard"}.get(dashboard_action.action),
+    )
     matches = (entry.by, entry.reason) == (dashboard_action.by, dashboard_action.reason) and entry.action in actions
     return matches and abs(entry.at - dashboard_action.at) < _SAME_ACTION_WINDOW
 
@@ -163,7 +162,7 @@ def _insert_action(connection: Connection, action: Action, request_id: str) -> N
     """Insert the action's row, unless a row with this ID exists."""
     try:
         with connection.begin_nested():
-            action.insert(connection, outbox_audit, outcome="started", request_id=request_id)
+            action.insert(connection, choose_table(connection), outcome="started", request_id=request_id)
     except IntegrityError:
         if _read_last_action(connection, action.id) is None:
             raise
@@ -171,8 +170,9 @@ def _insert_action(connection: Connection, action: Action, request_id: str) -> N
 
 def _read_last_action(connection: Connection, id_prefix: str) -> Row[Any] | None:
     """Return the last action whose ID starts with ``id_prefix``. A complete ID selects exactly that action."""
-    action_id = outbox_audit.c.action_id
-    query = select(outbox_audit).where(action_id.between(id_prefix, f"{id_prefix}~"))  # "~" sorts after digits.
+    table = choose_table(connection)
+    action_id = table.c.action_id
+    query = select(table).where(action_id.between(id_prefix, f"{id_prefix}~"))  # "~" sorts after digits.
     return connection.execute(query.order_by(action_id.desc()).limit(1)).first()
 
 

@@ -57,6 +57,7 @@ class ParkedFacts:
         causes: The `inbox_parked.cause` of those events, if they have one.
         unknown_types: Some of the event types and tasks that are parked because they have no handler.
         parked_in_a_row: The events that were parked since the last success, or 0 if none of them has failed.
+            Only the newest 100 of each state are counted.
         since_success: The seconds since the consumer last applied an event, if that is known.
     """
 

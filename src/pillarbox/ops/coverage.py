@@ -12,7 +12,9 @@ def list_checked(facts: Facts) -> Iterator[str]:
     """Yield a phrase for each part of the pipeline that was examined."""
     if facts.backlog:
         yield gettext("the outbox")
-    if facts.mode != "debezium" and "relays" not in facts.read_errors:
+    if not facts.has_outbox:
+        yield gettext("the inbox (this database has no outbox)")
+    elif facts.mode != "debezium" and "relays" not in facts.read_errors:
         yield ngettext("{n} relay", "{n} relays", len(facts.active_relays()))
     if names := _join(name for name, _ in facts.missed):
         yield gettext("a sample of the events for {names}", names=names)

@@ -128,8 +128,7 @@ class Erasure:
             transactions.write(partial(_erase_archived, event_ids=event_ids))
         transactions.write(partial(action.record, count=len(found.archived_ids)))
         if found.event_ids:
-            keys = {event.key for event in found.events if event.key}
-            transactions.write(partial(_erase_audit_texts, event_ids=found.event_ids, keys=keys))
+            transactions.write(partial(_erase_audit_texts, table=outbox_audit, event_ids=found.event_ids))
 
     def find_parked(self, transactions: Transactions, event_ids: Collection[str] = ()) -> list[tuple[str, str]]:
         """Return the consumer and ID of each parked event that belongs to the aggregate or has one of these IDs.
@@ -154,8 +153,10 @@ class Erasure:
         for consumer, parked_ids in ids_by_consumer.items():
             for batch in chunked(parked_ids, _BATCH_SIZE):
                 count += len(transactions.write(partial(erase, consumer=consumer, event_ids=batch)))
-        for batch in chunked(sorted({*event_ids}.union(*ids_by_consumer.values())), _BATCH_SIZE):
+        erased_ids = {*event_ids}.union(*ids_by_consumer.values())
+        for batch in chunked(sorted(erased_ids), _BATCH_SIZE):
             transactions.write(partial(_erase_action_texts, event_ids=batch))
+        transactions.write(partial(_erase_audit_texts, table=inbox_audit, event_ids=erased_ids))
         return count
 
     def erase_inbox(self, transactions: Transactions, event_ids: Collection[str], *, dry_run: bool) -> int:
@@ -242,21 +243,21 @@ def _erase_archived(connection: Connection, event_ids: Sequence[str]) -> None:
         connection.execute(update(outbox_archive_delivery).where(*has_error).values(error=ERASED))
 
 
-def _erase_audit_texts(connection: Connection, event_ids: Collection[str], keys: Collection[str]) -> None:
-    """Erase the reasons and details of the operators' actions on these event IDs and keys.
+def _erase_audit_texts(connection: Connection, table: Table, event_ids: Collection[str]) -> None:
+    """Erase the reasons and details of the operators' actions on these event IDs.
 
     After a replay that failed again, the detail is the event's error. The entry does not say which event that was, so
     the details of all such entries are erased.
     """
-    entry = outbox_audit.c
-    query = select(*entry["action_id", "event_id", "event_key", "outcome", "reason", "detail"])
-    is_candidate = entry.event_id.is_not(None) | entry.event_key.is_not(None) | (entry.outcome == "failed_again")
+    entry = table.c
+    query = select(*entry["action_id", "event_id", "outcome", "reason", "detail"])
+    is_candidate = entry.event_id.is_not(None) | (entry.outcome == "failed_again")
     for row in connection.execute(query.where(is_candidate)).all():
         erased = ["detail"] if row.outcome == "failed_again" else []
-        if row.event_id in event_ids or row.event_key in keys:
+        if row.event_id in event_ids:
             erased = ["detail", "reason"]
         if changes := {name: ERASED for name in erased if getattr(row, name)}:
-            connection.execute(update(outbox_audit).where(entry.action_id == row.action_id).values(changes))
+            connection.execute(update(table).where(entry.action_id == row.action_id).values(changes))
 
 
 def _record_erasure(connection: Connection, event_ids: Sequence[str]) -> None:

@@ -207,6 +207,7 @@ class Backlog(NamedTuple):
     consumers: Sequence[ConsumerFacts] = ()
     broker_seconds: float = 0.0
     between_runs: bool = False
+    has_outbox: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,6 +215,7 @@ class Facts:
     """Everything that is known about an outbox at the time `now`.
 
     Attributes:
+        has_outbox: False if the database has only an inbox. The facts about the outbox then have their defaults.
         mode: How the outbox is published: by relays that poll or read the transaction log, or by Debezium.
         orphans: The known orphans, if there are any.
         schemas_without_relay: Other PostgreSQL schemas whose outbox has events, but was never read by a relay.
@@ -238,6 +240,7 @@ class Facts:
     """
 
     now: datetime
+    has_outbox: bool = field(default=True, kw_only=True)
     mode: str = "polling"
     backlog: Backlog | None = None
     relays: Sequence[RelayFacts] = ()
@@ -285,6 +288,13 @@ class Facts:
     def active_relays(self) -> list[RelayFacts]:
         """Return the relays whose registration has not expired."""
         return [relay for relay in self.relays if relay.alive_until > self.now]
+
+    def only_consumes(self) -> bool:
+        """Return True if no relay is needed: there is no outbox, or there are consumers and it was never used."""
+        if not self.has_outbox:
+            return True
+        may_have_events = self.destinations or self.read_errors or self.scheduled_run or self.log
+        return bool(self.consumers or self.parked) and not may_have_events
 
     def is_between_runs(self) -> bool:
         """Return True if a scheduler starts the relay, and its next run is not overdue."""

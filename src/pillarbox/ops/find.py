@@ -12,7 +12,10 @@ from sqlalchemy import Connection
 
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import ConfigError, DatabaseError, InvalidEventIdError
+from pillarbox.ops.failures import Failures
+from pillarbox.ops.failures.reading import FailedEvent, search_consumers
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.ops.sql.events import EventFilter
@@ -29,12 +32,15 @@ class SearchResult:
         searched_back_to: How far back the search got: the time when the oldest examined event was added.
         next: The `before` argument that continues the search, or None if the search is complete.
         error: The database's error, if it interrupted the search.
+        failures: The matching events that have failed in consumers. `more_failures` is True if there are older ones.
     """
 
     deliveries: tuple[DeliveryState, ...] = ()
     searched_back_to: datetime | None = None
     next: int | None = None
     error: str | None = None
+    failures: tuple[FailedEvent, ...] = ()
+    more_failures: bool = False
 
 
 def parse_event_id(text: str) -> str:
@@ -73,6 +79,8 @@ def find(
         DatabaseUnavailableError: The first window could not be read (PB-004).
     """
     _check_storable(criteria)
+    if transactions.read(is_inbox_only):
+        return SearchResult()
     deadline = time.monotonic() + timeout
     candidates = transactions.read(partial(_find_candidate_row_ids, criteria=criteria))
     row_ids = range(candidates.start, candidates.stop if before is None else min(candidates.stop, before))
@@ -97,6 +105,26 @@ def find(
             raise
         return replace(result, error=error.message)
     return result
+
+
+def find_everywhere(
+    failures: Failures, criteria: EventFilter, *, limit: int, before: int | None, timeout: float
+) -> SearchResult:
+    """Like `find`, and also return up to `limit` failures of each consumer. A continued search omits those."""
+    _check_storable(criteria)
+    matches = [
+        transactions.read(partial(search_consumers, criteria=criteria, limit=limit, consumer=consumer))
+        for transactions, consumer in failures.owners
+        if consumer is not None and before is None
+    ]
+    failed, result = tuple(failure for match in matches for failure in match.failures), SearchResult()
+    for outbox in (owner.transactions for owner in failures.owners if owner.consumer is None):
+        try:
+            result = find(outbox, criteria, limit=limit, before=before, timeout=timeout)
+        except InvalidEventIdError:
+            if not failed:  # Otherwise the ID is that of another producer.
+                raise
+    return replace(result, failures=failed, more_failures=not all(match.complete for match in matches))
 
 
 def _find_candidate_row_ids(connection: Connection, criteria: EventFilter) -> range:

@@ -34,7 +34,7 @@ Read = Callable[[Callable[[Connection], Any]], Any]
 def add_missed_events(facts: Facts, read_outbox: Read, inboxes: Mapping[str, Read]) -> Facts:
     """Return the facts with the result of the comparison. The keys of `inboxes` are the databases' names."""
     consumers = [consumer for consumer in facts.consumers if consumer.should_have_all_events]
-    if not consumers or not (sample := read_outbox(partial(_read_sample, now=facts.now))):
+    if not (consumers and facts.has_outbox) or not (sample := read_outbox(partial(_read_sample, now=facts.now))):
         return facts
     sent_between = facts.closed_at("consumer-missed-events"), facts.now - timedelta(seconds=GRACE_SECONDS)
     results = {

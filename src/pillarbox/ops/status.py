@@ -21,7 +21,7 @@ from pillarbox.db import clock
 from pillarbox.db.connections.engines import Timeouts
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.errors import mask_database_url
-from pillarbox.db.inspection import check_schema
+from pillarbox.db.inspection import check_installation, check_schema
 from pillarbox.db.queries import audit_log, incidents
 from pillarbox.db.queries.backlog import read_known_destinations, read_stats
 from pillarbox.db.queries.incidents import Incident
@@ -59,8 +59,8 @@ STATE_DESCRIPTIONS: Final = {
     "PROCESSING": "claimed by a relay, possibly in flight",
     "RETRY": "failed, will be retried automatically",
     "SCHEDULED": "waiting for their scheduled time",
-    "HELD": "blocked by another event of their key or destination: pillarbox holds list",
-    "DEAD": "no longer retried, need your action: pillarbox dead-letters list",
+    "HELD": "blocked by another event of their key or destination: pillarbox failures list",
+    "DEAD": "no longer retried, need your action: pillarbox failures list",
     "MISPLACED": "in the wrong partition: written with a different hash or number of partitions",
     "DISCARDED": "will never be published, kept for auditing",
     "CANCELED": "canceled while scheduled, will never be published",
@@ -112,7 +112,7 @@ class Monitor:
     """Reads the state of one outbox and of the consumers' inboxes, using only read privileges.
 
     The inboxes are in the outbox's own database and in the databases listed in `inboxes`. `resolve_broker` returns the
-    URL of the broker, which is asked about the consumers.
+    URL of the broker, which is asked about the consumers. The database may also have only an inbox.
 
     The monitor's methods raise a DatabaseError if the outbox cannot be read at all. If
     only some queries fail, the result is partial and includes a finding that says so.
@@ -144,18 +144,22 @@ class Monitor:
             holds[group.mode] += group.keys
         backlog = facts.backlog or Backlog(states={}, holds={}, oldest_age=None, relays=0, unowned=0)
         backlog = backlog._replace(consumers=facts.consumers, broker_seconds=facts.broker_seconds, log=facts.log)
+        backlog = backlog._replace(has_outbox=facts.has_outbox)
         return backlog._replace(holds=holds, findings=diagnose(facts), between_runs=facts.is_between_runs())
 
     def _read_facts(self, reader: _PartialReader) -> Facts:
         now = Transactions(self._engine, tries=2).read(clock.read)  # two tries: the pooled connection may be stale
-        reader.read("schema", check_schema, None, tolerate=DatabaseBusyError)
+        if not reader.read("schema", check_installation, True, tolerate=DatabaseBusyError):
+            responses: list[audit_log.Response] = reader.read("acknowledgments", _read_responses, [])
+            facts = Facts(now, has_outbox=False, database=reader.database, responses=responses)
+            return replace(self._add_consumer_facts(facts, reader), read_errors=dict(reader.errors))
         facts = Facts(
             now,
             database=reader.database,
             mode=reader.read("mode", queries.read_mode, "polling"),
             relays=reader.read("relays", queries.read_relays, []),
             incidents=reader.read("incidents", _read_incidents, []),
-            responses=reader.read("acknowledgments", partial(audit_log.read_responses, limit=200), []),
+            responses=reader.read("acknowledgments", _read_responses, []),
             scheduled_run=reader.read("scheduled runs", read_scheduled_run, None),
             stats=reader.read("history", partial(read_stats, since=now - timedelta(hours=1)), []),
             partitions=reader.read("partitions", partial(queries.read_partitions, now=now), []),
@@ -208,8 +212,8 @@ class Monitor:
             }
             return [*beats.values()]
 
-        destinations = outbox_reader.read("destinations", queries.read_recent_destinations, None) or {}
-        facts = add_consumers(facts, destinations, read_heartbeats, self._resolve_broker)
+        destinations = facts.has_outbox and outbox_reader.read("destinations", queries.read_recent_destinations, None)
+        facts = add_consumers(facts, destinations or {}, read_heartbeats, self._resolve_broker)
 
         inboxes: dict[str, Read] = {
             reader.database: partial(reader.read, name, default=None) for name, reader in readers.items()
@@ -287,6 +291,10 @@ def discard_parked(inbox: Transactions, consumer: str, sources: Collection[str],
         after = page[-1].event_id
         for event_ids in chunked([row.event_id for row in page if row.source in sources], _DISCARD_BATCH_SIZE):
             inbox.write(partial(parking.act, consumer=consumer, event_ids=event_ids, action="discard", by=by))
+
+
+def _read_responses(connection: Connection) -> list[audit_log.Response]:
+    return audit_log.read_responses(connection, 200)
 
 
 def _read_incidents(connection: Connection) -> list[Incident]:

@@ -88,7 +88,8 @@ class BacklogCache:
             self._outage.record_failure(error, min_delay=0.0)
         else:
             self._findings, broker_seconds = backlog.findings, backlog.broker_seconds
-            if backlog.findings and not backlog.states:  # The counts could not be read, and the findings explain why.
+            # If the counts could not be read, the findings explain why.
+            if backlog.has_outbox and backlog.findings and not backlog.states:
                 self._errors += 1
                 self._outage.record_failure(" ".join(backlog.findings[0].evidence), min_delay=0.0)
             else:

@@ -320,11 +320,14 @@ def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]
         affected_events[finding.cause] += finding.events or 0
     # The most severe findings come first. Iterate in reverse, so that each cause keeps its highest severity.
     severities = {finding.cause: _SEVERITY_VALUES[finding.severity] for finding in reversed(reading.findings)}
-    finding_gauges: dict[str, Mapping[str, float]] = {"finding": severities, "finding_events": affected_events}
+    gauges: dict[str, Mapping[str, float]] = {"finding": severities, "finding_events": affected_events}
     if (backlog := reading.backlog) is None:
-        return finding_gauges
+        return gauges
+    gauges |= {"refresh_age_seconds": {"": reading.age}, "refresh_duration_seconds": {"": reading.duration}}
+    if not backlog.has_outbox:
+        return gauges
     return {
-        **finding_gauges,
+        **gauges,
         "destination_waiting": {destination.name: destination.waiting for destination in backlog.destinations},
         "destination_oldest_seconds": {
             destination.name: destination.oldest_age for destination in backlog.destinations
@@ -337,8 +340,6 @@ def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]
         "partitions_unowned": {"": backlog.unowned},
         "log_retained_bytes": {"": backlog.log.unread_bytes if backlog.log else 0},
         "log_position_age_seconds": {"": backlog.log.age if backlog.log else 0},
-        "refresh_age_seconds": {"": reading.age},
-        "refresh_duration_seconds": {"": reading.duration},
     }
 
 

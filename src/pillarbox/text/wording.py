@@ -16,7 +16,7 @@ OPTIONS: Final[ContextVar[tuple[tuple[str, str], ...]]] = ContextVar("options", 
 """The options, with their values, that selected the configuration file and the outbox for the current command."""
 
 _COMMAND: Final = re.compile(
-    r"(?:^|(?<=`)|(?<=: ))pillarbox ((?:(?:config|dead-letters|debezium|effects|holds) )?[a-z][a-z-]*)([^`\n]*)"
+    r"(?:^|(?<=`)|(?<=: ))pillarbox ((?:(?:config|debezium|effects|failures) )?[a-z][a-z-]*)([^`\n]*)"
 )
 _OUTBOX_OPTIONS: Final = ("--database", "--outbox", "--table-prefix")
 # The commands that do not accept all of `OPTIONS`, with the options that they do accept.

@@ -10,10 +10,11 @@ from pillarbox.brokers.database.connection import SCHEME, bind, has_separate_dat
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.config.import_path import is_import_path
 from pillarbox.config.locations import BrokerWithOptions
+from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import ConfigError
 from pillarbox.introspection import signature_of
 from pillarbox.text.masking import mask_whole_url
-from pillarbox.wiring.databases import open_tables, resolve_database
+from pillarbox.wiring.databases import open_installation, open_tables, resolve_database
 from pillarbox.wiring.settings import import_setting, require_setting
 
 if TYPE_CHECKING:
@@ -104,14 +105,16 @@ def list_database_brokers(config: Config) -> list[str]:
     """
     from pillarbox.relay.sql.broker_registry import read_broker
 
-    if not config.broker:
+    with open_installation(config) as transactions:
+        has_outbox = not transactions.read(is_inbox_only)
+    if has_outbox and not config.broker:
         with open_tables(config) as transactions:
             recorded = transactions.read(read_broker)
         # Only a separate database has an address. A Celery publisher can send its events to such a database too.
         if recorded and (recorded.type == "celery" or (recorded.type == SCHEME and recorded.addresses)):
             raise ConfigError(f"This outbox publishes to {recorded}, but no broker is given.", fix="Pass --broker URL.")
-    own = bind("database", partial(resolve_database, config), config.table_prefix)
-    return [own, url] if has_separate_database(url := resolve_database_broker(config)) else [own]
+    own = [bind("database", partial(resolve_database, config), config.table_prefix)] if has_outbox else []
+    return [*own, url] if has_separate_database(url := resolve_database_broker(config)) else own
 
 
 def import_consumer_broker(setting: object) -> Any:

@@ -17,7 +17,7 @@ from pillarbox.db.connections.credentials import Database, url_of
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.errors import parse_url, require_sqlite_file, translate_error
-from pillarbox.db.inspection import check_schema
+from pillarbox.db.inspection import check_installation, check_schema
 from pillarbox.wiring.settings import import_setting, require_setting
 
 
@@ -64,6 +64,16 @@ def open_tables(config: Config, part: str = "outbox") -> Iterator[Transactions]:
     """Provide short transactions on the configured "outbox" or "inbox", for inspection and repair commands."""
     with open_checked_engine(config, part) as engine:
         yield Transactions(engine)
+
+
+@contextmanager
+def open_installation(config: Config) -> Iterator[Transactions]:
+    """Like `open_tables`, for a command that also works if the database has only an inbox."""
+    require_sqlite_file(url_of(resolve_database(config)))
+    with open_engine(config) as engine:
+        transactions = Transactions(engine)
+        transactions.read(check_installation)
+        yield transactions
 
 
 def resolve_database(config: Config) -> Database:

@@ -15,7 +15,7 @@ from pillarbox.errors import DatabaseError
 from pillarbox.ops.systems import BrokerAccess, Gap, InboxAccess, OutboxAccess, Systems
 from pillarbox.process.concurrency import map_concurrently
 from pillarbox.wiring.brokers import resolve_consumer_broker
-from pillarbox.wiring.databases import check_database_responds, open_engine, open_tables
+from pillarbox.wiring.databases import check_database_responds, open_engine, open_installation
 
 
 @contextmanager
@@ -75,7 +75,7 @@ def open_systems(
 
 def _check_outbox(config: Config) -> None:
     check_database_responds(config)
-    with open_tables(config):  # This checks the tables.
+    with open_installation(config):  # This checks the tables.
         pass
 
 

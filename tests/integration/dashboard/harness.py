@@ -21,7 +21,7 @@ from pillarbox.inbox import Effects
 from tests.acceptance.shop import Shop
 
 SECRET = "the same in all processes"
-SCREENS = ("now", "events", "dead", "waiting", "consumers", "doctor", "log")
+SCREENS = ("now", "events", "failures", "waiting", "consumers", "doctor", "log")
 HOSTILE = "<script>alert(1)</script>\"'><img src=x onerror=alert(1)>\u202e\x1b{{7*7}}"
 
 on_servers = pytest.mark.parametrize(

@@ -1,7 +1,9 @@
 """Each dashboard action applies once, to exactly the events that were shown, and is written to the audit log."""
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from urllib.parse import urlencode
 
 import pytest
 
@@ -16,7 +18,7 @@ pytestmark = pytest.mark.matrix("each_case")
 @on_servers
 def test_concurrent_replays_by_two_operators_replay_the_counted_events_once(dashboard: DashboardHarness) -> None:
     dashboard.block("a", "b", "c", behind=2)
-    forms = [dashboard.open("dead", name).click("Replay…") for name in ("ann", "bo")]
+    forms = [dashboard.open("failures", name).click("Replay…") for name in ("ann", "bo")]
     forms[0].assert_text("Replay 3 events?", "6 events of 3 keys, in order", "no No relay is running")
     dashboard.block("later")
 
@@ -33,7 +35,7 @@ def test_concurrent_replays_by_two_operators_replay_the_counted_events_once(dash
 
 def test_canary_replay_shows_whether_the_rest_would_succeed(dashboard: DashboardHarness) -> None:
     dashboard.block("a", "b", "c")
-    form = dashboard.open("dead").click("Replay…")
+    form = dashboard.open("failures").click("Replay…")
     with dashboard.relay(100).started():
         form = form.send(first="1").assert_text("it failed again", "Replay 3 events?")
     with dashboard.relay().started():
@@ -45,7 +47,7 @@ def test_discard_applies_to_one_reason_and_requires_typing_the_count(dashboard: 
     for keys, error in (("ab", "too large"), ("c", "too large, and malformed")):
         dashboard.add(*keys)
         dashboard.shop.dead_letter_all(error)
-    form = dashboard.open("dead").assert_text("3 dead letters, 2 reasons").click("Discard…")
+    form = dashboard.open("failures").assert_text("3 failed events, 2 reasons").click("Discard…")
 
     assert form.send(number="3").status == form.send(number="2", reason=" \u200b").status == 400
     assert dashboard.states() == {"DEAD": 3}
@@ -54,18 +56,27 @@ def test_discard_applies_to_one_reason_and_requires_typing_the_count(dashboard: 
 
 
 @on_servers
-def test_skip_and_release_show_their_consequences_and_a_stale_form_does_nothing(
+def test_discard_and_release_show_their_consequences_and_a_stale_form_does_nothing(
     dashboard: DashboardHarness, inline: Inline
 ) -> None:
     dashboard.block("a", "a", "a", behind=1)
-    stale_form = dashboard.open("waiting").click("Skip…").assert_text("5 events that waited")
-    inline.run("holds", "skip", "a", "--by", "cy", "--reason", "by command", env=dashboard.shop.env)
+    stale_form = dashboard.open("waiting").click("Discard…").assert_text("5 events of 1 key")
+    inline.run(
+        "failures", "discard", "--yes", "--key", "a", "--by", "cy", "--reason", "by command", env=dashboard.shop.env
+    )
     dashboard.relay(100).run(until_empty=True)
 
-    overview = stale_form.send(number="1").assert_text("Nothing was done")
-    overview.click("Skip…").assert_text("4 events that waited").send(number="1").assert_text("Skipped")
+    overview = stale_form.send(number="1").assert_text("Nothing was done").go("waiting")
+    overview.click("Discard…").assert_text("4 events of 1 key").send(number="1").assert_text("Discarded 1")
     dashboard.relay(100).run(until_empty=True)
-    log = overview.click("Release…").assert_text("stays a dead letter").send().go("log").assert_text("by command")
+    log = (
+        overview.go("waiting")
+        .click("Release…")
+        .assert_text("stays a dead letter")
+        .send()
+        .go("log")
+        .assert_text("by command")
+    )
     assert log.text.count("Released 1 key") == 1
     dashboard.relay(100).run(until_empty=True)
     assert dashboard.states() == {"DISCARDED": 2, "DEAD": 1, "SENT": 3}
@@ -90,10 +101,10 @@ def test_consumer_dead_letters_are_replayed_or_discarded_and_effects_are_resolve
     dashboard.relay().run(until_empty=True)
     with dashboard.consumer().start(60):
         wait_until(lambda: dashboard.shop.rows("SELECT COUNT(*) FROM inbox_parked WHERE state = 'DEAD'") == [(2,)], 60)
-        form = dashboard.open("dead").assert_text("no such article").click("Replay…")
+        form = dashboard.open("failures").assert_text("no such article").click("Replay…")
         dashboard.fixed = True
         form.send(first="1").assert_text("the consumer applied it", "Replay 1 event to stock?")
-    form.go("dead").click("Discard…").send(number="1").go("dead").assert_text("No dead letters")
+    form.go("failures").click("Discard…").send(number="1").go("failures").assert_text("No failed events")
 
     dashboard.add_effect_in_doubt(ids[0])
     form = form.go("consumers").assert_text("1 effect is in doubt").click("Resolve…")
@@ -116,16 +127,20 @@ def test_cancel_says_when_a_relay_was_faster(dashboard: DashboardHarness) -> Non
 
 
 @on_servers
-def test_a_consumers_holds_and_dead_letters_have_the_same_actions_as_the_relays(dashboard: DashboardHarness) -> None:
+def test_a_consumers_holds_and_dead_letters_have_the_same_actions_as_the_relays(
+    dashboard: DashboardHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.dashboard.actions.CANARY_TIMEOUT", 0)  # No consumer is running.
     for key in "abcd":
         dashboard.shop.park(parked_event(f"{key}-1", key, f"KeyError: {key}"), parked_event(f"{key}-2", key))
     dashboard.shop.park(parked_event("e-1", "e", "TimeoutError: later", delay=3_600))
 
     page = dashboard.open("waiting").assert_text("5 keys wait in consumers", "Held keys of stock")
-    page = page.click("Retry now…").assert_text("the order is kept").send(reason="up again")
-    page = page.click("Release…").assert_text("1 event that waited").send(reason="urgent")
-    page = page.click("Skip…").assert_text("stock never processes it").send(reason="spam", number="1")
-    page = page.go("dead").assert_text("3 dead letters, 3 reasons", 'File "shop.py"')
+    form = page.go("events?error=Timeout").click("Replay…").assert_text("still being retried")
+    page = form.send(reason="up again").go("waiting")
+    page = page.click("Release…").assert_text("1 event of 1 key").send(reason="urgent")
+    page = page.click("Discard…").assert_text("stock never processes these").send(reason="spam", number="1")
+    page = page.go("failures").assert_text("4 failed events, 4 reasons", 'File "shop.py"')
     form = page.click("Discard…").assert_text("Nothing waits behind them")
     form = form.send(reason="obsolete", number="1").click("Discard…")
     form.assert_text("1 event of 1 key will be processed without them").send(reason="obsolete", number="1")
@@ -140,8 +155,42 @@ def test_the_audit_log_shows_commands_for_a_consumer(
     dashboard: DashboardHarness, inline: Inline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dashboard.shop.park(*(parked_event(f"e-{n}", None, "KeyError: 1") for n in range(3)))
-    inline.run("dead-letters", "replay", "--consumer", "stock", "--all", "--yes", "--by", "bo", env=dashboard.shop.env)
+    inline.run("failures", "replay", "--consumer", "stock", "--all", "--yes", "--by", "bo", env=dashboard.shop.env)
     dashboard.shop.execute("UPDATE inbox_repair SET acted_at = '2026-01-01 00:00:00.000'")
     dashboard.open("log").assert_text("Replayed 3 events stock", "bo")
     monkeypatch.setattr("pillarbox.ops.audit._MAX_REPLAY_ROWS", 2)
     dashboard.open("log").assert_text("Replayed 2 events (at least)")
+
+
+@pytest.mark.parametrize("owner", ["relay", "consumer"])
+def test_only_the_selected_rows_are_changed(dashboard: DashboardHarness, owner: str) -> None:
+    if owner == "relay":
+        dashboard.block("a", "b", "c")
+    else:
+        dashboard.shop.park(*(parked_event(f"e-{key}", key, "KeyError: 1") for key in "abc"))
+    page = dashboard.open("failures")
+
+    def read_inputs(kind: str) -> list[tuple[str, str]]:
+        return re.findall(f'type="{kind}" name="(.*?)" value="(.*?)"', page.response.text)
+
+    hidden, (first, second, third) = read_inputs("hidden"), read_inputs("checkbox")
+    page.go(f"discard?{urlencode(hidden)}").assert_text("Select at least one event")
+    page = page.go(f"discard?{urlencode([*hidden, first, third])}").send(number="2")
+    assert read_inputs("checkbox") == [("id0", second[1])]
+
+
+def test_the_overview_has_one_card_for_each_incident(dashboard: DashboardHarness) -> None:
+    dashboard.block("a", behind=1)
+    for consumer in ("stock", "billing"):
+        dead_letters = [parked_event(key, key, "KeyError: 1") for key in "abcde"]
+        dashboard.shop.park(*dead_letters, parked_event("held", "a"), consumer=consumer)
+    overview = dashboard.open().assert_text("fails every event", "held behind dead letters", "has 5 dead letters")
+    cards = re.findall('<article id="(.*?)"', overview.response.text)
+    assert sorted(cards) == ["consumer-failing-1", "consumer-failing-2", "held-keys-1", "no-relay-1"]
+
+
+def test_a_search_does_not_reveal_a_hidden_error_message(dashboard: DashboardHarness) -> None:
+    dashboard.shop.park(parked_event("e-1", "a", "KeyError: teapot"))
+    dashboard.open("events?error=teapot").assert_text("e-1")
+    assert "teapot" not in dashboard.open("events?error=KeyError", "viewer").assert_text("e-1").text
+    dashboard.open("events?error=teapot", "viewer").assert_text("None found")

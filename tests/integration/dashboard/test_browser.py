@@ -25,8 +25,8 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 NAVIGATION = {
     **{name: (name,) for name in SCREENS},
-    **{name: ("dead", name) for name in ("event", "replay", "discard")},
-    **{name: ("waiting", name) for name in ("release", "skip")},
+    **{name: ("failures", name) for name in ("event", "replay", "discard")},
+    **{name: ("waiting", name) for name in ("release",)},
     **{name: ("now", name) for name in ("ack", "requeue")},
     "resolve": ("consumers", "resolve"),
     "runbook": ("runbook?name=crash-loop",),
@@ -134,11 +134,10 @@ def test_each_action_is_done_with_and_without_javascript(
     banners = {
         "ack": "Acknowledged",
         "requeue": "Requeued 1",
-        "skip": "Skipped",
         "release": "Released",
         "replay": "confirmed it",
     }
-    banners |= {"discard": "Discarded 1", "resolve": "Resolved"}
+    banners |= {"discard": "Discarded 2", "resolve": "Resolved"}
     with dashboard.relay().started(), dashboard.consumer().start(60):
         for name, text in banners.items():
             page.goto(dashboard_url + NAVIGATION[name][0])
@@ -147,6 +146,22 @@ def test_each_action_is_done_with_and_without_javascript(
     page.goto(f"{dashboard_url}log")
     assert page.get_by_text("it is fixed").count() == len(banners)
     save_screenshot(page, "log")
+
+
+def test_selected_rows_survive_a_refresh_and_are_discarded(new_page: Any, dashboard_url: str) -> None:
+    page = new_page()
+    page.goto(dashboard_url)
+    save_screenshot(page, "incidents")
+    follow(page, "failures")
+    page.click("#relay-1 .selection summary")
+    page.click("#consumer-1-1 summary")
+    for name in ("id0", "id2"):
+        page.check(f"#relay-1 [name={name}]")
+    page.evaluate("new Promise((done) => document.addEventListener('htmx:afterRequest', () => done()))")
+    save_screenshot(page, "selection")
+    assert not find_violations(page)
+    page.click("#relay-1 [formaction]")
+    assert "Discarded 2 events" in submit(page)
 
 
 def test_page_refreshes_in_place_pauses_when_hidden_and_shows_when_it_is_stale(
@@ -245,7 +260,7 @@ def resolve_incident(page: Any, deployment: Deployment, cause: str) -> None:
         follow(page, "requeue")
         submit(page)
     elif cause not in ("broker-unavailable", "access-denied"):
-        follow(page, "dead")
+        follow(page, "failures")
         follow(page, "replay")
         while page.locator("[name=reason]").count():
             assert "Replayed" in submit(page)

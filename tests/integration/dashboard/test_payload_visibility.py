@@ -48,12 +48,12 @@ def test_errors_of_handlers_are_hidden_from_users_who_may_not_see_payloads(dashb
         Effects("billing", dashboard.engine).call(event_id, "charge", charge)
     with dashboard.consumer().start() as running:
         running.wait_until(lambda: running.stats.dead == 1, timeout=60)
-        form = dashboard.open("dead", payloads="nobody").assert_text("ValueError").click("Replay…")
+        form = dashboard.open("failures", payloads="nobody").assert_text("ValueError").click("Replay…")
         assert PRIVATE not in form.send().assert_text("failed again").response.text
 
     assert pages_that_quote_the_payload(dashboard.open(user="viewer")) == set()
     assert pages_that_quote_the_payload(dashboard.open(payloads="nobody")) == set()
-    assert pages_that_quote_the_payload(dashboard.open()) >= {"now", "dead", "event", "replay", "resolve", "log"}
+    assert pages_that_quote_the_payload(dashboard.open()) >= {"now", "failures", "event", "replay", "resolve", "log"}
 
 
 def test_parked_payloads_headers_errors_and_tracebacks_are_hidden_too(dashboard: DashboardHarness) -> None:
@@ -64,8 +64,14 @@ def test_parked_payloads_headers_errors_and_tracebacks_are_hidden_too(dashboard:
 
     assert pages_that_quote_the_payload(dashboard.open(user="viewer")) == set()
     assert pages_that_quote_the_payload(dashboard.open(payloads="nobody")) == set()
-    assert pages_that_quote_the_payload(dashboard.open()) >= {"dead", "waiting", "replay", "discard", "release", "skip"}
-    assert dashboard.open("dead").click("Replay…").text.count(PRIVATE) == 4
+    assert pages_that_quote_the_payload(dashboard.open()) >= {
+        "failures",
+        "waiting",
+        "replay",
+        "discard",
+        "release",
+    }
+    assert dashboard.open("failures").click("Replay…").text.count(PRIVATE) == 4
 
 
 class Login(pydantic.BaseModel):

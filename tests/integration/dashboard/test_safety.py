@@ -27,7 +27,7 @@ def test_anonymous_users_are_denied_and_viewers_cannot_act(dashboard: DashboardH
 
 def test_form_is_accepted_only_for_its_user_action_and_origin(dashboard: DashboardHarness) -> None:
     dashboard.block("a", "b")
-    dead = dashboard.open("dead")
+    dead = dashboard.open("failures")
     form = dead.click("Replay…")
     refused = [
         *(form.send(ticket=ticket) for ticket in ("", "é.é", f"x{form.ticket}", dead.click("Discard…").ticket)),
@@ -54,7 +54,7 @@ def test_hostile_text_is_escaped(dashboard: DashboardHarness) -> None:
 
     for page in (
         overview,
-        *map(overview.go, ("events", f"event?id={event_id}", "dead", f"discard?id={event_id}&to=orders", "log")),
+        *map(overview.go, ("events", f"event?id={event_id}", "failures", f"discard?id={event_id}&to=orders", "log")),
     ):
         page.assert_text("<script>alert(1)", "\\u202e", "{{7*7}}")
         assert not re.search("<script>|<img src=x|[\u202e\x1b]", page.response.text)

@@ -78,8 +78,8 @@ def test_hanging_query_runs_once_and_does_not_block_requests() -> None:
 def test_unavailable_systems_are_reported_and_the_rest_is_still_shown(dashboard: DashboardHarness) -> None:
     dashboard.block("a")
     dashboard.add_effect_in_doubt("one")
-    dead = dashboard.open("dead", inboxes=[UNREACHABLE])
-    dead.assert_text("At least 1 dead letter", "No response from", "PB-004").go("consumers").assert_text("billing")
+    dead = dashboard.open("failures", inboxes=[UNREACHABLE])
+    dead.assert_text("At least 1 failed event", "No response from", "PB-004").go("consumers").assert_text("billing")
 
     overview_page = dashboard.open(database=UNREACHABLE, inboxes=[dashboard.engine]).assert_text(
         "The database is unavailable", "billing"
@@ -132,7 +132,7 @@ def test_dashboard_can_be_mounted_in_litestar_with_an_async_login(dashboard: Das
     mounted = asgi("/outbox", is_mount=True, copy_scope=True)(app)
     with TestClient(Litestar([mounted], logging_config=None)) as client:
         assert client.get("/outbox").url.path == "/outbox/"
-        assert "No dead letters" in client.get("/outbox/dead").text
+        assert "No failed events" in client.get("/outbox/failures").text
 
 
 @pytest.mark.long
@@ -165,8 +165,8 @@ def test_demo_shows_its_incidents_on_the_dashboard_and_cleans_up(cli: Cli) -> No
         overview_page = DashboardPage(client, client.get(re.findall(r"http\S+", demo.out)[0]))
         for words in ("6 dead letters", "1 effect in doubt", "No relay is running", "publishing"):
             until(lambda words=words: words in overview_page.go("now").text, words)
-        until(lambda: "invoice.issued" in overview_page.go("dead").text, "the dead letters")
-        overview_page.go("dead").click("Replay…").send()
+        until(lambda: "invoice.issued" in overview_page.go("failures").text, "the dead letters")
+        overview_page.go("failures").click("Replay…").send()
         until(
             lambda: "Relay dead letters 0" in (text := overview_page.go("now").text) and "held" not in text, "the cure"
         )

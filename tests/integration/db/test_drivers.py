@@ -7,8 +7,8 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox.events.destination import Destination
-from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.ops.sql.facts import count_deliveries
+from pillarbox.ops.sql.relay_failures import FailureFilter
 from pillarbox.relay.store import SettleResult
 from pillarbox_lab.conformance.store_harness import event, park
 from tests.dead_letters import replay_matching
@@ -62,7 +62,7 @@ def check_event_lifecycle(outbox: SqlOutbox) -> None:
     )
     assert relay.store.settle(settlement) == relay.store.settle(settlement) == SettleResult(4, 2)
     with outbox.engine.begin() as connection:
-        assert replay_matching(connection, DeadLetterFilter(), by="ann", reason="☃") == 1
+        assert replay_matching(connection, FailureFilter(), by="ann", reason="☃") == 1
     outbox.advance_time(2)
     assert relay.store.move_due(relay.leases, 10)
     with outbox.engine.begin() as connection:

@@ -244,7 +244,7 @@ def test_commands_use_the_options_of_each_database_in_each_process(
     project.manage("pillarbox", "relay", "--until-empty", "--settings", "case_settings")
     assert count(postgres_url, "shop.outbox_receipt") == 3
     project.manage("pillarbox", "status", "--database", "second-one")
-    assert "== default, second_one ==" in project.manage("pillarbox", "holds", "list")
+    assert "== default, second_one ==" in project.manage("pillarbox", "failures", "list")
     assert "Choose one of: stock" in project.manage("pillarbox", "consume", "stok", status=3)
 
 

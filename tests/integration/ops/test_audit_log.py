@@ -10,9 +10,9 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.queries.audit_log import Action
 from pillarbox.ops import audit
 from pillarbox.ops.sql import repair
-from pillarbox.ops.sql.dead_letters import iter_dead_rows
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import get_by_event_ids
+from pillarbox.ops.sql.relay_failures import iter_failed_rows
 from pillarbox.ops.sql.retention import has_forced_prune
 from pillarbox.ops.status import Monitor
 from pillarbox.relay.sql.broker_registry import read_broker, switch_broker
@@ -38,7 +38,7 @@ def test_a_requeue_does_not_count_as_a_replay(outbox: SqlOutbox) -> None:
     sent = transactions.read(lambda connection: read_deliveries(connection, get_by_event_ids(connection, [event_id])))
     assert transactions.write(lambda connection: repair.requeue_deliveries(connection, sent, by="ann", reason="lost"))
     relay(outbox, MemoryPublisher(lambda _: Rejected("too large", permanent=True))).run(until_empty=True)
-    assert [row.replays for row in transactions.read(lambda conn: [*iter_dead_rows(conn, [event_id])])] == [0]
+    assert [row.replays for row in transactions.read(lambda conn: [*iter_failed_rows(conn, [event_id])])] == [0]
 
 
 def test_only_the_column_says_whether_a_prune_was_forced(outbox: SqlOutbox) -> None:

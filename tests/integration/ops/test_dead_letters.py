@@ -5,12 +5,13 @@ import threading
 import pytest
 from sqlalchemy import event as sqlalchemy_event
 
-from pillarbox.errors import ConfigError, DeadLetterNotFoundError
+from pillarbox.errors import ConfigError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.ops.dead_letters import get_dead_letter, list_dead_letters, take_snapshot
-from pillarbox.ops.sql.dead_letters import DeadLetterFilter
+from pillarbox.ops.failures.actions import take_snapshot
+from pillarbox.ops.failures.reading import read_details, read_page
 from pillarbox.ops.sql.facts import count_deliveries
+from pillarbox.ops.sql.relay_failures import FailureFilter
 from pillarbox.ops.sql.repair import discard, replay
 from pillarbox.relay.store import Delivery, Settlement
 from pillarbox.retention.policy import RetentionPeriods
@@ -73,11 +74,7 @@ def test_dead_letters_are_listed_page_by_page_in_order(outbox: SqlOutbox) -> Non
     messages = [event(key=str(n)) for n in range(7)]
     add_dead_letters(outbox, messages)
     with outbox.engine.begin() as connection:
-        first = list_dead_letters(connection, 3)
-        second = list_dead_letters(connection, 3, first[-1].event_id)
-        third = list_dead_letters(connection, 3, second[-1].event_id)
-        assert list_dead_letters(connection, 3, third[-1].event_id) == []
-    listed = [*first, *second, *third]
+        listed = [row for offset in (0, 3, 6, 9) for row in read_page(connection, FailureFilter(), 3, offset)[0]]
     assert [item.event_id for item in listed] == [item.event_id for item in messages]
     assert {
         (letter.event_type, letter.destination, letter.destination_no, letter.attempts, letter.replays)
@@ -87,18 +84,6 @@ def test_dead_letters_are_listed_page_by_page_in_order(outbox: SqlOutbox) -> Non
     assert listed[0].error_at.utcoffset() is not None
 
 
-def test_page_never_splits_the_deliveries_of_one_event(outbox: SqlOutbox) -> None:
-    messages = [event(key=str(n)) for n in range(2)]
-    add_dead_letters(outbox, messages, [Destination("audit"), Destination("mail", "k")])
-    with outbox.engine.begin() as connection:
-        page = list_dead_letters(connection, 1)
-        rest = list_dead_letters(connection, 10, page[-1].event_id)
-    assert [(letter.event_id, letter.destination) for letter in page] == [
-        (messages[0].event_id, name) for name in ("things", "audit", "mail")
-    ]
-    assert len(rest) == 3
-
-
 def test_dead_letter_without_an_event_is_listed_but_never_replayed(outbox: SqlOutbox) -> None:
     lost, kept = event(), event()
     add_dead_letters(outbox, [lost, kept])
@@ -106,9 +91,11 @@ def test_dead_letter_without_an_event_is_listed_but_never_replayed(outbox: SqlOu
         row_id = connection.exec_driver_sql(f"SELECT id FROM outbox_event WHERE event_id = '{lost.event_id}'").scalar()
     outbox.delete_event_row(row_id)
     with outbox.engine.begin() as connection:
-        assert [letter.event_id for letter in list_dead_letters(connection)] == [f"row:{row_id}", kept.event_id]
-        assert [letter.event_id for letter in list_dead_letters(connection, 5, f"row:{row_id}")] == [kept.event_id]
-        assert replay_matching(connection, DeadLetterFilter(), by="me", reason="") == 1
+        assert [letter.event_id for letter in read_page(connection, FailureFilter(), 5)[0]] == [
+            f"row:{row_id}",
+            kept.event_id,
+        ]
+        assert replay_matching(connection, FailureFilter(), by="me", reason="") == 1
 
 
 def test_discarding_the_dead_letter_of_a_deleted_event_unblocks_its_key_and_is_pruned(outbox: SqlOutbox) -> None:
@@ -150,9 +137,9 @@ def test_one_dead_letter_is_shown_with_its_message_and_history(outbox: SqlOutbox
     relay.store.move_due(relay.leases, 10)
     relay.settle(parked=[park(delivery, "DEAD", error="again") for delivery in relay.read()])
     with outbox.engine.begin() as connection:
-        result = get_dead_letter(connection, message.event_id)
+        result = read_details(connection, message.event_id)
     assert result.message == message
-    assert [(letter.error, letter.replays, letter.attempts) for letter in result.letters] == [("again", 1, 1)]
+    assert [(letter.error, letter.replays, letter.attempts) for letter in result.failures] == [("again", 1, 1)]
     (record,) = result.repairs
     assert (record.acted_by, record.reason, record.attempts) == ("ann", "broker was full: ünï", 1)
     assert record.error == f"refused: {message.event_id}"
@@ -164,10 +151,7 @@ def test_event_that_is_not_a_dead_letter_is_not_found(outbox: SqlOutbox) -> None
     outbox.add([message])
     with outbox.engine.begin() as connection:
         for unknown in (message.event_id, "nonsense"):
-            with pytest.raises(DeadLetterNotFoundError):
-                get_dead_letter(connection, unknown)
-        with pytest.raises(DeadLetterNotFoundError):
-            list_dead_letters(connection, 10, "nonsense")
+            assert read_details(connection, unknown) is None
 
 
 def test_a_replayed_event_is_sent_again_under_its_id_with_attempts_from_zero(outbox: SqlOutbox) -> None:
@@ -184,12 +168,12 @@ def test_a_replayed_event_is_sent_again_under_its_id_with_attempts_from_zero(out
 
 def test_replay_by_type_affects_only_that_type(outbox: SqlOutbox) -> None:
     add_dead_letters(outbox, [event(key=str(n), event_type=f"type-{n % 3}") for n in range(60)])
-    one_type = DeadLetterFilter(event_type="type-1")
+    one_type = FailureFilter(event_type="type-1")
     with outbox.engine.begin() as connection:
-        assert len(take_snapshot(connection, one_type)) == 20
+        assert len(take_snapshot(connection, one_type)[0]) == 20
         assert replay_matching(connection, one_type, by="ann", reason="") == 20
         assert replay_matching(connection, one_type, by="ann", reason="") == 0
-        assert len(take_snapshot(connection, DeadLetterFilter())) == 40
+        assert len(take_snapshot(connection, FailureFilter())[0]) == 40
         audit = connection.exec_driver_sql("SELECT acted_by, attempts FROM outbox_repair").all()
     assert [tuple(row) for row in audit] == [("ann", 1)] * 20
     assert {delivery.message.event_type for delivery in due_deliveries(outbox)} == {"type-1"}
@@ -201,10 +185,10 @@ def test_replay_by_destination_also_matches_additional_destinations(outbox: SqlO
     )
     add_dead_letters(outbox, [event(destination='au"dit_1')], [Destination("orders2")])
     with outbox.engine.begin() as connection:
-        assert len(take_snapshot(connection, DeadLetterFilter(destination='au"dit_1'))) == 4
-        assert len(take_snapshot(connection, DeadLetterFilter(destination="orders"))) == 3
-        assert len(take_snapshot(connection, DeadLetterFilter(destination="order_"))) == 0
-        assert replay_matching(connection, DeadLetterFilter(destination='au"dit_1'), by="ann", reason="") == 4
+        assert len(take_snapshot(connection, FailureFilter(destination='au"dit_1'))[0]) == 4
+        assert len(take_snapshot(connection, FailureFilter(destination="orders"))[0]) == 3
+        assert len(take_snapshot(connection, FailureFilter(destination="order_"))[0]) == 0
+        assert replay_matching(connection, FailureFilter(destination='au"dit_1'), by="ann", reason="") == 4
     assert {delivery.message.destination for delivery in due_deliveries(outbox)} == {'au"dit_1'}
 
 
@@ -224,7 +208,7 @@ def test_replay_ignores_events_in_flight(outbox: SqlOutbox) -> None:
     assert len(outbox.relay().read()) == 1
     with outbox.engine.begin() as connection:
         assert replay(connection, [message.event_id], by="ann", reason="") == 0
-        assert replay_matching(connection, DeadLetterFilter(), by="ann", reason="") == 0
+        assert replay_matching(connection, FailureFilter(), by="ann", reason="") == 0
 
 
 def test_concurrent_replays_move_each_dead_letter_once(outbox: SqlOutbox) -> None:
@@ -239,7 +223,7 @@ def test_concurrent_replays_move_each_dead_letter_once(outbox: SqlOutbox) -> Non
 
     def work() -> None:
         with outbox.engine.begin() as connection:
-            moved.append(replay_matching(connection, DeadLetterFilter(), by="me", reason=""))
+            moved.append(replay_matching(connection, FailureFilter(), by="me", reason=""))
 
     if outbox.dialect != "sqlite":  # on SQLite, the second transaction cannot even begin
         sqlalchemy_event.listen(outbox.engine, "before_cursor_execute", wait_for_other_replay)

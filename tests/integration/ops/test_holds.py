@@ -16,13 +16,12 @@ from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.ops import holds as ops
 from pillarbox.ops.audit import read_outbox_entries
-from pillarbox.ops.sql import holds
-from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.ops.sql.facts import count_deliveries
-from pillarbox.ops.sql.repair import discard, replay, skip_heads
-from pillarbox.relay.store import EVERY_KEY, OrderingKey
+from pillarbox.ops.sql.relay_failures import FailureFilter
+from pillarbox.ops.sql.repair import discard, replay
+from pillarbox.relay.store import EVERY_KEY
 from pillarbox_lab.conformance.store_harness import event
-from tests.dead_letters import replay_matching
+from tests.dead_letters import repair, replay_matching
 from tests.sql_outbox import SqlOutbox
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
@@ -131,7 +130,7 @@ def test_replay_of_a_key_that_is_not_held_becomes_due_immediately(outbox: SqlOut
     held = hold_key(outbox, "a", behind=0)
     outbox.run("DELETE FROM outbox_hold")
     with outbox.engine.begin() as connection:
-        assert replay_matching(connection, DeadLetterFilter(), by="ann", reason="") == 1
+        assert replay_matching(connection, FailureFilter(), by="ann", reason="") == 1
     assert parked(outbox)[held.head] == ("RETRY", 0, 0)
     assert move_due(outbox) == 1
 
@@ -149,7 +148,7 @@ def test_large_replay_sets_each_hold_to_drain(outbox: SqlOutbox) -> None:
             )
         )
     with outbox.engine.begin() as connection:
-        assert replay_matching(connection, DeadLetterFilter(), by="ann", reason="") == 700
+        assert replay_matching(connection, FailureFilter(), by="ann", reason="") == 700
     assert set(modes(outbox).values()) == {"drain"}
     assert len(modes(outbox)) == 700
 
@@ -204,18 +203,17 @@ def audit_log(outbox: SqlOutbox) -> list[tuple[str, str, str, str, int]]:
 
 
 def test_releasing_a_key_unblocks_its_events_and_keeps_the_dead_letter(outbox: SqlOutbox) -> None:
-    held, transactions = hold_key(outbox, "a"), Transactions(outbox.engine)
+    held = hold_key(outbox, "a")
     hold_key(outbox, "b")
-    assert ops.release_key(transactions, "a", "elsewhere", by="ada", reason="fixed") == 0
-    assert ops.release_key(transactions, "nobody", None, by="ada", reason="fixed") == 0
-    assert ops.release_key(transactions, "a", "things", by="ada", reason="fixed") == 1
-    assert audit_log(outbox) == [("release", "a", "ada", "fixed", 1)]
+    assert repair(outbox.engine, "release", key="a", destination="elsewhere") == 0
+    assert repair(outbox.engine, "release", key="nobody", destination=None) == 0
+    assert repair(outbox.engine, "release", key="a", destination="things") == 1
+    assert audit_log(outbox) == [("release", "", "ann", "checked", 1)]
     assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "dead"}
     assert parked(outbox)[held.head][0] == "DEAD"
 
 
 def test_releasing_a_destination_unblocks_only_its_own_keys(outbox: SqlOutbox) -> None:
-    transactions = Transactions(outbox.engine)
     for key in ("a", "b", "c"):
         hold_key(outbox, key, behind=0)
     outbox.run(
@@ -223,24 +221,23 @@ def test_releasing_a_destination_unblocks_only_its_own_keys(outbox: SqlOutbox) -
         "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
         f" VALUES (3, {EVERY_KEY}, {hash_of('things')}, 'outage', 0, '2026-02-01', 'things', '')",
     )
-    assert ops.release_destination(transactions, "things", by="ada", reason="fixed") == 3
-    assert audit_log(outbox) == [("release", "things", "ada", "fixed", 3)]
-    assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "drain", EVERY_KEY: "drain", hash_of("c"): "dead"}
+    assert repair(outbox.engine, "release", destination="things") == 2
+    assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "drain", EVERY_KEY: "outage", hash_of("c"): "dead"}
 
 
 @pytest.mark.parametrize(("mode", "state"), [("dead", "DEAD"), ("backoff", "RETRY")])
 def test_skipping_a_key_discards_its_head_whether_it_is_dead_or_retrying(
     outbox: SqlOutbox, mode: str, state: str
 ) -> None:
-    held, transactions = hold_key(outbox, "a", mode=mode, state=state), Transactions(outbox.engine)
+    held = hold_key(outbox, "a", mode=mode, state=state)
     other = hold_key(outbox, "b", behind=0)
-    assert ops.skip(transactions, "nobody", None, by="ann", reason="") == 0
-    assert ops.skip(transactions, "a", None, by="ann", reason="cannot be right") == 1
+    assert repair(outbox.engine, "discard", key="nobody") == 0
+    assert repair(outbox.engine, "discard", key="a") == 1
     rows = parked(outbox)
     assert [rows[message.event_id][0] for message in held.messages] == ["DISCARDED", "HELD", "HELD"]
     assert rows[other.head][0] == "DEAD"
     assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "dead"}
-    assert audit(outbox) == [("discard", "ann", "cannot be right", 1, "refused")]
+    assert audit(outbox) == [("discard", "ann", "checked", 1, "refused")]
 
 
 def test_only_the_deliveries_to_the_held_destination_are_touched(outbox: SqlOutbox) -> None:
@@ -256,10 +253,7 @@ def test_only_the_deliveries_to_the_held_destination_are_touched(outbox: SqlOutb
             f" VALUES ({partition_of(key_hash)}, {key_hash}, {hash_of(name)}, 'dead', {row_id}, '2026-01-01',"
             f" '{name}', '')",
         )
-    ordering_keys = [OrderingKey(partition_of(key_hash), key_hash, hash_of("audit"))]
-    with outbox.engine.begin() as connection:
-        assert holds.find_by_key(connection, "a", "audit") == ordering_keys
-        assert skip_heads(connection, ordering_keys, by="ann", reason="") == 1
+    assert repair(outbox.engine, "discard", destination="audit") == 1
     with outbox.engine.connect() as connection:
         states = connection.execute(
             text("SELECT destination_no, state FROM outbox_parked ORDER BY destination_no")
@@ -290,7 +284,6 @@ def test_retrying_all_keys_leaves_the_holds_of_dead_letters(outbox: SqlOutbox) -
     hold_key(outbox, "a")
     for key in "bc":
         hold_key(outbox, key, mode="backoff", state="RETRY")
-    transactions = Transactions(outbox.engine)
-    assert [ops.retry(transactions, key, None, by="ada", reason="fixed") for key in ("a", "b", None)] == [0, 1, 1]
-    assert sorted(audit_log(outbox)) == [("retry", "", "ada", "fixed", 1), ("retry", "b", "ada", "fixed", 1)]
+    assert repair(outbox.engine, "replay", state="RETRY") == 2
+    assert audit(outbox) == [("retry", "ann", "checked", 1, "refused")] * 2
     assert modes(outbox) == {hash_of("a"): "dead", hash_of("b"): "drain", hash_of("c"): "drain"}

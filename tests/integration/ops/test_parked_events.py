@@ -133,6 +133,16 @@ def test_a_long_retry_is_lag_but_only_overdue_events_mean_that_the_consumer_is_b
     assert stock.severities()["consumer-behind"] == "critical"
 
 
+def test_the_totals_are_exact_although_holds_are_sampled(stock: Stock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pillarbox.ops.sql.parked_health._MAX_HOLD_LOOKUPS", 4)
+    for key, failure, held in (("a", DEAD, 3), ("b", RETRY, 4)):
+        for number in range(held + 1):
+            stock.park(f"{key}{number}", None if number else failure, key=key)
+    (parked,) = Monitor(stock.outbox.engine).status().facts.parked
+    assert (parked.count("HELD"), {group.hold for group in parked.select("HELD")}) == (7, {"dead", "backoff"})
+    assert sum(group.size for group in parked.groups) == sum(stock.column("SELECT size FROM inbox_parked"))
+
+
 def test_running_events_are_not_a_problem(stock: Stock) -> None:
     stock.park("failed", RETRY)
     for number in range(10):

@@ -11,14 +11,16 @@ from pillarbox import install
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.destination import Destination
-from pillarbox.ops import dead_letters, holds, requeue
+from pillarbox.ops import holds, requeue
+from pillarbox.ops.failures import Failures, Owner, actions, reading
 from pillarbox.ops.find import find
 from pillarbox.ops.reconcile import Scope, reconcile
+from pillarbox.ops.repair_plan import make_plan
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql import inbox as inbox_sql
-from pillarbox.ops.sql.dead_letters import DeadLetterFilter, iter_dead_rows
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import EventFilter
+from pillarbox.ops.sql.relay_failures import FailureFilter, iter_failed_rows
 from pillarbox.ops.sql.repair import replay_rows
 from pillarbox.ops.systems import InboxAccess, OutboxAccess, Systems
 from pillarbox.ops.trace import trace
@@ -110,7 +112,7 @@ def test_held_event_shows_its_head_and_is_unblocked_when_the_head_is_requeued(
     head, behind = relay.read()
     relay.settle(parked=[park(head, "DEAD"), park(behind, "HELD")], holds=[hold_on(head, "dead")])
     result = trace(Systems((OutboxAccess("outbox", transactions),)), behind.message.event_id)
-    assert result.verdict.command == "pillarbox holds list --key 'a b'"
+    assert result.verdict.command == "pillarbox failures list --destination things"
     assert [delivery.state for delivery in result.facts.outbox.neighbors] == ["DEAD", "HELD"]
     assert result.facts.outbox.content.payload == behind.message.payload
     with outbox.engine.connect() as connection:
@@ -124,15 +126,15 @@ def test_held_event_shows_its_head_and_is_unblocked_when_the_head_is_requeued(
 def test_replay_ignores_events_that_failed_after_its_snapshot(outbox: SqlOutbox, transactions: Transactions) -> None:
     ids = outbox.add([event(key=str(n)) for n in range(4)])
     dead_letter_all(outbox, "timed out", "unconfirmed")
-    letters = transactions.read(lambda c: dead_letters.take_snapshot(c, DeadLetterFilter()))
-    assert sum(dead_letters.replay(transactions, letters[:1], by="bert", reason="quicker")) == 1
+    letters = transactions.read(lambda c: actions.take_snapshot(c, FailureFilter())[0])
+    assert sum(actions.apply(transactions, letters[:1], "replay", by="bert", reason="quicker")) == 1
     (new,) = outbox.add([event()])
     dead_letter_all(outbox)
-    assert dead_letters.wait_for_first(transactions, letters, 60).error == "permanent: no"
-    assert sum(dead_letters.replay(transactions, letters, **AUDIT)) == 3
-    remaining = transactions.read(lambda c: dead_letters.take_snapshot(c, DeadLetterFilter()))
+    assert actions.replay_first(transactions, letters, 60, **AUDIT)[1].error == "permanent: no"
+    assert sum(actions.apply(transactions, letters, "replay", **AUDIT)) == 3
+    remaining = transactions.read(lambda c: actions.take_snapshot(c, FailureFilter())[0])
     assert ([*remaining.row_ids], remaining.possibly_delivered) == ([ids[0], new], 1)
-    assert transactions.read(lambda c: dead_letters.look_up_names(c, ["订单"])).not_dead == {"订单": "no such event"}
+    assert make_plan(Failures([Owner(transactions)]), "replay", ["订单"]).left_out == {"订单": "no such event"}
 
 
 def test_reconcile_pages_through_the_inbox_and_custom_queries_cannot_write(
@@ -177,7 +179,7 @@ def test_listing_and_replaying_one_page_does_not_scan_all_dead_letters(database_
         )
         with outbox.engine.begin() as connection:
             _, before = connection.execute(text(ROWS_READ[outbox.dialect])).one()
-            names = [letter.event_id for letter in dead_letters.list_dead_letters(connection, 200)]
-            assert replay_rows(connection, [*iter_dead_rows(connection, names)], **AUDIT) == 200
+            names = [letter.event_id for letter in reading.read_page(connection, FailureFilter(), 200)[0]]
+            assert replay_rows(connection, [*iter_failed_rows(connection, names)], **AUDIT) == 200
             _, after = connection.execute(text(ROWS_READ[outbox.dialect])).one()
     assert 200 <= int(after) - int(before) < 5_000

@@ -1,10 +1,10 @@
-"""An operator skips the head of a held key while the relay is retrying it."""
+"""An operator discards the head of a held key while the relay is retrying it."""
 
 import pytest
 
-from pillarbox.ops.sql.repair import skip_heads
 from pillarbox.relay.store import SettleResult
 from pillarbox_lab.conformance.store_harness import event, hold_on, ordering_key_of, park
+from tests.dead_letters import repair
 from tests.sql_outbox import SqlOutbox
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
@@ -23,8 +23,7 @@ def test_event_that_fails_after_it_was_skipped_stays_discarded_and_unblocks_its_
         holds=[hold_on(head, "backoff", 0.0)],
     )
     (retried,) = relay.store.read_parked(ordering_key_of(head), 1, 10**6).deliveries
-    with outbox.engine.begin() as connection:
-        assert skip_heads(connection, [ordering_key_of(head)], by="ann", reason="cannot be right") == 1
+    assert repair(outbox.engine, "discard", key="a") == 1
     settled = relay.settle(
         parked_again=[park(retried, state, 5.0 if state == "RETRY" else None)],  # type: ignore[arg-type]
         holds=[hold_on(retried, mode, 5.0)],  # type: ignore[arg-type]
@@ -39,7 +38,6 @@ def test_event_that_is_confirmed_after_it_was_skipped_gets_a_receipt(outbox: Sql
     relay = outbox.relay()
     (head,) = relay.read()
     relay.settle(parked=[park(head, "RETRY", 0.0)], holds=[hold_on(head, "backoff", 0.0)])
-    with outbox.engine.begin() as connection:
-        skip_heads(connection, [ordering_key_of(head)], by="ann", reason="")
+    assert repair(outbox.engine, "discard", key="a") == 1
     assert relay.settle(sent_parked=[head], freed=[ordering_key_of(head)]) == SettleResult(1, 0)
     assert list(outbox.states().values()) == ["SENT"]

@@ -235,7 +235,7 @@ def test_event_that_the_endpoint_always_fails_becomes_a_dead_letter_and_can_be_r
         shop.add("webhook:shop", [1])
         shop.wait_for("webhook:shop", DEAD=1, HELD=1, SENT=1)
         server.behaviors["shop"] = lambda request: 200
-        shop.run("dead-letters", "replay", "--destination", "webhook:shop", "--reason", "fixed", "--yes")
+        shop.run("failures", "replay", "--destination", "webhook:shop", "--reason", "fixed", "--yes")
         shop.wait_for("webhook:shop", SENT=3)
     assert [request.data for request in server.accepted["shop"]] == [1, 0, 10]
     assert "HTTP 500 Internal Server Error" in caplog.text
@@ -289,8 +289,8 @@ def check_waiting_events_can_be_discarded(shop: Shop, server: WebhookServer) -> 
         shop.add("orders", [1, 11])
         wait_until(lambda: not relay.broker_reachable)
         retried, held, _, pending, _ = shop.rows("SELECT event_id FROM outbox_event ORDER BY id")
-        output = shop.run("dead-letters", "discard", retried, held, pending, "--reason", "obsolete")
-        assert "Discarded 3 waiting events." in output
+        output = shop.run("failures", "discard", retried, held, pending, "--reason", "obsolete")
+        assert "Discarded 3 events." in output
         shop.broker.down = False
         shop.wait_for("webhook:shop", DISCARDED=2, SENT=1)
         shop.wait_for("orders", DISCARDED=1, SENT=1)

@@ -176,7 +176,7 @@ def test_rejected_and_invalid_events_become_dead_letters_that_the_cli_shows(shop
             wait_until(lambda: shop.rows("SELECT state FROM outbox_parked") == [("DEAD",), ("DEAD",)], interval=0.05)
     assert "rejected the schema for the subject 'order.paid'" in read_finding(inline, shop, "dead-letters")
     paid, invalid = (
-        inline.run("dead-letters", "show", event_id, "--database", shop.database, "--json").json["message"]
+        inline.run("failures", "show", event_id, "--database", shop.database, "--json").json["message"]
         for event_id in (paid_id, invalid_id)
     )
     assert (json.loads(paid["payload"]), invalid["payload"]) == ({"total": {"cents": "7"}}, None)

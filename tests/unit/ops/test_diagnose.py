@@ -105,4 +105,4 @@ def test_acknowledgement_from_before_a_finding_began_does_not_apply_to_it(age: i
 
 def test_hostile_name_is_escaped_for_the_shell_and_the_terminal() -> None:
     (finding,) = diagnose(refusing("no", "$(reboot)\x1b[2J"))
-    assert printable(finding.commands[0]) == "pillarbox holds list --destination '$(reboot)\\x1b[2J'"
+    assert printable(finding.commands[0]) == "pillarbox failures list --destination '$(reboot)\\x1b[2J'"

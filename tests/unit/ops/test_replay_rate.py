@@ -10,8 +10,8 @@ from sqlalchemy import text
 from pillarbox import Event, Outbox, install
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.dead_letters import BATCH_SIZE, replay, take_snapshot
-from pillarbox.ops.sql.dead_letters import DeadLetterFilter
+from pillarbox.ops.failures.actions import BATCH_SIZE, apply, take_snapshot
+from pillarbox.ops.sql.relay_failures import FailureFilter
 from pillarbox.relay.sql.store import PollingStore
 from pillarbox_lab.conformance.store_harness import ManualRelay, park
 
@@ -56,13 +56,20 @@ def dead_letters(tmp_path: Path) -> Iterator[DeadLetters]:
     engine.dispose()
 
 
-def replay_all(transactions: Transactions, selection: DeadLetterFilter, **options: object) -> Iterator[int]:
-    return replay(transactions, transactions.read(lambda c: take_snapshot(c, selection)), by="me", reason="", **options)
+def replay_all(transactions: Transactions, selection: FailureFilter, **options: object) -> Iterator[int]:
+    return apply(
+        transactions,
+        transactions.read(lambda c: take_snapshot(c, selection)[0]),
+        "replay",
+        by="me",
+        reason="",
+        **options,
+    )
 
 
 def test_a_rate_of_100_takes_5_seconds_for_500(dead_letters: DeadLetters) -> None:
     clock = ManualClock()
-    assert list(replay_all(dead_letters[0], DeadLetterFilter(), rate=100, clock=clock, sleep=clock.wait)) == [
+    assert list(replay_all(dead_letters[0], FailureFilter(), rate=100, clock=clock, sleep=clock.wait)) == [
         100,
         100,
         100,
@@ -74,32 +81,32 @@ def test_a_rate_of_100_takes_5_seconds_for_500(dead_letters: DeadLetters) -> Non
 
 def test_unlimited_rate_never_waits_and_keeps_batches_bounded(dead_letters: DeadLetters) -> None:
     clock = ManualClock()
-    moved = list(replay_all(dead_letters[0], DeadLetterFilter(), rate=0, clock=clock, sleep=clock.wait))
+    moved = list(replay_all(dead_letters[0], FailureFilter(), rate=0, clock=clock, sleep=clock.wait))
     assert (sum(moved), max(moved), clock.waits) == (500, BATCH_SIZE, [])
 
 
 def test_dead_letters_that_fail_again_during_a_replay_are_not_replayed_twice(dead_letters: DeadLetters) -> None:
     transactions, fail_all = dead_letters
     moved = 0
-    for batch in replay_all(transactions, DeadLetterFilter(event_type="a"), rate=0):
+    for batch in replay_all(transactions, FailureFilter(event_type="a"), rate=0):
         moved += batch
         fail_all()
     assert moved == 250
     twice = "SELECT 1 FROM outbox_repair GROUP BY id HAVING COUNT(*) > 1"
     assert transactions.read(lambda c: c.execute(text(twice)).all()) == []
-    assert transactions.read(lambda c: len(take_snapshot(c, DeadLetterFilter()))) == 500
+    assert transactions.read(lambda c: len(take_snapshot(c, FailureFilter())[0])) == 500
 
 
 def test_stopping_a_replay_early_leaves_the_remaining_dead_letters(dead_letters: DeadLetters) -> None:
     transactions, _ = dead_letters
-    batches = replay_all(transactions, DeadLetterFilter(), rate=0)
+    batches = replay_all(transactions, FailureFilter(), rate=0)
     assert next(batches) == BATCH_SIZE
     batches.close()
-    assert transactions.read(lambda c: len(take_snapshot(c, DeadLetterFilter()))) == 500 - BATCH_SIZE
+    assert transactions.read(lambda c: len(take_snapshot(c, FailureFilter())[0])) == 500 - BATCH_SIZE
 
 
 def test_a_rate_below_one_still_moves_one_at_a_time(dead_letters: DeadLetters) -> None:
     clock = ManualClock()
-    batches = replay_all(dead_letters[0], DeadLetterFilter(), rate=0.5, clock=clock, sleep=clock.wait)
+    batches = replay_all(dead_letters[0], FailureFilter(), rate=0.5, clock=clock, sleep=clock.wait)
     assert [next(batches) for _ in range(3)] == [1, 1, 1]
     assert clock.seconds == pytest.approx(4)

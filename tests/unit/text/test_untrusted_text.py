@@ -28,7 +28,7 @@ from pillarbox.doctor.sql.server import _matches_like_pattern
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
 from pillarbox.events.message import RESERVED_HEADERS, from_wire
-from pillarbox.ops.dead_letters import reason_id
+from pillarbox.ops.failures.reading import reason_id
 from pillarbox.schemas import protobuf
 from pillarbox.text.i18n import gettext
 from pillarbox.text.logs import get_logger
@@ -74,7 +74,7 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
         ("a",),
     ),
     "Protobuf schema": (protobuf._PROTO_TOKEN.findall, ("/*a", '"\\', "'\\")),
-    "suggested command": (adapt_commands, (": pillarbox a", "`pillarbox holds ", "a")),
+    "suggested command": (adapt_commands, (": pillarbox a", "`pillarbox failures ", "a")),
     "grant pattern": (lambda text: _matches_like_pattern("%a" * 30 + "b", text[:64]), ("a",)),
 }
 

@@ -15,7 +15,7 @@ from sqlalchemy import Connection
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.destination import Destination
-from pillarbox.ops.dead_letters import list_dead_letters
+from pillarbox.ops.sql.relay_failures import FailureFilter, iter_failed_rows
 from pillarbox.ops.sql.repair import replay
 from pillarbox_lab.soak.queries import ProgressMonitor
 from pillarbox_lab.soak.roles import create_application_engine, device_names, make_transaction_writer
@@ -117,8 +117,8 @@ def replay_suspects(shop_url: str) -> int:
 
 
 def _find_and_replay_suspects(connection: Connection) -> int:
-    dead_letters = list_dead_letters(connection, limit=500)
-    suspects = [letter.event_id for letter in dead_letters if letter.state == "DEAD" and letter.cause == "crash-loop"]
+    dead_letters = iter_failed_rows(connection, FailureFilter(state="DEAD"))
+    suspects = [letter.name for letter in dead_letters if letter.cause == "crash-loop"]
     if not suspects:
         return 0
     reason = "the soak test killed the relays; this event did not crash them"

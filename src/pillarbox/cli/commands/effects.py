@@ -114,7 +114,7 @@ def resolve_effect(
         "event_id": previous.event_id,
     }
     selection = shlex.join([previous.event_id, "--consumer", previous.consumer])
-    hint = f"If the event is a dead letter, replay it: pillarbox dead-letters replay {selection}"
+    hint = f"If the event is a dead letter, replay it: pillarbox failures replay {selection}"
     return Result(data, lambda: [f"{effect_id}: {decision.kind}.", adapt_commands(hint)])
 
 

@@ -189,6 +189,39 @@ def erase(
     return Result(data, lambda: _render_erasure(data))
 
 
+@command(*OUTBOX_OPTIONS)
+def discard_unfinished(
+    context: CommandContext,
+    reason: Reason,
+    confirmed: Annotated[str | None, option("--confirm DATABASE", "The database, as --dry-run names it.")] = None,
+    by: By = "",
+    dry_run: DryRun = False,
+) -> Result:
+    """Discard all unfinished work in a copy of a database.
+
+    Run this on a production dump before staging starts. It discards unsent and scheduled events, all failures, and the
+    database broker's messages. It cannot be undone. See `pillarbox runbook staging-copy`.
+    """
+    from pillarbox.ops import unfinished
+    from pillarbox.wiring.databases import open_installation
+
+    with open_installation(context.settings()) as transactions:
+        url = transactions.read(lambda connection: connection.engine.url)
+        address = f"{url.host}:{url.port}" if url.port else url.host
+        name = "/".join(filter(None, (address, url.database)))
+        if dry_run:
+            work = unfinished.count_unfinished(transactions)
+        elif confirmed == name:  # Unlike --yes, this stops a script that is run with production's settings.
+            work = unfinished.discard_unfinished(transactions, by=by, reason=reason)
+        else:
+            raise typer.BadParameter(f"the database is {name}; if it is the copy, pass --confirm {name}")
+    message = (
+        f"{'Would discard' if dry_run else 'Discarded'} {counted(work.unsent, 'unsent event')},"
+        f" {counted(work.messages, 'broker message')} and {counted(work.parked, 'parked event')} in {name}."
+    )
+    return Result({"database": name, "dry_run": dry_run, **work._asdict()}, lambda: message)
+
+
 def _render_erasure(data: dict[str, Any]) -> list[str]:
     verb = "would be " if data["dry_run"] else ""
     lines = [f"{counted(data['events'], 'event')} and {counted(data['effects'], 'external effect')} {verb}erased."]

@@ -39,7 +39,7 @@ _DISCREPANCIES: Final = {
     "no_event": ("a business row has no event", "add the event from the application"),
     "no_business_row": ("an event has no business row", "check that both are written in one transaction"),
     "orphan": ("the event is not queued and has no receipt", "pillarbox requeue --file {file}"),
-    "dead": ("a relay dead-lettered the event", "pillarbox dead-letters replay --file {file}"),
+    "dead": ("a relay dead-lettered the event", "pillarbox failures replay --file {file}"),
     "lost": ("the event has a receipt, but is not in the broker", "pillarbox requeue --file {file}"),
     "ghost": (
         "the broker or a consumer has an event that is in no outbox",

@@ -62,5 +62,5 @@ def _explain_not_empty(report: Mapping[str, Any]) -> str:
     if remaining := report["remaining"]:
         reasons.append(f"{counted(remaining, 'event is', 'events are')} left, see `pillarbox status`")
     if dead := report.get("dead"):
-        reasons.append(f"{counted(dead, 'new dead letter')}, see `pillarbox dead-letters list`")
+        reasons.append(f"{counted(dead, 'new dead letter')}, see `pillarbox failures list`")
     return f"Not empty: {'; '.join(reasons) or 'the relay timed out, see its log'}."

@@ -120,8 +120,9 @@ def ack(
     For the next four hours, `status` shows that you are working on the problem. Alerts are not silenced.
     """
     from pillarbox.ops.status import acknowledge
+    from pillarbox.wiring.databases import open_installation
 
-    with context.open_outbox() as transactions:
+    with open_installation(context.settings()) as transactions:
         transactions.write(lambda connection: acknowledge(connection, cause, by=by, reason=reason, resolved=resolved))
     message = f"{cause} is resolved." if resolved else f"{by} has acknowledged {cause}."
     return Result({"cause": cause, "by": by, "resolved": resolved}, lambda: message)
@@ -147,7 +148,7 @@ def retire(
     """
     from pillarbox.brokers.database import maintenance
     from pillarbox.brokers.database.connection import location_key
-    from pillarbox.db.queries.audit_log import Action, record_retirement
+    from pillarbox.db.queries.audit_log import Action, choose_table, record_retirement
     from pillarbox.inbox import heartbeats
     from pillarbox.inbox.parking import Operator
     from pillarbox.ops.status import discard_parked
@@ -187,7 +188,7 @@ def retire(
         action = Action("retire", f"{name} on {', '.join(topics)}", by, reason)
         with open_systems(outboxes, inbox or ()) as systems:
             for outbox in systems.outboxes:
-                outbox.transactions.write(partial(action.record, count=unhandled))
+                outbox.transactions.write(lambda conn: action.insert(conn, choose_table(conn), affected=unhandled))
         return Result({"name": name, "by": by, "topics": topics}, lambda: f"{name} is retired on {', '.join(topics)}.")
     topics = [topic for url in urls for topic in maintenance.retire(url, name)]
     if not topics and not sources and name not in names:

@@ -9,9 +9,21 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command
+from pillarbox.cli.commands.failures import failure_table
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.options import ErrorText, EventType, Inboxes, Key, Limit, Since, option, parse_time, positive_seconds
-from pillarbox.cli.outboxes import map_outboxes
+from pillarbox.cli.options import (
+    ConsumerName,
+    ErrorText,
+    EventType,
+    Inboxes,
+    Key,
+    Limit,
+    Since,
+    option,
+    parse_time,
+    positive_seconds,
+)
+from pillarbox.cli.outboxes import map_failures, select_failures
 from pillarbox.cli.output import table
 from pillarbox.errors import DatabaseError, PillarboxError
 from pillarbox.text.wording import adapt_commands
@@ -19,11 +31,11 @@ from pillarbox.text.wording import adapt_commands
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from pillarbox.config import Config
     from pillarbox.ops.find import SearchResult
     from pillarbox.ops.sql.deliveries import DeliveryState
     from pillarbox.ops.systems import Gap
     from pillarbox.ops.trace import Trace
+    from pillarbox.wiring.failures import FailureDatabases
 
 Consumers = Annotated[
     list[str] | None,
@@ -32,7 +44,7 @@ Consumers = Annotated[
 RequestTimeout = Annotated[int, option("--timeout SECONDS", "Timeout of each request to a server.", min=1, max=3_600)]
 
 
-@command(*OUTBOX_OPTIONS)
+@command(*OUTBOX_OPTIONS, "inbox")
 def find(
     context: CommandContext,
     event_id: Annotated[str | None, typer.Argument(metavar="EVENT_ID", help="Only the event with this ID.")] = None,
@@ -43,6 +55,7 @@ def find(
     key: Key = None,
     event_type: EventType = None,
     error: ErrorText = None,
+    consumer: ConsumerName = None,
     since: Since = None,
     until: Annotated[str | None, option("--until TIME", "Only events added until this time.")] = None,
     limit: Limit = 20,
@@ -53,27 +66,31 @@ def find(
 ) -> Result:
     """Search for events by ID, key, type, time or error.
 
-    The newest events are listed first. The output states how far back the search went.
+    This searches the outbox, and the events that have failed in consumers. The newest events are listed first.
+    The output states how far back the search went.
     """
     from pillarbox.ops import find as ops
     from pillarbox.ops.sql.events import EventFilter
-    from pillarbox.wiring.databases import open_tables
+    from pillarbox.wiring.failures import open_failures
 
     times = [
         None if text is None else parse_time(text, name) for text, name in ((since, "--since"), (until, "--until"))
     ]
-    outboxes = context.settings_by_outbox()
+    outboxes = select_failures(context, consumer)
     if before is not None and len(outboxes) > 1:
         raise typer.BadParameter("requires --outbox when several outboxes are configured", param_hint="--before")
 
-    def search(config: Config) -> SearchResult:
-        with open_tables(config) as transactions:
+    def search(databases: FailureDatabases) -> SearchResult:
+        with open_failures(databases, consumer) as failures:
+            if not failures.owners:
+                return ops.SearchResult()
+            transactions = failures.owners[0].transactions
             timestamps = (None if time is None else ops.resolve_time(transactions, time) for time in times)
             query = EventFilter(event_id, aggregate_type, aggregate, key, event_type, error, *timestamps)
-            return ops.find(transactions, query, limit=limit, before=before, timeout=timeout)
+            return ops.find_everywhere(failures, query, limit=limit, before=before, timeout=timeout)
 
     searches = {}
-    for name, outcome in map_outboxes(outboxes, search).items():
+    for name, outcome in map_failures(outboxes, search).items():
         if isinstance(outcome, PillarboxError) and not isinstance(outcome, DatabaseError):
             raise outcome
         searches[name] = ops.SearchResult(error=outcome.message) if isinstance(outcome, PillarboxError) else outcome
@@ -90,10 +107,13 @@ def _to_command_result(searches: Mapping[str, SearchResult]) -> Result:
         {"outbox": name, "searched_back_to": search.searched_back_to, "next": search.next, "error": search.error}
         for name, search in searches.items()
     ]
-    code = ExitCode.OK if events else ExitCode.FAILED
+    failures = [failure._asdict() for search in searches.values() for failure in search.failures]
+    code = ExitCode.OK if events or failures else ExitCode.FAILED
     if any(search.error for search in searches.values()):
         code = ExitCode.UNAVAILABLE
-    return Result({"events": events, "searched": searched}, lambda: _render_searches(searches), code)
+    return Result(
+        {"events": events, "failures": failures, "searched": searched}, lambda: _render_searches(searches), code
+    )
 
 
 def _render_searches(searches: Mapping[str, SearchResult]) -> list[Table | str]:
@@ -101,8 +121,14 @@ def _render_searches(searches: Mapping[str, SearchResult]) -> list[Table | str]:
     for name, search in searches.items():
         if len(searches) > 1:
             parts.append(f"{name}:")
-        if search.deliveries or not search.error:
-            parts.append(delivery_table(search.deliveries) if search.deliveries else "No event found.")
+        if search.deliveries:
+            parts.append(delivery_table(search.deliveries))
+        if search.failures:
+            parts += ["Failed in consumers:", failure_table(search.failures)]
+        if search.more_failures:
+            parts.append(adapt_commands("Older failures match too. See `pillarbox failures list`."))
+        if not (search.deliveries or search.failures or search.error):
+            parts.append("No event found.")
         if search.error:
             parts.append(f"Unavailable: {search.error}")
         if search.next is not None:
@@ -110,8 +136,8 @@ def _render_searches(searches: Mapping[str, SearchResult]) -> list[Table | str]:
                 f"{search.searched_back_to:%Y-%m-%d %H:%M:%S} UTC" if search.searched_back_to else f"row {search.next}"
             )
             parts.append(f"Searched back to {searched_back_to}; for older events add --before {search.next}")
-        elif not search.error:
-            parts.append("The search is complete. It does not include events that were pruned.")
+        elif not (search.error or search.more_failures):
+            parts.append("The search is complete. It omits pruned events, and received events that have not failed.")
     return parts
 
 

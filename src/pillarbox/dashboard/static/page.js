@@ -49,6 +49,7 @@ Idiomorph.defaults.callbacks.beforeNodeMorphed = (node) => node.id !== "filters"
 document.addEventListener("htmx:beforeSwap", ({ detail }) => {
   const page = new DOMParser().parseFromString(detail.serverResponse, "text/html");
   detail.shouldSwap &&= page.getElementById("live") !== null; // otherwise this is the host application's login form
+  detail.shouldSwap &&= !select(".selection :checked"); // the rows must not move while an operator selects them
   detail.serverResponse = enhance(page).documentElement.outerHTML;
 });
 

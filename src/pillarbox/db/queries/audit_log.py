@@ -10,6 +10,7 @@ from uuid import uuid4
 from sqlalchemy import Connection, Table, insert, text, update
 
 from pillarbox.db import clock
+from pillarbox.db.inspection import is_inbox_only
 from pillarbox.db.queries.backlog import combine_selects
 from pillarbox.db.schema import inbox_audit, outbox_audit, outbox_incident, sanitize_text
 
@@ -19,7 +20,7 @@ class Action:
     """An entry in an audit log.
 
     An action such as pruning takes several transactions. Each of them adds its count to the entry, so the entry is
-    correct even if the action is interrupted. ``event_id`` and ``event_key`` name the event or the ordering key that
+    correct even if the action is interrupted. ``event_id`` names the event that
     the operator selected, so that `pillarbox erase` can find the entry.
     """
 
@@ -29,7 +30,6 @@ class Action:
     reason: str
     id: str = field(default_factory=lambda: str(uuid4()))
     event_id: str | None = None
-    event_key: str | None = None
 
     def record(self, connection: Connection, count: int, **columns: Any) -> None:
         """Add ``count`` to the entry in ``outbox_audit``. The first call creates the entry, with ``columns``."""
@@ -51,14 +51,17 @@ class Action:
         }
         if self.event_id:
             row["event_id"] = sanitize_text(self.event_id)[:100]
-        if self.event_key:
-            row["event_key"] = sanitize_text(self.event_key)[:255]
         connection.execute(insert(table).values(row | columns))
 
     def _record(self, connection: Connection, table: Table, count: int, columns: dict[str, Any]) -> None:
         add_count = update(table).where(table.c.action_id == self.id).values(affected=table.c.affected + count)
         if not connection.execute(add_count).rowcount:
             self.insert(connection, table, affected=count, **columns)
+
+
+def choose_table(connection: Connection) -> Table:
+    """Return the audit log for responses to findings and for the dashboard's actions."""
+    return inbox_audit if is_inbox_only(connection) else outbox_audit
 
 
 class Response(NamedTuple):
@@ -79,6 +82,9 @@ class Response(NamedTuple):
 
 def record_response(connection: Connection, action: Literal["ack", "close"], cause: str, by: str, reason: str) -> None:
     """Acknowledge or close the findings with this cause."""
+    if is_inbox_only(connection):
+        Action(action, cause, by, reason).insert(connection, inbox_audit, cause=cause)
+        return
     # Closing a finding applies only to the incidents that are older than this entry.
     acted_at = clock.later_than(connection, outbox_incident.c.reported_at, outbox_incident.c.kind == cause)
     Action(action, cause, by, reason).insert(connection, outbox_audit, acted_at=acted_at, cause=cause)
@@ -86,15 +92,18 @@ def record_response(connection: Connection, action: Literal["ack", "close"], cau
 
 def record_retirement(connection: Connection, name: str, by: str, reason: str) -> None:
     """Record that the consumer, queue or destination ``name`` is no longer expected to be read."""
-    Action("retire", name, by, reason).insert(connection, outbox_audit, retired_name=sanitize_text(name)[:255])
+    Action("retire", name, by, reason).insert(
+        connection, choose_table(connection), retired_name=sanitize_text(name)[:255]
+    )
 
 
 def read_responses(connection: Connection, limit: int) -> list[Response]:
-    """Return up to ``limit`` responses of each action, newest first. This uses the index ``outbox_audit_action``."""
+    """Return up to ``limit`` responses of each action, newest first. This uses the index on ``action``."""
+    table = choose_table(connection)
     query = combine_selects(
-        f"SELECT {', '.join(Response._fields)} FROM outbox_audit WHERE action = '{action}' AND {column} IS NOT NULL"
+        f"SELECT {', '.join(Response._fields)} FROM {table.name} WHERE action = '{action}' AND {column} IS NOT NULL"
         f" ORDER BY acted_at DESC LIMIT {limit:d}"
         for action, column in (("ack", "cause"), ("close", "cause"), ("retire", "retired_name"))
     )
-    rows = connection.execute(text(f"{query} ORDER BY acted_at DESC").columns(*outbox_audit.c[Response._fields]))
+    rows = connection.execute(text(f"{query} ORDER BY acted_at DESC").columns(*table.c[Response._fields]))
     return [Response(*row)._replace(acted_at=clock.aware(row.acted_at)) for row in rows]

@@ -26,7 +26,7 @@ def inbox_in_use(context: CheckContext) -> Iterator[Evidence]:
     fix = "pillarbox consume MODULE:CONSUMER  # or use Inbox in your own handlers, see docs/guides/inbox.md"
     for name, seconds in context.require_consumers().items():
         text = f"the consumer {name} last processed an event {age(seconds)} ago"
-        is_idle = seconds > _MAX_IDLE_SECONDS
+        is_idle = seconds > _MAX_IDLE_SECONDS and not context.outbox.is_inbox_only
         if is_idle and context.outbox.query_tables(tables.count_recent_receipts, _MAX_IDLE_SECONDS, 1):
             yield warned(f"{text}, although events were published since then", fix)
         else:

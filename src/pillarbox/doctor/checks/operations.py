@@ -82,7 +82,7 @@ def dead_letters(context: CheckContext) -> Iterator[Evidence]:
     """Report the dead letters that `pillarbox status` finds. With --prometheus, also look for an alert on them."""
     findings = list_findings(context.read_status("dead letters"), "dead-letters")
     for finding in findings:
-        yield warned(finding.title, "pillarbox dead-letters list")
+        yield warned(finding.title, "pillarbox failures list")
     if not findings:
         yield passed("there are no dead letters")
     yield _check_alert(context, DEAD_LETTER_ALERT)

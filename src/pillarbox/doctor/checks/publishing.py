@@ -132,6 +132,8 @@ def _check_missing_relays(status: Status) -> Evidence | None:
             return failed(finding.title, "pillarbox relay")
     if status.facts.active_relays():
         return None
+    if status.facts.only_consumes():
+        return passed("this service only consumes, so it needs no relay")
     if status.facts.is_between_runs():
         return passed("a scheduler starts the relay, and its next run is not overdue")
     return unknown("no relay is registered, but a lock on the outbox may be the cause", "pillarbox status")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
@@ -23,11 +23,13 @@ from django.utils.html import format_html
 from django.views.decorators.csrf import csrf_exempt
 
 from pillarbox.config import Config
+from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import ConfigError, MissingDependencyError
 from pillarbox.frameworks.django import conf, engines
 from pillarbox.frameworks.django.models import DeadLetter, HeldKey, OutboxEvent, Overview, ParkedEvent
 from pillarbox.frameworks.django.transactions import borrow_connection
-from pillarbox.ops import dead_letters
+from pillarbox.ops.failures import Failures, Owner
+from pillarbox.ops.repair_plan import make_plan
 from pillarbox.ops.sql.deliveries import read_state_names
 from pillarbox.ops.sql.repair import replay
 from pillarbox.relay.store import EVERY_KEY
@@ -88,7 +90,16 @@ class _ReadOnlyAdmin(admin.ModelAdmin):
     has_add_permission = has_change_permission = has_delete_permission = _deny
 
 
-class EventAdmin(_ReadOnlyAdmin):
+class _OutboxAdmin(_ReadOnlyAdmin):
+    """The base class for lists of outbox rows. They are empty if the database has only an inbox."""
+
+    def get_queryset(self, request: HttpRequest) -> Any:
+        queryset = super().get_queryset(request)
+        with borrow_connection(queryset.db) as connection:
+            return queryset.none() if is_inbox_only(connection) else queryset
+
+
+class EventAdmin(_OutboxAdmin):
     list_display = ("event_id", "event_type", "event_key", "destination", "status", "occurred_at")
     fields = (*list_display, "aggregate_type", "aggregate_id", "routing_key", "more_destinations", "contents")
     search_fields = ("event_id__exact",)
@@ -124,13 +135,15 @@ class EventAdmin(_ReadOnlyAdmin):
 
 
 def _add_states(events: Any, alias: str) -> None:
+    if not events:
+        return
     with borrow_connection(alias) as connection:
         states = read_state_names(connection, [event.id for event in events])
     for event in events:
         event.states = states[event.id]
 
 
-class _EventReferenceAdmin(_ReadOnlyAdmin):
+class _EventReferenceAdmin(_OutboxAdmin):
     """The base class for lists of rows that refer to an event. The event may have been deleted."""
 
     list_display_links = None
@@ -187,11 +200,10 @@ class ParkedEventAdmin(_ReadOnlyAdmin):
 
     def failure(self, event: ParkedEvent) -> str | None:
         """Link to the dashboard, which shows the error and the traceback only to users who may see payloads."""
-        screen = "dead" if event.state == "DEAD" else "waiting"
-        link = '<a href="../overview/{}/{}">Show the error in the dashboard</a>'
-        return format_html(link, event._state.db, screen) if event.error else None
+        link = '<a href="../overview/{}/failures">Show the error in the dashboard</a>'
+        return format_html(link, event._state.db) if event.error else None
 
-    @admin.action(description="Replay dead letters: the listed consumers process them again", permissions=["replay"])
+    @admin.action(description="Replay: the listed consumers process them again now", permissions=["replay"])
     def replay(self, request: HttpRequest, queryset: Any) -> None:
         rows, ids_by_consumer = list(queryset.values_list("consumer", "id")[:MAX_LISTED]), defaultdict(list)
         for consumer, event_id in rows:
@@ -200,9 +212,9 @@ class ParkedEventAdmin(_ReadOnlyAdmin):
         # Changes to parked events need READ COMMITTED, and the project's connection may have another isolation level.
         with open_tables(Config(database=engines.standalone_engine(queryset.db)), "inbox") as transactions:
             for consumer, event_ids in ids_by_consumer.items():
-                letters = transactions.read(partial(dead_letters.take_snapshot, selection=event_ids, consumer=consumer))
-                count += sum(dead_letters.replay(transactions, letters, by=by, reason="Django admin", rate=0))
-        self.message_user(request, f"{count} of {len(rows)} events were dead letters and will be processed again.")
+                plan = make_plan(Failures([Owner(transactions, consumer)]), "replay", event_ids)
+                count += plan.apply(by=by, reason="Django admin").changed
+        self.message_user(request, f"{count} of {len(rows)} events had failed and will be processed again.")
 
 
 class OverviewAdmin(_ReadOnlyAdmin):

@@ -12,7 +12,7 @@ from django.db import Error, connections
 
 from pillarbox.brokers.webhooks.routing import make_webhook_publisher
 from pillarbox.config import load_in_application
-from pillarbox.db.inspection import check_schema
+from pillarbox.db.inspection import check_installation, check_schema
 from pillarbox.errors import (
     DatabaseBusyError,
     DatabaseUnavailableError,
@@ -106,7 +106,7 @@ def _check_transactions_and_tables(alias: str) -> Iterator[checks.CheckMessage]:
                 NoTransactionError(text, fix="Use InnoDB for its tables, and as default_storage_engine."), checks.ERROR
             )
         with borrow_connection(alias) as connection:
-            check_schema(connection, "outbox")
+            check_installation(connection)
             check_schema(connection, "inbox")
     except (TablesMissingError, SchemaMismatchError) as error:
         error.how_to_fix = (

@@ -7,6 +7,7 @@ runbook with the same name as the cause.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from importlib.resources import files
 from typing import Final, get_args
@@ -14,6 +15,7 @@ from typing import Final, get_args
 from pillarbox.errors import ConfigError
 from pillarbox.ops.diagnose import cdc, consumers, database, events, parked, relays, retention
 from pillarbox.ops.facts import Facts, Finding, Severity
+from pillarbox.ops.failures.reading import reason_id
 
 RULES: Final = (
     database.check_read_errors,
@@ -63,6 +65,10 @@ CAUSES_THAT_STOP_RELAYS: Final = {
     *("lock", "crash-loop", "broker-unavailable", "access-denied", "relay-stalled", "no-relay"),
     *("log-lost", "log-unreadable", "wrong-broker"),
 }
+_RELATED_CAUSES: Final = (
+    {"held-keys", "dead-letters", "retries"},
+    {"consumer-parked-limit", *parked.CAUSES_QUOTING_HANDLERS},
+)
 _MAX_ACK_AGE_SECONDS: Final = 4 * 3600.0
 
 
@@ -76,6 +82,27 @@ def diagnose(facts: Facts) -> list[Finding]:
     findings += relays.check_other_schemas(facts)
     findings.sort(key=lambda finding: get_args(Severity).index(finding.severity))
     return [_attach_ack(finding, facts) for finding in findings]
+
+
+def group_related(findings: Sequence[Finding]) -> list[list[Finding]]:
+    """Group the findings that one repair resolves, such as dead letters and the keys that they hold. Keep the order."""
+    groups: list[list[Finding]] = []
+    for finding in findings:
+        for group in groups:
+            if any(_are_related(finding, other) for other in group):
+                group.append(finding)
+                break
+        else:
+            groups.append([finding])
+    return groups
+
+
+def _are_related(first: Finding, second: Finding) -> bool:
+    causes = {first.cause, second.cause}
+    if first.subject != second.subject or not any(causes <= related for related in _RELATED_CAUSES):
+        return False
+    first_errors, second_errors = ({*map(reason_id, finding.evidence)} for finding in (first, second))
+    return "consumer-parked-limit" in causes or not first_errors.isdisjoint(second_errors)
 
 
 def runbooks() -> list[str]:

@@ -30,7 +30,7 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
         advice = gettext(
             "{fix} The events are then published within 15 s. Waiting does not count as an attempt.", fix=fix
         )
-        commands = [join(["pillarbox", "holds", "list", "--destination", name])]
+        commands = [join(["pillarbox", "failures", "list", "--destination", name])]
         # Kafka answers "not authorized" for a topic that does not exist, unless the user may use that name.
         if cause not in ("too-few-replicas", "schema-registry") and (intended := find_intended(name, known)):
             advice = gettext(
@@ -111,7 +111,7 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
         if group.event_id is None:
             title = gettext("{dead_letters} without an event", dead_letters=count_text)
             advice = gettext("The events were deleted manually. Discard the remaining rows.")
-            commands = ["pillarbox dead-letters discard --without-event --reason TEXT"]
+            commands = ["pillarbox failures discard --without-event --reason TEXT"]
         else:
             title = gettext(
                 "{dead_letters} of type {type!r} for {destination!r}",
@@ -122,8 +122,8 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
             advice = gettext("Inspect one of them, fix the cause, then replay them.")
             selection = join(["--destination", group.destination, "--type", group.event_type])
             commands = [
-                join(["pillarbox", "dead-letters", "show", group.event_id]),
-                f"pillarbox dead-letters replay {selection} --reason TEXT",
+                join(["pillarbox", "failures", "show", group.event_id]),
+                f"pillarbox failures replay {selection} --reason TEXT",
             ]
         yield Finding(
             "dead-letters",
@@ -143,7 +143,7 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
             "warning",
             ngettext("{n:,} more group of dead letters", "{n:,} more groups of dead letters", len(remaining)),
             gettext("List all dead letters by reason."),
-            commands=["pillarbox dead-letters list --group-by reason"],
+            commands=["pillarbox failures list --group-by reason"],
             events=round(sum(group.events for group in remaining) * scale),
         )
 
@@ -176,9 +176,9 @@ def check_held_keys(facts: Facts) -> Iterator[Finding]:
             title,
             gettext(
                 "Fix the cause and replay the dead letter, which preserves the order."
-                " To continue without it, run `pillarbox holds skip KEY`."
+                " To continue without it, run `pillarbox failures discard --key KEY`."
             ),
-            commands=[f"pillarbox holds list {selection}", f"pillarbox dead-letters replay {selection} --reason TEXT"],
+            commands=[f"pillarbox failures list {selection}", f"pillarbox failures replay {selection} --reason TEXT"],
             evidence=[hold.reason],
             since=hold.since,
             events=min(waiting_counts[hold.destination], facts.count("HELD")),

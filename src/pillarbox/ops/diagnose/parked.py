@@ -46,13 +46,13 @@ def _check_limits(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
         title = gettext("Consumer {name!r} has stopped fetching: too many events are parked", name=parked.consumer)
     else:
         title = gettext("Consumer {name!r} has used half of its limit of parked events", name=parked.consumer)
-    advice = gettext("Fix the handler, then retry, replay or discard the parked events.")
+    advice = gettext("Fix the handler, then replay or discard the parked events.")
     yield Finding(
         "consumer-parked-limit",
         "critical" if share >= 1 else "warning",
         title,
         _choose_advice(parked, advice),
-        _list_repair_commands(parked, facts),
+        _list_commands(parked, facts),
         [f"{events:,} of {report.max_parked:,} events, and {size:,} of {report.max_parked_bytes:,} bytes"],
         events=events,
         subject=parked.consumer,
@@ -69,7 +69,7 @@ def _report_failing(parked: ParkedFacts, facts: Facts) -> Finding:
         "critical",
         gettext("Consumer {name!r} fails every event", name=parked.consumer),
         _choose_advice(parked, advice),
-        _list_repair_commands(parked, facts),
+        _list_commands(parked, facts),
         [*dict.fromkeys(filter(None, parked.errors.values()))],
         since=facts.now - timedelta(seconds=min(oldest, parked.since_success or oldest)),
         events=parked.count(),
@@ -127,7 +127,7 @@ def _build_finding(
         severity,
         title,
         _choose_advice(parked, advice) if parked.causes.get(state) == "no-handler" else advice,
-        _list_commands(state, parked, facts),
+        _list_commands(parked, facts),
         [*filter(None, [parked.errors.get(state)])],
         since=facts.now - timedelta(seconds=max(group.age for group in affected)),
         events=sum(group.events for group in affected),
@@ -150,15 +150,6 @@ def _choose_advice(parked: ParkedFacts, default: str) -> str:
     )
 
 
-def _list_repair_commands(parked: ParkedFacts, facts: Facts) -> list[str]:
-    return [line for state in ("RETRY", "DEAD") if parked.count(state) for line in _list_commands(state, parked, facts)]
-
-
-def _list_commands(state: str, parked: ParkedFacts, facts: Facts) -> list[str]:
+def _list_commands(parked: ParkedFacts, facts: Facts) -> list[str]:
     selection = format_consumer_options(parked.consumer, None if parked.database == facts.database else parked.database)
-    if state == "DEAD":
-        return [
-            f"pillarbox dead-letters list {selection}",
-            f"pillarbox dead-letters replay {selection} --all --reason TEXT",
-        ]
-    return [f"pillarbox holds list {selection}", f"pillarbox holds retry {selection} --all"]
+    return [f"pillarbox failures list {selection}", f"pillarbox failures replay {selection} --all --reason TEXT"]

@@ -103,7 +103,7 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
     if facts.read_errors.keys() & {"relays", "partitions"} or facts.locks or facts.mode == "debezium":
         return
     active, last_run = facts.active_relays(), facts.scheduled_run
-    if not active and facts.is_between_runs():
+    if not active and (facts.is_between_runs() or facts.only_consumes()):
         return
     unresponsive = [relay for relay in active if is_unresponsive(relay, facts)]
     late_partitions = [
@@ -190,7 +190,7 @@ def check_crash_loop(facts: Facts) -> Iterator[Finding]:
         "critical",
         gettext("Relays have crashed {count} times in a row while publishing", count=looping[0].crashes),
         gettext("Keep restarting the relay. It isolates the event that causes the crash and makes it a dead letter."),
-        commands=["pillarbox relay", "pillarbox dead-letters list --error crash-loop"],
+        commands=["pillarbox relay", "pillarbox failures list --error crash-loop"],
         evidence=[
             f"partition {partition.number}: {partition.crashes} crashes with rows {partition.first_id or 1:,} to"
             f" {partition.recovery_max_id:,} in flight"

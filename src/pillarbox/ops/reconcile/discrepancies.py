@@ -1,6 +1,6 @@
 """Discrepancies: events about which the business tables, the outbox, the broker and the consumers disagree.
 
-`pillarbox reconcile` writes them to a JSON Lines file, which `requeue` and `dead-letters replay` read.
+`pillarbox reconcile` writes them to a JSON Lines file, which `requeue` and `failures replay` read.
 """
 
 from __future__ import annotations

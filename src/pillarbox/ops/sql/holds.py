@@ -8,7 +8,7 @@ To avoid deadlocks, lock holds first, in primary key order, and then the rows of
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from itertools import groupby
 from operator import attrgetter
@@ -64,13 +64,6 @@ def read_holds(connection: Connection, destination: str | None, limit: int, key:
     return [_to_held_key(row, _count_waiting(connection, row)) for row in connection.execute(query).all()]
 
 
-def read_holds_on_key(connection: Connection, key: str, destination: str | None) -> list[HeldKey]:
-    """Return the holds on exactly this key, without the holds on whole destinations."""
-    # For one destination, at most 4 holds match. A key has two hashes (see `_matches_key`), and the partition of each
-    # hash can have one hold on the key and one on the whole destination.
-    return [hold for hold in read_holds(connection, destination, 4, key) if hold.key == key]
-
-
 def count_holds(connection: Connection, destination: str | None, key: str | None = None) -> int:
     """Count the holds that `read_holds` would return without a limit."""
     query = select(func.count()).select_from(outbox_hold).where(*_filter_conditions(connection, destination, key))
@@ -124,32 +117,6 @@ def _to_held_key(row: Any, waiting: int) -> HeldKey:
         None if row.due_at is None else clock.aware(row.due_at),
         row.reason,
     )
-
-
-def find_by_key(connection: Connection, key: str, destination: str | None) -> list[OrderingKey]:
-    """Return the holds on a key, optionally for one destination only. An unordered event's key is its event ID."""
-    query = select(*_PRIMARY_KEY).where(_matches_key(connection, key))
-    if destination is not None:
-        query = query.where(_hold.destination_hash == hash_of(destination))
-    return [OrderingKey._make(row) for row in connection.execute(query.order_by(*_PRIMARY_KEY))]
-
-
-def find_by_destination(connection: Connection, destination: str) -> list[OrderingKey]:
-    """Return the holds on a destination and on its individual keys."""
-    query = select(*_PRIMARY_KEY).where(_hold.destination_hash == hash_of(destination)).order_by(*_PRIMARY_KEY)
-    return [OrderingKey._make(row) for row in connection.execute(query)]
-
-
-def find_retrying(
-    connection: Connection, destination: str | None, key: str | None, among: Collection[OrderingKey] = ()
-) -> list[OrderingKey]:
-    """Return the holds that wait for another attempt. With `among`, read only those keys' partitions and hashes."""
-    conditions = [_hold.mode.in_(("backoff", "outage")), *_filter_conditions(connection, destination, key)]
-    if among:
-        conditions.append(_hold.partition_no.in_({hold.partition_no for hold in among}))
-        conditions.append(_hold.key_hash.in_({hold.key_hash for hold in among}))
-    query = select(*_PRIMARY_KEY).where(*conditions).order_by(*_PRIMARY_KEY)
-    return [OrderingKey._make(row) for row in connection.execute(query)]
 
 
 def read_held_rows(connection: Connection, keys: Iterable[OrderingKey], limit: int) -> list[tuple[OrderingKey, int]]:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, func, or_, select
+from sqlalchemy import ColumnElement, Connection, func, or_, select
 
 from pillarbox.db import clock
 from pillarbox.db.clock import aware
@@ -27,6 +27,9 @@ SCAN_SIZE: Final = 10_000
 IN_DOUBT_STATES: Final = ("started", "unknown")
 MAX_CALL_DURATION: Final = timedelta(minutes=5)
 """If an effect has been in the state "started" for longer than this, its call is assumed to have been interrupted."""
+
+HOLD_CONSUMER: Final[ColumnElement[str]] = inbox_hold.c.consumer + func.substr(inbox_hold.c.claim, 1, 0)
+"""Equals `inbox_hold.consumer`, but makes the server scan the table. An index scan would read a page for each hold."""
 
 _SAMPLE_SIZE: Final = 1_000
 _record: Final = inbox_event.c
@@ -63,7 +66,7 @@ def list_consumers(connection: Connection, *, optional: bool) -> list[str] | Non
     while name is not None:
         names.append(name)
         name = next_consumer(connection, name)
-    names += connection.scalars(select(inbox_hold.c.consumer).distinct())
+    names += connection.scalars(select(HOLD_CONSUMER).distinct())
     return sorted({*names, *(beat.consumer for beat in heartbeats.read(connection))})
 
 

@@ -5,17 +5,17 @@ A parked event was acknowledged to the broker, but is not finished. See `inbox/p
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, Select, case, func, select
+from sqlalchemy import Connection, Join, Select, Subquery, case, func, select, union_all
 
 from pillarbox.db import clock
 from pillarbox.db.clock import aware
-from pillarbox.db.dialects import with_index
+from pillarbox.db.dialects import POSTGRES, dialect_of, with_index
 from pillarbox.db.inspection import has_table
 from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_repair
 from pillarbox.inbox import heartbeats
@@ -27,9 +27,15 @@ PAGE_SIZE: Final = 1_000
 
 _MAX_UNKNOWN_TYPES: Final = 5
 _MAX_ACTIONS: Final = 100
+_SAMPLE_SIZE: Final = 100
+_MAX_HOLD_LOOKUPS: Final = 1_000
+_STATE_INDEX: Final = "inbox_parked_state"
 _parked: Final = inbox_parked.c
 _hold: Final = inbox_hold.c
 _ERROR: Final = func.substr(_parked.error, 1, 500)
+_SELECT_INDEX: Final = with_index(
+    select(*_parked["state", "consumer", "parked_at", "size", "key_hash"]), inbox_parked, _STATE_INDEX
+)
 _WITH_HOLD: Final = inbox_parked.join(
     inbox_hold, (_hold.key_hash == _parked.key_hash) & (_hold.consumer == _parked.consumer)
 )
@@ -61,58 +67,98 @@ class ActionRow(NamedTuple):
 
 
 def summarize(connection: Connection, database: str) -> list[ParkedFacts]:
-    """Count the parked events of each consumer that has any. The counts are exact.
+    """Count the parked events of each consumer that has any. The total of each state is exact.
 
     Times are converted to ages, because the clock of an inbox's database may differ from that of the outbox's.
     """
     if not has_table(connection, inbox_parked.name):
         return []
     now, groups = clock.read(connection), defaultdict(list)
-    hold_state = case(
-        (_hold.due_at.is_(None), "dead"), (_hold.claim != "", "running"), (_hold.due_at <= now, "due"), else_="backoff"
-    )
-    events = _select_by_state(
-        *_parked["consumer", "state", "key_hash", "size", "parked_at"],
-        *_hold["source", "due_at"],
-        hold_state.label("hold"),
-    ).subquery()
-    names = events.c["consumer", "source", "state", "hold"]
-    totals = func.count(), func.count(events.c.key_hash.distinct()), func.sum(events.c.size)
-    query = select(*names, *totals, func.min(events.c.parked_at), func.min(events.c.due_at)).group_by(*names)
-    rows: Sequence[Any] = connection.execute(query).all()
-    for consumer, source, state, hold, count, keys, size, parked_at, due_at in rows:
-        age, overdue = (max(0.0, (now - aware(time or now)).total_seconds()) for time in (parked_at, due_at))
-        groups[consumer].append(ParkedGroup(source, state, hold, count, keys, int(size), age, overdue))
+    read_groups = _count_groups if dialect_of(connection) is POSTGRES else _estimate_groups
+    for consumer, group in read_groups(connection, now):
+        groups[consumer].append(group)
     summaries = [ParkedFacts(consumer, database, sorted(groups[consumer])) for consumer in sorted(groups)]
     return [_add_failures(connection, parked, now) if parked.count("RETRY", "DEAD") else parked for parked in summaries]
 
 
-def _select_by_state(*columns: Any) -> Select[Any]:
-    """On MySQL, the index has all columns of `inbox_parked` that a count needs, so its large rows are not read."""
-    query = select(*columns).select_from(_WITH_HOLD).where(_parked.state.in_(STATES))
-    return with_index(query, inbox_parked, "inbox_parked_state")
+def _count_groups(connection: Connection, now: datetime) -> Iterator[tuple[str, ParkedGroup]]:
+    """Join all events with their holds. This scans the index `inbox_parked_state` and the table `inbox_hold` once.
+
+    Looking up each event's hold would read three or four pages per event. "+ 0" and the full join force a hash join or
+    a merge join, even with outdated statistics.
+    """
+    events = _SELECT_INDEX.where(_parked.state.in_(STATES)).subquery()
+    matches = (_hold.key_hash + 0 == events.c.key_hash + 0) & (_hold.consumer == events.c.consumer)
+    return _read_groups(connection, now, events, events.join(inbox_hold, matches, full=True))
+
+
+def _estimate_groups(connection: Connection, now: datetime) -> Iterator[tuple[str, ParkedGroup]]:
+    """Count each state from the index, and divide it by source and hold. MySQL has no reliable hash join.
+
+    If a state has more than `_MAX_HOLD_LOOKUPS` events, the division follows its oldest and its newest events.
+    """
+    names = _parked["state", "consumer"]
+    totals = _SELECT_INDEX.with_only_columns(*names, func.count(), func.sum(_parked.size)).group_by(*names)
+    rows: Sequence[Any] = connection.execute(totals.where(_parked.state.in_(STATES))).all()
+    for state, consumer, count, size in rows:
+        in_state = _SELECT_INDEX.where(_parked.state == state, _parked.consumer == consumer)
+        orders = [_parked.parked_at.asc()] + [_parked.parked_at.desc()] * (count > _MAX_HOLD_LOOKUPS)
+        ends = (in_state.order_by(order).limit(_MAX_HOLD_LOOKUPS // len(orders)).subquery() for order in orders)
+        events = union_all(*(select(end) for end in ends)).subquery()
+        matches = (_hold.key_hash == events.c.key_hash) & (_hold.consumer == events.c.consumer)
+        sample = [group for _, group in _read_groups(connection, now, events, events.outerjoin(inbox_hold, matches))]
+        for group in sample if count <= _MAX_HOLD_LOOKUPS else _scale(sample, count, int(size)):
+            yield consumer, group
+
+
+def _scale(sample: Sequence[ParkedGroup], events: int, size: int) -> Iterator[ParkedGroup]:
+    """Divide these totals in the proportions of the sample, without a remainder."""
+    sampled = sum(group.events for group in sample)
+    for group in sample:
+        scaled = group._replace(events=events * group.events // sampled, size=size * group.events // sampled)
+        sampled, events, size = sampled - group.events, events - scaled.events, size - scaled.size
+        yield scaled
+
+
+def _read_groups(
+    connection: Connection, now: datetime, events: Subquery, with_holds: Join
+) -> Iterator[tuple[str, ParkedGroup]]:
+    hold_state = case(
+        (_hold.due_at.is_(None), "dead"), (_hold.claim != "", "running"), (_hold.due_at <= now, "due"), else_="backoff"
+    )
+    joined = select(events, *_hold["source", "due_at"], hold_state.label("hold")).select_from(with_holds).subquery().c
+    names = joined["consumer", "source", "state", "hold"]
+    totals = func.count(), func.count(joined.key_hash.distinct()), func.sum(joined.size)
+    query = select(*names, *totals, func.min(joined.parked_at), func.min(joined.due_at)).group_by(*names)
+    rows: Sequence[Any] = connection.execute(query).all()
+    for consumer, source, state, hold, count, keys, size, parked_at, due_at in rows:
+        if consumer is not None and source is not None:  # Otherwise a hold or its events were deleted by hand.
+            age, overdue = (max(0.0, (now - aware(time or now)).total_seconds()) for time in (parked_at, due_at))
+            yield consumer, ParkedGroup(source, state, hold, count, keys, int(size), age, overdue)
 
 
 def _add_failures(connection: Connection, parked: ParkedFacts, now: datetime) -> ParkedFacts:
     def select_newest(state: str, limit: int, *columns: Any) -> Select[Any]:
-        query = with_index(select(*columns), inbox_parked, "inbox_parked_state")
+        query = with_index(select(*columns), inbox_parked, _STATE_INDEX)
         query = query.where(_parked.state == state, _parked.consumer == parked.consumer)
         return query.order_by(_parked.parked_at.desc()).limit(limit)
 
     newest = {
         state: connection.execute(select_newest(state, 1, _ERROR, _parked.cause)).first() for state in ("RETRY", "DEAD")
     }
-    dead = select_newest("DEAD", PAGE_SIZE, _parked.event_type.label("name"), _parked.cause).subquery()
-    waiting = select(_hold.missing_handler.label("name")).where(_hold.consumer == parked.consumer).subquery()
-    queries = select(waiting.c.name), select(dead.c.name).where(dead.c.cause == "no-handler")
-    names = {name for query in queries for name in connection.scalars(query.distinct().limit(_MAX_UNKNOWN_TYPES + 1))}
-
-    # An event that has never failed is not a sign of trouble while its hold is claimed.
-    has_waited = (_parked.state != "HELD") | (_hold.claim == "")
-    query = _select_by_state(_parked.state, func.count()).where(_parked.consumer == parked.consumer, has_waited)
-    if succeeded_at := _read_last_success(connection, parked.consumer, now):
-        query = query.where(_parked.parked_at > succeeded_at)
-    counts = {row[0]: row[1] for row in connection.execute(query.group_by(_parked.state))}
+    succeeded_at, names, counts = _read_last_success(connection, parked.consumer, now), set(), Counter[str]()
+    for state in filter(parked.count, STATES):
+        columns = _parked["key_hash", "parked_at", "event_type", "cause"]
+        sample = connection.execute(select_newest(state, _SAMPLE_SIZE, *columns)).all()
+        query = with_index(select(*_hold["key_hash", "claim", "missing_handler"]), inbox_hold)
+        in_sample = _hold.key_hash.in_({row.key_hash for row in sample})
+        holds = connection.execute(query.where(in_sample, _hold.consumer == parked.consumer)).all()
+        names |= {hold.missing_handler for hold in holds}
+        names |= {row.event_type for row in sample if state == "DEAD" and row.cause == "no-handler"}
+        # An event that has never failed is not a sign of trouble while its hold is claimed.
+        running = {hold.key_hash for hold in holds if hold.claim and state == "HELD"}
+        recent = (row for row in sample if succeeded_at is None or aware(row.parked_at) > succeeded_at)
+        counts.update(state for row in recent if row.key_hash not in running)
     return replace(
         parked,
         errors={state: row[0] if row else "" for state, row in newest.items()},

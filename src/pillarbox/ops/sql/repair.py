@@ -1,4 +1,4 @@
-"""Replay, discard, skip and requeue deliveries in the caller's transaction. Each change is recorded in `outbox_repair`.
+"""Replay, discard, release and requeue deliveries in the caller's transaction, and record it in `outbox_repair`.
 
 A replayed or requeued delivery becomes a row of `outbox_parked` that is due now. It is not inserted into the queue
 `outbox_ready`, because the relay's scan of that table may already have passed its row ID. The relay moves the due row
@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal
 
-from sqlalchemy import Connection, bindparam, delete, insert, or_, select, text, update
+from sqlalchemy import Connection, bindparam, delete, insert, select, text, update
 
 from pillarbox.db import clock
 from pillarbox.db.dialects import with_index
@@ -31,14 +31,14 @@ from pillarbox.db.schema import (
 from pillarbox.errors import ConfigError
 from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
 from pillarbox.ops.sql import holds
-from pillarbox.ops.sql.dead_letters import PAGE_SIZE, DeadLetterRow, iter_dead_rows
 from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.ops.sql.events import get_by_event_ids, get_by_row_ids, in_list
+from pillarbox.ops.sql.relay_failures import PAGE_SIZE, FailureRow, iter_failed_rows
 from pillarbox.outbox.cancel import CancelResult, cancel_scheduled
 from pillarbox.outbox.sql.insert import ConnectionExecutor
 from pillarbox.relay.store import OrderingKey
 
-RepairAction = Literal["replay", "discard", "requeue", "redirect", "cancel"]
+RepairAction = Literal["replay", "retry", "discard", "release", "requeue", "redirect", "cancel"]
 
 _ORPHAN_ERROR: Final = "orphan: the event was not queued and had no receipt (rows deleted by hand?)"
 _PRIMARY_KEY: Final = ("partition_no", "key_hash", "id", "destination_no")
@@ -60,33 +60,43 @@ def write_audit_records(
     connection.execute(insert(outbox_repair).values(acted_at=text(clock.now(connection)), **common), rows)
 
 
-# Dead letters
+# Failures
 
 
 def replay(connection: Connection, event_ids: Sequence[str], *, by: str, reason: str) -> int:
-    """Queue dead letters or orphans again under the same event IDs, and return the number of deliveries.
+    """Queue failures or orphans again under the same event IDs, and return the number of deliveries.
 
-    Deliveries that are no longer dead, or whose event was deleted, are left out.
+    Deliveries that are no longer failures, or whose event was deleted, are left out.
 
     Raises:
         ConfigError: `by` is empty or too long (PB-001).
     """
     check_operator_name(by)
     _convert_orphans_to_dead_letters(connection, event_ids)
-    return replay_rows(connection, list(iter_dead_rows(connection, event_ids)), by=by, reason=reason)
+    return replay_rows(connection, list(iter_failed_rows(connection, event_ids)), by=by, reason=reason)
 
 
-def replay_rows(connection: Connection, rows: Sequence[DeadLetterRow], *, by: str, reason: str) -> int:
-    """Replay the rows that have not changed since they were read, and return their number."""
-    rows = [row for row in rows if row.event_id is not None]
-    now = text(clock.now(connection))
-    return _update_dead_rows(
-        connection, rows, "replay", by, reason, state="RETRY", due_at=now, attempts=0, isolated_attempts=0
-    )
+def replay_rows(connection: Connection, rows: Sequence[FailureRow], *, by: str, reason: str) -> int:
+    """Replay the rows that have not changed since they were read, and return their number.
+
+    A dead letter gets a new set of attempts. A retry only becomes due now.
+    """
+    dead = [row for row in rows if row.event_id is not None and row.state == "DEAD"]
+    retrying = [row for row in rows if row.state == "RETRY"]
+    due_now = {"state": "RETRY", "due_at": text(clock.now(connection))}
+    replayed = _update_rows(connection, dead, "replay", by, reason, **due_now, attempts=0, isolated_attempts=0)
+    return replayed + _update_rows(connection, retrying, "retry", by, reason, **due_now)
+
+
+def release_rows(connection: Connection, rows: Sequence[FailureRow], *, by: str, reason: str) -> int:
+    """Let later events overtake those of these dead letters that hold a key. Return their number."""
+    heads = holds.lock(connection, map(ordering_key_of, rows))
+    blocking = [row for row in rows if row.state == "DEAD" and heads.get(ordering_key_of(row)) == row.id]
+    return _update_rows(connection, blocking, "release", by, reason)
 
 
 def discard(connection: Connection, names: Sequence[str], *, by: str, reason: str) -> int:
-    """Discard dead letters or orphans permanently, and return the number of deliveries.
+    """Discard failures or orphans permanently, and return the number of deliveries.
 
     Each of `names` is an event ID, or a name that `parse_row_name` converts to a row ID. The rows stay in the table for
     auditing but cannot be replayed. The later events of their keys are unblocked.
@@ -96,21 +106,24 @@ def discard(connection: Connection, names: Sequence[str], *, by: str, reason: st
     """
     check_operator_name(by)
     _convert_orphans_to_dead_letters(connection, names)
-    return discard_rows(connection, list(iter_dead_rows(connection, names)), by=by, reason=reason)
+    return discard_rows(connection, list(iter_failed_rows(connection, names)), by=by, reason=reason)
 
 
-def discard_rows(connection: Connection, rows: Sequence[DeadLetterRow], *, by: str, reason: str) -> int:
-    """Discard the rows that have not changed since they were read, and return their number."""
-    return _update_dead_rows(connection, rows, "discard", by, reason, state="DISCARDED", due_at=None)
+def discard_rows(connection: Connection, rows: Sequence[FailureRow], *, by: str, reason: str) -> int:
+    """Discard the rows that have not changed since they were read, and return their number.
+
+    A relay may be sending a retry. If that fails, the event stays discarded. Otherwise it is recorded as published.
+    """
+    return _update_rows(connection, rows, "discard", by, reason, state="DISCARDED", due_at=None)
 
 
-def ordering_key_of(row: DeadLetterRow) -> OrderingKey:
+def ordering_key_of(row: FailureRow) -> OrderingKey:
     destination_hash = row.destination_hash if row.event_id is None else hash_of(row.destination.name)
     return OrderingKey(row.partition_no, row.key_hash, destination_hash)
 
 
-def _update_dead_rows(
-    connection: Connection, rows: Sequence[DeadLetterRow], action: RepairAction, by: str, reason: str, **values: Any
+def _update_rows(
+    connection: Connection, rows: Sequence[FailureRow], action: RepairAction, by: str, reason: str, **values: Any
 ) -> int:
     """Set `values` on the rows that are unchanged, audit the change, and release their holds. Return their number."""
     statement = (
@@ -136,21 +149,25 @@ def _update_dead_rows(
     return updated
 
 
-def _lock_unchanged(connection: Connection, rows: Sequence[DeadLetterRow]) -> list[DeadLetterRow]:
-    """Lock and return the rows that are still dead letters and have not failed again since they were read.
+def _lock_unchanged(connection: Connection, rows: Sequence[FailureRow]) -> list[FailureRow]:
+    """Lock and return the rows that still have the same state and have not failed again since they were read.
 
     If two operators replay a dead letter at the same time, it is therefore replayed only once.
     """
     columns = [_parked[name] for name in _PRIMARY_KEY]
     query = (
-        with_index(select(*columns, _parked.error_at), outbox_parked, "outbox_parked_state")
-        .where(_parked.state == "DEAD", in_list(_parked.id, {row.id for row in rows}))
+        with_index(select(*columns, _parked.state, _parked.error_at), outbox_parked, "outbox_parked_state")
+        .where(_parked.state.in_({row.state for row in rows}), in_list(_parked.id, {row.id for row in rows}))
         # Without "+ 0", PostgreSQL would avoid the sort by scanning the primary key instead of the index on the state.
         .order_by(columns[0] + 0, *columns[1:])
         .with_for_update()
     )
     locked = {tuple(row) for row in connection.execute(query)}
-    return [row for row in rows if (row.partition_no, row.key_hash, row.id, row.destination_no, row.error_at) in locked]
+    return [
+        row
+        for row in rows
+        if (row.partition_no, row.key_hash, row.id, row.destination_no, row.state, row.error_at) in locked
+    ]
 
 
 def _convert_orphans_to_dead_letters(connection: Connection, event_ids: Sequence[str]) -> None:
@@ -167,38 +184,6 @@ def _convert_orphans_to_dead_letters(connection: Connection, event_ids: Sequence
     ]
     if orphans:
         insert_parked(connection, orphans, read_partition_count(connection), state="DEAD")
-
-
-# Keys that are blocked by a hold
-
-
-def skip_heads(connection: Connection, keys: Sequence[OrderingKey], *, by: str, reason: str) -> int:
-    """Discard the event that blocks each of these keys, release the holds, and return the number of holds.
-
-    The event is discarded even if it is waiting for a retry or a relay is sending it. If a send in progress fails, the
-    event stays discarded. If the broker confirms the send, the event is recorded as published.
-
-    Raises:
-        ConfigError: `by` is empty or too long (PB-001).
-    """
-    check_operator_name(by)
-    wanted = set(keys)
-    heads = {key: head_id for key, head_id in sorted(holds.lock(connection, keys).items()) if key in wanted}
-    for key, head_id in heads.items():
-        is_head = (
-            _parked.partition_no == key.partition_no,
-            _parked.key_hash == key.key_hash,
-            _parked.id == head_id,
-            # 0 means "not computed": the relay did not need the destination hash when it wrote the row.
-            or_(_parked.destination_hash == key.destination_hash, _parked.destination_hash == 0),
-            _parked.state.in_(("DEAD", "RETRY", "HELD")),
-        )
-        query = select(*_parked[_AUDITED_COLUMNS]).where(*is_head)
-        if rows := [dict(row) for row in connection.execute(query.with_for_update()).mappings()]:
-            write_audit_records(connection, rows, "discard", by, reason)
-            discarded = {"state": "DISCARDED", "due_at": None, "destination_hash": key.destination_hash}
-            connection.execute(update(outbox_parked).where(*is_head).values(discarded))
-    return holds.release(connection, heads)
 
 
 # Scheduled events

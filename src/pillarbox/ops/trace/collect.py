@@ -17,7 +17,7 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db import clock, modes
-from pillarbox.db.inspection import check_schema
+from pillarbox.db.inspection import check_installation
 from pillarbox.events.webhook_signing import is_webhook
 from pillarbox.inbox import heartbeats
 from pillarbox.ops.consumer_health import group_by_source
@@ -105,6 +105,7 @@ class TraceFacts:
     at_broker: tuple[tuple[DeliveryState, Presence], ...] = ()
     consumers: tuple[ConsumerRecord, ...] = ()
     gaps: tuple[Gap, ...] = ()
+    has_outbox: bool = True
 
 
 def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
@@ -117,7 +118,7 @@ def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
             facts = outbox.transactions.read(partial(_read_outbox, name=outbox.name, event_id=event_id))
         if facts.outbox or facts.archived_at:
             break
-    if facts.outbox is None:
+    if facts.outbox is None and facts.has_outbox:
         gaps.append(Gap(BROKER, gettext("the event's offset is not recorded; use `reconcile` to search whole topics")))
     at_broker = _check_broker(broker, facts.outbox.deliveries if facts.outbox else (), gaps)
     consumers = _read_inboxes(systems, facts, gaps)
@@ -125,7 +126,8 @@ def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
 
 
 def _read_outbox(connection: Connection, name: str, event_id: str) -> TraceFacts:
-    check_schema(connection)
+    if not check_installation(connection):
+        return TraceFacts(event_id, has_outbox=False)
     deliveries = read_deliveries(connection, events.get_by_event_ids(connection, [event_id]))
     if not deliveries:
         return TraceFacts(event_id, archived_at=events.read_archived_at(connection, event_id))

@@ -96,6 +96,10 @@ def build_verdict(facts: TraceFacts) -> Verdict:
 
 
 def _verdict_when_not_in_outbox(facts: TraceFacts, applied_by: str) -> Verdict:
+    if not facts.has_outbox and applied_by:
+        return Verdict("applied", gettext("Applied by {consumers}.", consumers=applied_by), ok=True)
+    if not facts.has_outbox:
+        return Verdict("not_found", gettext("Not found. No consumer has received it, or its inbox record was pruned."))
     if facts.archived_at and applied_by:
         summary = gettext("Pruned and archived; applied by {consumers}.", consumers=applied_by)
         return Verdict("archived", summary, ok=True)
@@ -143,9 +147,9 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
 def _parked_verdict(parked: ParkedRow, selection: str) -> Verdict:
     if parked.state == "DEAD":
         summary = gettext("{consumer} dead-lettered it: {error}", consumer=parked.consumer, error=parked.error)
-        return Verdict("consumer_dead_letter", summary, f"pillarbox dead-letters replay {parked.event_id} {selection}")
+        return Verdict("consumer_dead_letter", summary, f"pillarbox failures replay {parked.event_id} {selection}")
     summary = gettext("Parked by {consumer}: {state}.", consumer=parked.consumer, state=_describe_parked(parked))
-    return Verdict("parked", summary, f"pillarbox holds list {selection}")
+    return Verdict("parked", summary, f"pillarbox failures list {selection}")
 
 
 def _describe_parked(parked: ParkedRow) -> str:
@@ -168,13 +172,15 @@ def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
             return Verdict("orphan", summary, f"pillarbox requeue {event_id}")
         case "DEAD":
             summary = gettext("Dead letter for {to}: {error}", to=destination, error=error)
-            return Verdict("dead", summary, f"pillarbox dead-letters replay {event_id}")
+            return Verdict("dead", summary, f"pillarbox failures replay {event_id}")
         case "HELD":
             summary = gettext("Held for {to}: {error}", to=destination, error=error)
-            return Verdict("held", summary, f"pillarbox holds list --key {shlex.quote(delivery.event.key or event_id)}")
+            return Verdict(
+                "held", summary, f"pillarbox failures list --destination {shlex.quote(delivery.destination.name)}"
+            )
         case "RETRY":
             summary = gettext("Publishing to {to} will be retried. Last error: {error}", to=destination, error=error)
-            return Verdict("retry", summary, "pillarbox status")
+            return Verdict("retry", summary, f"pillarbox failures show {event_id}")
         case "DISCARDED":
             return Verdict(
                 "discarded", gettext("Discarded by an operator. It will not be published to {to}.", to=destination)
@@ -218,6 +224,8 @@ def _outbox_steps(outbox: OutboxRecord) -> list[Step]:
         destination, user = destination_names.get(repair.destination_no), repair.acted_by
         description = {
             "replay": gettext("replayed for {to} by {user}", to=destination, user=user),
+            "retry": gettext("replayed for {to} by {user}", to=destination, user=user),
+            "release": gettext("its key was released for {to} by {user}", to=destination, user=user),
             "discard": gettext("discarded for {to} by {user}", to=destination, user=user),
             "requeue": gettext("requeued for {to} by {user}", to=destination, user=user),
             "redirect": gettext("redirected to {to} by {user}", to=destination, user=user),

@@ -9,6 +9,7 @@ from urllib.parse import urljoin
 from django.contrib import admin
 from django.contrib.auth.models import Permission, User
 from django.core.management import call_command
+from django.db import connection
 from django.db.transaction import atomic
 from django.test import Client, TransactionTestCase, override_settings
 from django.urls import path
@@ -17,8 +18,10 @@ from pillarbox import Event, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected, Withheld
 from pillarbox.config import Config
+from pillarbox.db.schema import outbox_metadata
 from pillarbox.frameworks.django import clear_tables, conf, engines, outbox, register_admin
 from pillarbox.frameworks.django.admin import get_site
+from pillarbox.frameworks.django.checks import check_databases
 from pillarbox.frameworks.django.models import DeadLetter, OutboxEvent
 from pillarbox.inbox import parking
 from pillarbox.wiring.databases import open_tables
@@ -98,11 +101,11 @@ class Admin(TransactionTestCase):
         self.assertContains(page, "order-7", count=2)
         self.assertNotContains(page, "teapot")
         assert self.client.get("/pillarbox/parkedevent/?error__contains=tea").status_code == 400
-        command = "python manage.py pillarbox dead-letters list --consumer mailer"
+        command = "python manage.py pillarbox failures list --consumer mailer"
         self.assertContains(self.client.get("/pillarbox/overview/default/"), command)
         output = StringIO()
-        call_command("pillarbox", "dead-letters", "list", stdout=output)
-        assert command in output.getvalue()
+        call_command("pillarbox", "failures", "list", stdout=output)
+        assert output.getvalue().count("teapot") == 2
         call_command(*command.split()[2:], stdout=output)
         assert "teapot" in output.getvalue()
 
@@ -113,6 +116,22 @@ class Admin(TransactionTestCase):
         self.assertContains(self.client.post(url, replay, follow=True), "1 of 1")
         assert column("SELECT state FROM inbox_parked ORDER BY consumer") == ["DEAD", "RETRY"]
         assert column("SELECT acted_by FROM inbox_repair") == ["ada"]
+
+    @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
+    def test_every_page_works_with_only_an_inbox(self):
+        def rename_table(old, new):
+            with connection.cursor() as cursor:
+                cursor.execute(f"ALTER TABLE {old} RENAME TO {new}")
+
+        for name in outbox_metadata.tables:
+            rename_table(name, f"{name}_away")
+            self.addCleanup(rename_table, f"{name}_away", name)
+        self.addCleanup(get_site(conf.current()).close)
+        self.client.force_login(User.objects.create(username="ada", is_staff=True, is_superuser=True))
+        for page in ("outboxevent", "deadletter", "heldkey", "parkedevent"):
+            assert self.client.get(f"/pillarbox/{page}/").status_code == 200
+        self.assertContains(self.client.get("/pillarbox/overview/default/"), "this database has no outbox")
+        assert check_databases(["default"]) == []
 
     @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
     def test_payloads_and_headers_are_shown_only_through_the_dashboard(self):
@@ -160,7 +179,7 @@ class Admin(TransactionTestCase):
         relay_for(engines.standalone_engine("default"), RejectingPublisher()).run(until_empty=True)
         client, user = Client(enforce_csrf_checks=True), User.objects.create(username="ada", is_staff=True)
         dead, discard = (
-            "/pillarbox/overview/default/dead",
+            "/pillarbox/overview/default/failures",
             f"/pillarbox/overview/default/discard?id={queued.id}&to=orders",
         )
 

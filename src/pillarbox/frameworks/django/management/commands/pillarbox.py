@@ -27,7 +27,7 @@ class Command(BaseCommand):
     requires_system_checks = ("pillarbox",)
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("args", metavar="run | relay | consume | status | dead-letters …", nargs=argparse.REMAINDER)
+        parser.add_argument("args", metavar="run | relay | consume | status | failures …", nargs=argparse.REMAINDER)
 
     def handle(self, *arguments: str, **options: Any) -> None:
         routes = conf.current().values["ROUTES"]

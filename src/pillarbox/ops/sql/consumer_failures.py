@@ -1,4 +1,4 @@
-"""Read and repair a consumer's dead letters and holds, which are in the tables `inbox_parked` and `inbox_hold`.
+"""Read a consumer's failures and holds, which are in the tables `inbox_parked` and `inbox_hold`.
 
 Every change goes through `pillarbox.inbox.parking.act`, so the caller's transaction must be READ COMMITTED.
 A consumer's source (a topic or queue) takes the place of the relay's destination in filters and results.
@@ -16,16 +16,17 @@ from sqlalchemy.types import NullType
 
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import with_index
+from pillarbox.db.inspection import has_table
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_repair
-from pillarbox.errors import DeadLetterNotFoundError
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import CONTENT_TYPE
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.inbox import parking
-from pillarbox.ops.sql.dead_letters import PAGE_SIZE, DeadLetterFilter
-from pillarbox.ops.sql.events import RepairRecord
+from pillarbox.ops.sql.events import EventFilter, RepairRecord
 from pillarbox.ops.sql.holds import HeldKey
+from pillarbox.ops.sql.inbox import HOLD_CONSUMER
+from pillarbox.ops.sql.relay_failures import FAILED_STATES, PAGE_SIZE, FailureFilter
 
 _parked: Final = inbox_parked.c
 _hold: Final = inbox_hold.c
@@ -42,7 +43,7 @@ _SELECT_ROWS: Final = select(
     *_parked["event_id", "event_type", "source", "attempts", "error", "failed_at", "state", "key_hash"],
     _REPLAY_COUNT.label("replays"),
     _PARKED_AT.label("position"),
-    _parked.cause,
+    *_parked["cause", "consumer", "message_key"],
 )
 
 
@@ -60,6 +61,8 @@ class ParkedRow(NamedTuple):
     replays: int
     position: Any
     cause: str | None
+    consumer: str
+    key: str | None
 
 
 class ParkedMessage(NamedTuple):
@@ -78,10 +81,11 @@ class ParkedMessage(NamedTuple):
     payload: bytes
 
 
-def list_consumers(connection: Connection, state: parking.ParkedState | None = None) -> list[str]:
-    """Return the consumers that have parked events, optionally only those with events in this state."""
-    query = with_index(select(_parked.consumer), inbox_parked, _STATE_INDEX).distinct()
-    return sorted(connection.scalars(query.where(_parked.state.in_([state] if state else parking.STATES))))
+def list_consumers(connection: Connection) -> list[str]:
+    """Return the consumers that have parked events. The database does not need to have an inbox."""
+    if not has_table(connection, inbox_hold.name):
+        return []
+    return sorted(connection.scalars(select(HOLD_CONSUMER).distinct()))
 
 
 def read_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -> list[ParkedRow]:
@@ -91,36 +95,54 @@ def read_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -
     return _to_sorted_rows([row for page in pages for row in connection.execute(page)])
 
 
-def iter_dead_rows(
-    connection: Connection, consumer: str, selection: DeadLetterFilter | Sequence[str], after: str | None = None
+def iter_failed_rows(
+    connection: Connection, consumer: str, selection: FailureFilter | Sequence[str]
 ) -> Iterator[ParkedRow]:
-    """Yield the dead letters that match a filter or have these event IDs, oldest first.
+    """Yield the failures that have these IDs or match a filter, oldest first. A filter's dead letters come first."""
+    if not isinstance(selection, FailureFilter):
+        yield from (row for row in read_rows(connection, consumer, selection) if row.state in FAILED_STATES)
+    elif not selection.without_event:
+        for state in selection.states:
+            yield from _iter_filtered(connection, consumer, state, _filter_conditions(selection))
 
-    Raises:
-        DeadLetterNotFoundError: The event `after`, which a filter's results should follow, is not parked (PB-050).
-    """
-    if not isinstance(selection, DeadLetterFilter):
-        yield from (row for row in read_rows(connection, consumer, selection) if row.state == "DEAD")
-        return
-    is_dead, filters = (_parked.state == "DEAD", _parked.consumer == consumer), _filter_conditions(selection)
-    start, remaining = None, list[ColumnElement[bool]]()
-    if after is not None:
-        if not (found := read_rows(connection, consumer, [after])):
-            raise DeadLetterNotFoundError(f"Cannot continue after {after!r}: {consumer} has no such dead letter.")
-        start, remaining = _sort_key(found[0]), [found[0].position <= _PARKED_AT]
+
+def search(connection: Connection, criteria: EventFilter, limit: int, consumer: str | None) -> list[ParkedRow]:
+    """Return the newest failures that match. The times in `criteria` are compared with the time of parking."""
+    conditions = _filter_conditions(FailureFilter(criteria.event_type, None, criteria.error, criteria.key))
+    values = (
+        (_parked.consumer, consumer),
+        (_parked.event_id, criteria.event_id),
+        (_parked.aggregate_type, criteria.aggregate_type),
+        (_parked.aggregate_id, criteria.aggregate_id),
+    )
+    conditions += [column == value for column, value in values if value is not None]
+    if (term := criteria.search_term) is not None:
+        names = _parked["event_id", "event_type", "aggregate_id"]
+        conditions.append(or_(_parked.message_key == json.dumps(term), *(column == term for column in names)))
+    if criteria.since:
+        conditions.append(_parked.parked_at >= criteria.since)
+    if criteria.until:
+        conditions.append(_parked.parked_at <= criteria.until)
+    query = _SELECT_ROWS.where(_parked.state.in_(FAILED_STATES), *conditions).order_by(_parked.parked_at.desc())
+    return _to_sorted_rows(connection.execute(query.limit(limit)).all())[::-1]
+
+
+def _iter_filtered(
+    connection: Connection, consumer: str, state: str, filters: Sequence[ColumnElement[bool]]
+) -> Iterator[ParkedRow]:
+    in_state, remaining = (_parked.state == state, _parked.consumer == consumer), list[ColumnElement[bool]]()
     while True:
-        # Each page is a range of the index, so that the server neither sorts nor filters all dead letters at once.
-        times = with_index(select(_PARKED_AT), inbox_parked, _STATE_INDEX).where(*is_dead, *remaining)
+        # Each page is a range of the index, so that the server neither sorts nor filters all failures at once.
+        times = with_index(select(_PARKED_AT), inbox_parked, _STATE_INDEX).where(*in_state, *remaining)
         end = connection.scalar(times.order_by(_parked.parked_at).offset(PAGE_SIZE - 1).limit(1))
-        page = with_index(_SELECT_ROWS, inbox_parked, _STATE_INDEX).where(*is_dead, *remaining, *filters)
-        rows = _to_sorted_rows(connection.execute(page if end is None else page.where(end >= _PARKED_AT)).all())
-        yield from (row for row in rows if start is None or _sort_key(row) > start)
+        page = with_index(_SELECT_ROWS, inbox_parked, _STATE_INDEX).where(*in_state, *remaining, *filters)
+        yield from _to_sorted_rows(connection.execute(page if end is None else page.where(end >= _PARKED_AT)).all())
         if end is None:
             return
         remaining = [end < _PARKED_AT]
 
 
-def _filter_conditions(criteria: DeadLetterFilter) -> list[ColumnElement[bool]]:
+def _filter_conditions(criteria: FailureFilter) -> list[ColumnElement[bool]]:
     values = (
         (_parked.event_type, criteria.event_type),
         (_parked.source, criteria.destination),
@@ -134,7 +156,11 @@ def _filter_conditions(criteria: DeadLetterFilter) -> list[ColumnElement[bool]]:
 
 def _to_sorted_rows(rows: Sequence[Any]) -> list[ParkedRow]:
     return sorted(
-        (ParkedRow(*row)._replace(error_at=row.failed_at and aware(row.failed_at)) for row in rows), key=_sort_key
+        (
+            ParkedRow(*row)._replace(error_at=row.failed_at and aware(row.failed_at), key=json.loads(row.message_key))
+            for row in rows
+        ),
+        key=_sort_key,
     )
 
 
@@ -191,16 +217,13 @@ def lock_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -
 # Holds
 
 
-def find_holds(connection: Connection, consumer: str, source: str | None, key: str | None) -> list[int]:
-    """Return the hashes of the holds, oldest first. For an event that holds no key, `key` is its event ID."""
-    conditions = [_hold.consumer == consumer] + ([] if source is None else [_hold.source == source])
-    if key is not None:
-        sources = connection.scalars(select(_hold.source).where(*conditions).distinct())
-        hashes = [parking.hash_event_id(key), *(parking.hash_key(name, key) for name in sources)]
-        conditions.append(_hold.key_hash.in_(hashes))
+def find_holds(connection: Connection, consumer: str, limit: int) -> tuple[list[int], int]:
+    """Return the hashes of the oldest holds, and the number of all holds."""
     # A dead letter without a key also has a row in `inbox_hold`, but nothing can wait behind it.
-    conditions.append(or_(_hold.due_at.is_not(None), _hold.key_hash < UNORDERED))
-    return [*connection.scalars(select(_hold.key_hash).where(*conditions).order_by(_hold.since, _hold.key_hash))]
+    can_block = or_(_hold.due_at.is_not(None), _hold.key_hash < UNORDERED)
+    conditions = HOLD_CONSUMER.in_([consumer]), can_block
+    oldest = select(_hold.key_hash).where(*conditions).order_by(_hold.since, _hold.key_hash).limit(limit)
+    return [*connection.scalars(oldest)], connection.scalar(select(func.count()).where(*conditions)) or 0
 
 
 def read_holds(connection: Connection, consumer: str, hashes: Sequence[int]) -> list[HeldKey]:

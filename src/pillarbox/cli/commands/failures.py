@@ -1,0 +1,484 @@
+"""`pillarbox failures`: list and repair the dead letters and the retries of the relay and of all consumers."""
+
+from __future__ import annotations
+
+import base64
+import codecs
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
+from datetime import datetime, timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, group
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import (
+    LOG_OPTIONS,
+    By,
+    ConsumerName,
+    DestinationOrSource,
+    DryRun,
+    ErrorText,
+    EventType,
+    Key,
+    Limit,
+    Reason,
+    ReconcileFile,
+    Yes,
+    option,
+    parse_time,
+    positive_seconds,
+)
+from pillarbox.cli.outboxes import (
+    apply_plans,
+    combine,
+    confirm_once,
+    map_failures,
+    select_failures,
+    without_errors,
+)
+from pillarbox.cli.output import print_lines, progress, table
+from pillarbox.errors import PillarboxError
+from pillarbox.process.concurrency import MAX_THREADS
+from pillarbox.text.wording import counted
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+    from pillarbox.ops.failures.actions import Action
+    from pillarbox.ops.failures.reading import FailedEvent, FailureDetails, FailureGroups, Selection
+    from pillarbox.ops.repair_plan import Plan
+    from pillarbox.ops.sql.relay_failures import FailureFilter
+    from pillarbox.wiring.failures import FailureDatabases
+
+app = group(
+    "List, replay or discard events that failed.\n\n"
+    "These commands cover the relay and all consumers, and both dead letters and events that are still being retried."
+)
+
+_PAYLOAD_PREVIEW_BYTES: Final = 2_048
+_MAX_GROUPED: Final = 200_000
+_GROUPS_IN_PREVIEW: Final = 20
+_NO_MATCH: Final = "No failed event matches."
+_PAST_TENSE: Final = {"replay": "replayed", "discard": "discarded", "release": "released"}
+
+
+def _parse_state(value: str | None) -> str | None:
+    if value is not None and value.upper() not in ("DEAD", "RETRY"):
+        raise typer.BadParameter("must be `dead` or `retry`")
+    return value and value.upper()
+
+
+EventIds = Annotated[
+    list[str] | None, typer.Argument(metavar="EVENT_ID", help="Event IDs. Omit them to select events with options.")
+]
+SelectAll = Annotated[bool, option("--all", "Select all failed events.")]
+State = Annotated[
+    str | None, option("--state dead|retry", "Only dead letters, or only retries.", callback=_parse_state)
+]
+
+
+@app.command("list")
+@command(*OUTBOX_OPTIONS, "inbox")
+def list_failures(
+    context: CommandContext,
+    consumer: ConsumerName = None,
+    state: State = None,
+    event_type: EventType = None,
+    destination: DestinationOrSource = None,
+    error: ErrorText = None,
+    key: Key = None,
+    group_by: Annotated[
+        str | None, option("--group-by reason", "Show one line per error, event type and destination.")
+    ] = None,
+    limit: Limit = 50,
+    offset: Annotated[int, option("--offset N", "Skip this many events.", min=0, max=10**9)] = 0,
+) -> Result:
+    """List dead letters and events that are being retried.
+
+    The column "held" counts the later events with the same key that wait for the failed one.
+    """
+    if group_by not in (None, "reason") or (group_by and offset):
+        raise typer.BadParameter("must be `reason`, and cannot be used with --offset", param_hint="--group-by")
+    from pillarbox.ops.sql.relay_failures import FailureFilter
+    from pillarbox.wiring.failures import open_failures
+
+    criteria = FailureFilter(event_type, destination, error, key, state=state)
+
+    def list_in(databases: FailureDatabases) -> Result:
+        with open_failures(databases, consumer) as failures:
+            if group_by:
+                groups = failures.group(criteria, limit=_MAX_GROUPED)
+                result = Result(
+                    _groups_to_json(groups), partial(_render_reasons, groups, limit), empty=not groups.reasons
+                )
+            else:
+                page = failures.read_page(criteria, limit + 1, offset)
+                next_offset = offset + limit if len(page) > limit else None
+                data = {"failures": [failure._asdict() for failure in page[:limit]], "next": next_offset}
+                result = Result(data, partial(_render_page, page[:limit], next_offset), empty=not page)
+        searched = ", ".join(owner.consumer or "the relay" for owner in failures.owners) or "an empty inbox"
+        return result._replace(render=lambda: f"{_NO_MATCH} Searched: {searched}.") if result.empty else result
+
+    return combine(map_failures(select_failures(context, consumer), list_in))
+
+
+@app.command("show")
+@command(*OUTBOX_OPTIONS, "inbox")
+def show_failure(
+    context: CommandContext,
+    event_id: Annotated[str, typer.Argument(metavar="EVENT_ID", help="The event's ID, as shown by `list`.")],
+    consumer: ConsumerName = None,
+    full: Annotated[bool, option("--full", "Show the whole payload instead of the first 2 KiB.")] = False,
+) -> Result:
+    """Show a failed event's error, traceback, payload and history."""
+    from pillarbox.wiring.failures import open_failures
+
+    def show_in(databases: FailureDatabases) -> Result:
+        with open_failures(databases, consumer) as failures:
+            return _show(failures.get(event_id), full)
+
+    return combine(map_failures(select_failures(context, consumer), show_in))
+
+
+def _show(found: Sequence[FailureDetails], full: bool) -> Result:
+    from pillarbox.schemas.payloads import format_as_json
+    from pillarbox.schemas.stored import BINARY_TYPES
+
+    event = found[0]
+    if (as_json := format_as_json(event.message.content_type, event.message.payload)) is not None:
+        event = event._replace(message=event.message._replace(payload=as_json))
+    size = len(event.message.payload)
+    payload = event.message.payload[: None if full else _PAYLOAD_PREVIEW_BYTES]
+    truncated = len(payload) < size
+    # A binary payload may be valid UTF-8 by chance.
+    is_binary = as_json is None and event.message.content_type.partition(";")[0] in BINARY_TYPES
+    text = None if is_binary else _decode_payload(payload, truncated=truncated)
+    message = event.message._asdict() | {"payload": text, "payload_bytes": size, "payload_truncated": truncated}
+    if text is None:
+        message["payload_base64"] = base64.b64encode(payload).decode("ascii")
+    data = {
+        "message": message,
+        "failures": [row._asdict() | {"traceback": part.traceback} for part in found for row in part.failures],
+        "repairs": [row._asdict() | {"consumer": part.failures[0].consumer} for part in found for row in part.repairs],
+    }
+    return Result(data, lambda: _render_details([event, *found[1:]], text, truncated))
+
+
+@app.command("replay")
+@command(*OUTBOX_OPTIONS, "inbox", *LOG_OPTIONS)
+def replay_failures(
+    context: CommandContext,
+    event_ids: EventIds = None,
+    consumer: ConsumerName = None,
+    state: State = None,
+    event_type: EventType = None,
+    destination: DestinationOrSource = None,
+    error: ErrorText = None,
+    key: Key = None,
+    select_all: SelectAll = False,
+    file: ReconcileFile = None,
+    failed_before: Annotated[
+        str | None, option("--failed-before TIME", "Only events that had become dead letters by this time.")
+    ] = None,
+    canary: Annotated[bool, option("--canary", "Replay one event, and the rest only if it succeeds.")] = False,
+    canary_timeout: Annotated[
+        float, option("--canary-timeout SECONDS", "How long to wait for the canary.", callback=positive_seconds)
+    ] = 30.0,
+    rate: Annotated[float | None, option("--rate N", "Events per second (default 500; 0: no limit).", min=0)] = None,
+    dry_run: DryRun = False,
+    yes: Yes = False,
+    by: By = "",
+    reason: Reason = "not given",
+) -> Result:
+    """Try failed events again now, keeping their IDs and their order.
+
+    A dead letter gets a new set of attempts. An event that is being retried no longer waits for its next attempt.
+    Only the relay or the consumer in which an event has failed gets it again.
+    """
+    from pillarbox.ops.failures.actions import REPLAY_RATE
+    from pillarbox.ops.reconcile.discrepancies import DiscrepancyKind, read_file
+    from pillarbox.ops.sql.relay_failures import FailureFilter
+
+    criteria = FailureFilter(event_type, destination, error, key, state=state)
+    selection = _select(event_ids, criteria, {"--all": select_all, "--file": file is not None})
+    if file is not None:
+        selection = [entry.event_id for entry in read_file(file) if entry.kind is DiscrepancyKind.DEAD]
+    cutoff = None if failed_before is None else parse_time(failed_before, "--failed-before")
+    with _open_plans(context, "replay", consumer, selection, cutoff) as plans:
+        active = [plan for plan in without_errors(plans).values() if plan]
+        if not context.json:
+            _print_replay_hints(active)
+        _preview(context, plans, ask=not (yes or dry_run or event_ids))
+        # The outboxes share the rate, because their events usually go to the same consumers.
+        rate = (REPLAY_RATE if rate is None else rate) / min(max(len(active), 1), MAX_THREADS)
+        apply = partial(_apply, dry_run=dry_run, by=by, reason=reason, rate=rate)
+        return apply_plans(plans, partial(apply, canary_timeout=canary_timeout if canary else None))
+
+
+@app.command("discard")
+@command(*OUTBOX_OPTIONS, "inbox")
+def discard_failures(
+    context: CommandContext,
+    reason: Reason,
+    event_ids: EventIds = None,
+    consumer: ConsumerName = None,
+    state: State = None,
+    event_type: EventType = None,
+    destination: DestinationOrSource = None,
+    error: ErrorText = None,
+    key: Key = None,
+    select_all: SelectAll = False,
+    without_event: Annotated[bool, option("--without-event", "Select dead letters whose event was deleted.")] = False,
+    dry_run: DryRun = False,
+    yes: Yes = False,
+    by: By = "",
+) -> Result:
+    """Never try failed events again, and unblock their keys.
+
+    The relay's discarded events stay in the database for auditing. A consumer's are deleted, and only their audit log
+    remains. By its ID, you can also discard an event that has not failed and is still waiting to be published.
+    """
+    from pillarbox.ops.sql.relay_failures import FailureFilter
+
+    criteria = FailureFilter(event_type, destination, error, key, without_event, state)
+    with _open_plans(context, "discard", consumer, _select(event_ids, criteria, {"--all": select_all})) as plans:
+        _preview(context, plans, ask=not (yes or dry_run or _names_each_failure(event_ids, plans)))
+        return apply_plans(plans, partial(_apply, dry_run=dry_run, by=by, reason=reason))
+
+
+@app.command("release")
+@command(*OUTBOX_OPTIONS, "inbox")
+def release_failures(
+    context: CommandContext,
+    event_ids: EventIds = None,
+    consumer: ConsumerName = None,
+    event_type: EventType = None,
+    destination: DestinationOrSource = None,
+    error: ErrorText = None,
+    key: Key = None,
+    select_all: SelectAll = False,
+    dry_run: DryRun = False,
+    yes: Yes = False,
+    by: By = "",
+    reason: Reason = "not given",
+) -> Result:
+    """Let later events with the same key overtake dead letters.
+
+    The dead letters are kept. If you replay them later, they arrive out of order.
+    """
+    from pillarbox.ops.sql.relay_failures import FailureFilter
+
+    criteria = FailureFilter(event_type, destination, error, key)
+    with _open_plans(context, "release", consumer, _select(event_ids, criteria, {"--all": select_all})) as plans:
+        _preview(context, plans, ask=not (yes or dry_run or _names_each_failure(event_ids, plans)))
+        return apply_plans(plans, partial(_apply, dry_run=dry_run, by=by, reason=reason))
+
+
+def _select(event_ids: list[str] | None, criteria: FailureFilter, other_ways: Mapping[str, bool]) -> Selection:
+    has_filter = any(value not in (None, False) for value in asdict(criteria).values())
+    if bool(event_ids) + has_filter + sum(other_ways.values()) != 1:
+        raise typer.BadParameter(
+            f"select events in exactly one way: event IDs, {', '.join(other_ways)}, or filters such as --error"
+        )
+    return event_ids or criteria
+
+
+@contextmanager
+def _open_plans(
+    context: CommandContext,
+    action: Action,
+    consumer: str | None,
+    selection: Selection,
+    dead_by: datetime | timedelta | None = None,
+) -> Iterator[dict[str, Plan | PillarboxError]]:
+    """Plan the action for each outbox. The connections stay open, so that the block can apply the plans."""
+    from pillarbox.ops.repair_plan import NO_SUCH_EVENT, make_plan
+    from pillarbox.wiring.failures import open_failures
+
+    outboxes, event_ids = select_failures(context, consumer), selection if isinstance(selection, list) else []
+    if len(outboxes) > 1 and any(name.startswith("row:") for name in event_ids):
+        raise typer.BadParameter("a row number requires --outbox, because each outbox has its own numbers")
+    with ExitStack() as stack:
+
+        def plan_in(databases: FailureDatabases) -> Plan:
+            return make_plan(stack.enter_context(open_failures(databases, consumer)), action, selection, dead_by)
+
+        plans = map_failures(outboxes, plan_in)
+        # If one outbox has an event, the others must not report it as missing.
+        reports = [plan.left_out for plan in without_errors(plans).values()]
+        for name in event_ids:
+            states = {left_out.get(name) for left_out in reports}
+            for left_out in reports if len(states) > 1 else ():
+                if None in states or left_out[name] == NO_SUCH_EVENT:
+                    left_out.pop(name, None)
+        yield plans
+
+
+def _names_each_failure(event_ids: Sequence[str] | None, plans: Mapping[str, Plan | PillarboxError]) -> bool:
+    """An ID selects more than the operator may expect if the event has failed in several consumers."""
+    snapshots = (pair for plan in without_errors(plans).values() for pair in plan.snapshots)
+    return bool(event_ids) and len({owner.consumer for owner, snapshot in snapshots if snapshot}) <= 1
+
+
+def _preview(context: CommandContext, plans: Mapping[str, Plan | PillarboxError], *, ask: bool) -> None:
+    """Show what the action will affect. With `ask`, continue only after a confirmation."""
+    from pillarbox.ops.failures.reading import FailureGroups
+
+    ready = [*without_errors(plans).values()]
+    groups = FailureGroups.merge([plan.groups for plan in ready])
+    if groups.reasons and not context.json:
+        print_lines(_render_reasons(groups, _GROUPS_IN_PREVIEW), stderr=True)
+    if ask and (matched := sum(map(len, ready))):
+        verb = ready[0].action
+        counts = {name: plan if isinstance(plan, PillarboxError) else len(plan) for name, plan in plans.items()}
+        usage_error = f"{_describe_matches(matched)}; pass --yes to {verb}"
+        confirm_once(context, counts, f"{verb.capitalize()} {counted(matched, 'event')}?", usage_error)
+
+
+def _apply(
+    plan: Plan, dry_run: bool, by: str, reason: str, rate: float = 0.0, canary_timeout: float | None = None
+) -> Result:
+    """Apply a plan. The command fails if nothing matches, a requested event is left out, or the canary fails."""
+    matched, changed, canary, done = len(plan), 0, None, _PAST_TENSE[plan.action]
+    if matched and not dry_run:
+        with progress(done) as update:
+            changed, canary = plan.apply(
+                by=by, reason=reason, rate=rate, canary_timeout=canary_timeout, on_progress=update
+            )
+    if not matched:
+        message = _NO_MATCH
+    elif dry_run:
+        message = f"{_describe_matches(matched)}; nothing was changed."
+    elif canary:
+        outcome = "failed again" if canary.has_failed else f"is still {canary.state} after {canary_timeout:g} s"
+        outcome += f" (last error: {canary.error})" if canary.error else ""
+        message = f"The first event, {canary.event_id}, {outcome}; {matched - changed:,} more not replayed."
+    elif changed < matched:
+        why = "hold no key" if plan.action == "release" else "have changed in the meantime"
+        message = f"{done.capitalize()} {changed:,} of {counted(matched, 'event')}. The others {why}."
+    else:
+        message = f"{done.capitalize()} {counted(changed, 'event')}."
+    data = {
+        "matched": matched,
+        done: changed,
+        "dry_run": dry_run,
+        "reasons": _groups_to_json(plan.groups)["reasons"],
+        "left_out": plan.left_out,
+    }
+    if plan.action == "replay":
+        data["canary_error"] = message if canary else None
+        data |= {"failed_before": plan.last_failed_at, "possibly_delivered": plan.possibly_delivered}
+    notes = [f"left out: {event_id} ({state})" for event_id, state in plan.left_out.items()]
+    code = ExitCode.OK if matched and not (notes or canary) else ExitCode.FAILED
+    return Result(data, lambda: message, code, notes, empty=not (matched or notes))
+
+
+def _print_replay_hints(plans: Sequence[Plan]) -> None:
+    if possibly_delivered := sum(plan.possibly_delivered for plan in plans):
+        count = counted(possibly_delivered, "event")
+        print(f"{count} may have arrived before. A consumer without an inbox may process duplicates.", file=sys.stderr)
+    if sum(group.dead for plan in plans for group in plan.groups.reasons) > 1:
+        last_failed_at = max(plan.last_failed_at for plan in plans if plan.last_failed_at)
+        flag = f"--failed-before {last_failed_at:%Y-%m-%dT%H:%M:%S.%f}Z"
+        print(f"To select the same dead letters later, or to resume after an interruption, add {flag}", file=sys.stderr)
+
+
+def _describe_matches(matched: int) -> str:
+    return counted(matched, "event matches", "events match")
+
+
+def _groups_to_json(groups: FailureGroups) -> dict[str, object]:
+    reasons = [{name: value for name, value in asdict(row).items() if name != "examples"} for row in groups.reasons]
+    return {"reasons": reasons, "counted": groups.counted, "complete": groups.complete}
+
+
+def _describe_owner(consumer: str | None, destination: str) -> str:
+    return f"relay to {destination}" if consumer is None else f"{consumer} on {destination}"
+
+
+def failure_table(failures: Sequence[FailedEvent]) -> Table:
+    rows = [
+        {
+            "event id": row.event_id,
+            "failed in": _describe_owner(row.consumer, row.destination),
+            "type": row.event_type,
+            "key": row.key,
+            "state": row.state,
+            "attempts": row.attempts,
+            "held": row.held,
+            "error": row.error,
+        }
+        for row in failures
+    ]
+    columns = [name for name in rows[0] if any(row[name] is not None for row in rows)]
+    result = table(columns, ([row[name] for name in columns] for row in rows))
+    result.columns[0].no_wrap = True  # The ID is copied into the next command.
+    return result
+
+
+def _render_page(failures: Sequence[FailedEvent], next_offset: int | None) -> list[Table | str]:
+    more = [f" more: add --offset {next_offset}, or --group-by reason for a summary"] if next_offset else []
+    return [failure_table(failures), *more]
+
+
+def _render_reasons(groups: FailureGroups, limit: int) -> list[Table | str]:
+    rows = [
+        (
+            _describe_owner(row.consumer, row.destination),
+            row.event_type,
+            row.dead,
+            row.count - row.dead,
+            row.last_at,
+            row.error,
+        )
+        for row in groups.reasons
+    ]
+    parts: list[Table | str] = [table(("failed in", "type", "dead", "retrying", "last failure", "error"), rows[:limit])]
+    if len(rows) > limit:
+        parts.append(f" and {counted(len(rows) - limit, 'more reason')}")
+    if not groups.complete:
+        parts.append(f" This summary covers only {groups.counted:,} of the events.")
+    return parts
+
+
+def _render_details(found: Sequence[FailureDetails], payload: str | None, truncated: bool) -> list[Table | str]:
+    message, hidden = found[0].message, ("payload", "destination", "routing_key")
+    fields = [
+        (name, str(value)) for name, value in message._asdict().items() if name not in hidden and value is not None
+    ]
+    parts: list[Table | str] = [table((), fields), *(part for details in found for part in _render_history(details))]
+    size = len(message.payload)
+    parts += ["", f"<{size} bytes, not text>" if payload is None else payload]
+    if payload is not None and truncated:
+        parts.append(f"<showing 2 KiB of {size:,} bytes; add --full to see all>")
+    return parts
+
+
+def _render_history(details: FailureDetails) -> Iterator[Table | str]:
+    yield from ("", failure_table(details.failures))
+    for failure in details.failures:
+        times = {"last failure": failure.error_at, "next attempt": failure.due_at}
+        yield from (f" {label}: {at:%F %T} UTC" for label, at in times.items() if at)
+    if details.traceback:
+        # The prefix prevents an exception's message from imitating other output.
+        yield from ("", *(f"| {line}" for line in details.traceback.splitlines()))
+    if details.repairs:
+        columns = ("at", "action", "by", "reason", "destination", "attempts", "error")
+        rows = [
+            (row.acted_at, row.action, row.acted_by, row.reason, row.destination_no, row.attempts, row.error)
+            for row in details.repairs
+        ]
+        yield from ("", table(columns, rows, title="actions by operators"))
+
+
+def _decode_payload(payload: bytes, *, truncated: bool) -> str | None:
+    """Decode UTF-8, or return None for binary data. A truncated payload may end in the middle of a character."""
+    try:
+        return codecs.getincrementaldecoder("utf-8")().decode(payload, final=not truncated)
+    except UnicodeDecodeError:
+        return None

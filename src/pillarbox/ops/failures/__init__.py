@@ -1,0 +1,65 @@
+"""One list of failures: the dead letters and the retries of the relay and of all consumers.
+
+`Failures` lists them, and `ops/repair_plan.py` changes them.
+`reading.py` and `actions.py` work on the relay or on one consumer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.errors import FailureNotFoundError
+from pillarbox.ops.failures import reading
+from pillarbox.ops.failures.reading import FailedEvent, FailureDetails, FailureGroups
+from pillarbox.ops.sql.relay_failures import FailureFilter
+
+
+class Owner(NamedTuple):
+    """The relay (`consumer` is None) or a consumer, and the database that stores its failures."""
+
+    transactions: Transactions
+    consumer: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Failures:
+    """The failures of these owners. `wiring.failures.open_failures` finds the owners."""
+
+    owners: Sequence[Owner]
+
+    def read_page(self, criteria: FailureFilter, limit: int, offset: int = 0) -> list[FailedEvent]:
+        """Return failures by owner. Each owner's dead letters come before its retries, and both are oldest first."""
+        page: list[FailedEvent] = []
+        for transactions, consumer in self.owners:
+            read = partial(reading.read_page, criteria=criteria, consumer=consumer)
+            failures, skipped = transactions.read(partial(read, limit=limit - len(page), offset=offset))
+            page, offset = page + failures, offset - skipped
+        return page
+
+    def group(self, criteria: FailureFilter, *, limit: int) -> FailureGroups:
+        """Group failures by error. Read at most `limit` dead letters and `limit` retries of each owner."""
+        return FailureGroups.merge(
+            [
+                transactions.read(partial(reading.group_by_reason, criteria=criteria, limit=limit, consumer=consumer))
+                for transactions, consumer in self.owners
+            ]
+        )
+
+    def get(self, event_id: str) -> list[FailureDetails]:
+        """Return an event's details from each owner in which it has failed.
+
+        Raises:
+            FailureNotFoundError: The event has not failed, or it was deleted (PB-050).
+        """
+        found = [
+            details
+            for transactions, consumer in self.owners
+            if (details := transactions.read(partial(reading.read_details, event_id=event_id, consumer=consumer)))
+        ]
+        if not found:
+            raise FailureNotFoundError(f"No failed event has the ID {event_id!r}.")
+        return found

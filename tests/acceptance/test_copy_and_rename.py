@@ -1,0 +1,99 @@
+"""Run the commands of the runbooks for a copy of production, and for renaming a consumer."""
+
+import re
+import shlex
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+import pytest
+
+from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, relay_for
+from pillarbox.ops.diagnose import runbook
+from tests.acceptance.incidents import until
+from tests.acceptance.processes import Inline
+from tests.acceptance.shop import Shop
+
+pytestmark = pytest.mark.parametrize("database_name", ["mysql", "postgres"], indirect=True)
+
+
+def make_consumer(shop: Shop, name: str, handled: list[str] | None) -> Consumer:
+    """Without `handled`, the handler fails."""
+    policy = FailurePolicy(retry=RetryPolicy(max_attempts=1))
+    consumer = Consumer(name, database=shop.database, broker=shop.broker, sources=["orders"], failures=policy)
+
+    @consumer.on("order.created")
+    def send_mail(event: Received) -> None:
+        if handled is None:
+            raise KeyError("address")
+        handled.append(event.id)
+
+    return consumer
+
+
+def publish(shop: Shop, count: int) -> list[str]:
+    event_ids = shop.add_events(count)
+    relay_for(shop.database, shop.broker).run(until_empty=True)
+    return event_ids
+
+
+def wait_for_parked(shop: Shop, *states: str) -> None:
+    until(lambda: sorted(state for (state,) in shop.rows("SELECT state FROM inbox_parked")) == [*states], "parking")
+
+
+def follow(name: str, shop: Shop, inline: Inline, **placeholders: str) -> None:
+    for line in re.findall("`((?:pillarbox|UPDATE) .*?)`", runbook(name)):
+        filled = re.sub("[A-Z]+", lambda word: placeholders.get(word[0], word[0]), line)
+        if filled.startswith("UPDATE"):
+            shop.execute(filled)
+        else:
+            result = inline.run(*shlex.split(filled)[1:], env=shop.env)
+            assert result.code == 0, result.err
+
+
+def test_a_copy_runs_none_of_productions_unfinished_events(database_url: str, inline: Inline) -> None:
+    shop, discard = Shop.create(database_url, "database"), ("discard-unfinished", "--reason", "copy")
+    name = inline.run(*discard, "--dry-run", "--json", env=shop.env).json["database"]
+    with make_consumer(shop, "mailer", None).start():
+        publish(shop, 1)
+        publish(shop, 1)
+        wait_for_parked(shop, "DEAD", "HELD")
+        until(lambda: shop.rows("SELECT 1 FROM inbox_consumer"), "a heartbeat")
+        inline.run(*discard, "--confirm", name, env=shop.env).assert_stderr("may not be a copy")
+    publish(shop, 3)  # These wait in the broker.
+    shop.add_events(1)
+    shop.dead_letter_all()
+    shop.add_events(1)
+    shop.execute("DELETE FROM outbox_ready")  # Like an event that waits in the transaction log, it has no other row.
+    shop.add_events(1, available_at=datetime.now(UTC) + timedelta(days=1))
+    shop.add_events(250)
+    assert inline.run(*discard, "--confirm", "staging/shop", env=shop.env).code == 2
+
+    follow("staging-copy", shop, inline, DATABASE=name)
+
+    assert shop.rows("SELECT affected FROM outbox_audit WHERE action = 'discard-unfinished'") == [(253 + 5 + 2,)]
+    assert {*shop.rows("SELECT status FROM outbox_status")} == {("SENT",), ("DISCARDED",), ("CANCELED",)}
+    new_events = publish(shop, 3)
+    for consumer in ("mailer", "only-on-staging"):
+        handled: list[str] = []
+        with make_consumer(shop, consumer, handled).start():
+            until(partial({*new_events}.issubset, handled), "the new events")
+        assert sorted(handled) == sorted(new_events)
+
+
+def test_a_renamed_consumer_runs_its_parked_events_and_repeats_nothing(database_url: str, inline: Inline) -> None:
+    shop, handled = Shop.create(database_url, "database"), list[str]()
+    event_ids = publish(shop, 1)
+    with make_consumer(shop, "mailer", handled).start():
+        until(lambda: handled, "the first event")
+    with make_consumer(shop, "mailer", None).start():
+        event_ids += publish(shop, 1) + publish(shop, 1)
+        wait_for_parked(shop, "DEAD", "HELD")
+    event_ids += publish(shop, 1)
+
+    follow("rename-consumer", shop, inline, OLD="mailer", NEW="notifier")
+
+    assert inline.run("failures", "replay", "--all", "--yes", env=shop.env).code == 0
+    with make_consumer(shop, "notifier", handled).start():
+        until(lambda: event_ids[-1] in handled, "the last event")
+    assert handled == event_ids
+    assert "mailer" not in str(inline.run("status", "--json", env=shop.env).json["findings"])
