@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from rich.console import ConsoleDimensions
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, install, relay_for
 from pillarbox.config import Config
@@ -218,3 +219,9 @@ def test_without_options_the_commands_cover_the_relay_and_all_consumers(shop: Sh
     assert run("failures", "replay", "--all", "--yes").out == "Replayed 4 events.\n"
     assert run("relay", "--until-empty", "--timeout", "30", "--json").json["sent"] == 2
     assert sorted(shop.rows("SELECT consumer, action FROM inbox_repair")) == [("billing", "retry"), ("stock", "replay")]
+
+
+def test_a_narrow_terminal_shows_whole_errors(shop: Shop, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.park(parked_event("e" * 36, "a", "KeyError: no such article in the warehouse"))
+    monkeypatch.setattr("rich.console.Console.size", property(lambda _: ConsoleDimensions(80, 24)))
+    assert "KeyError: no such article in the warehouse" in run("failures", "list").out

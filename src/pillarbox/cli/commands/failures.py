@@ -41,7 +41,7 @@ from pillarbox.cli.outboxes import (
     select_failures,
     without_errors,
 )
-from pillarbox.cli.output import print_lines, progress, table
+from pillarbox.cli.output import console, print_lines, progress, table
 from pillarbox.errors import PillarboxError
 from pillarbox.process.concurrency import MAX_THREADS
 from pillarbox.text.wording import counted
@@ -63,6 +63,7 @@ app = group(
 _PAYLOAD_PREVIEW_BYTES: Final = 2_048
 _MAX_GROUPED: Final = 200_000
 _GROUPS_IN_PREVIEW: Final = 20
+_MIN_TABLE_WIDTH: Final = 130
 _NO_MATCH: Final = "No failed event matches."
 _PAST_TENSE: Final = {"replay": "replayed", "discard": "discarded", "release": "released"}
 
@@ -416,6 +417,11 @@ def failure_table(failures: Sequence[FailedEvent]) -> Table:
         for row in failures
     ]
     columns = [name for name in rows[0] if any(row[name] is not None for row in rows)]
+    if console().width < _MIN_TABLE_WIDTH:  # The columns would be only a few characters wide.
+        lines: list[tuple[str, object]] = []
+        for row in rows:
+            lines += [("", ""), *((name, row[name]) for name in columns)]
+        return table((), lines[1:])
     result = table(columns, ([row[name] for name in columns] for row in rows))
     result.columns[0].no_wrap = True  # The ID is copied into the next command.
     return result

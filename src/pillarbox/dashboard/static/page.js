@@ -97,7 +97,7 @@ document.addEventListener("keydown", (event) => {
   if (event.key === "Escape") event.target.blur();
   if (event.target.matches("input, pre, .scrolls") || event.altKey || event.ctrlKey || event.metaKey) return;
   const tabs = selectAll("#tabs a");
-  const rows = selectAll(".finding, tbody tr, .rows li, .checks details").filter((row) => row.querySelector("a, summary"));
+  const rows = selectAll(".finding, tbody tr:not(.finding *), .rows li, .checks details").filter((row) => row.querySelector("a, summary"));
   const step = { ArrowDown: 1, ArrowRight: 1, ArrowUp: -1, ArrowLeft: -1 }[event.key];
   if (event.key === "/") move(event, selectAll("#find"), 1, -1);
   else if (step && /Up|Down/.test(event.key)) move(event, rows, step, -1);
