@@ -70,7 +70,8 @@ class Pillarbox:
             run only if the relay does and the application has no ``dependency_overrides``. Defaults to False.
         relay_settings: The relay's settings. Defaults to ``RelaySettings()``.
         retention: The relay deletes each event this long after it was published: seconds, or a duration such as
-            ``"30d"``. With None, it deletes nothing. Defaults to the setting ``retention.keep``, which is 7 days.
+            ``"30d"``. With None, neither the relay nor the consumers delete old rows.
+            Defaults to the setting ``retention.keep``, which is 7 days.
         options: Options for the broker's publisher, as in `pillarbox.relay_for`.
         table_prefix: A prefix for the table names. Defaults to no prefix.
         schema_registry: The URL of the schema registry that the relay and the consumers use. Defaults to none.
@@ -303,6 +304,9 @@ class Pillarbox:
             broker_options=broker_options,
             schema_registry=schema_registry or self._schema_registry,
         )
+        if self._retention is not ...:
+            retention = {"by_consumer": False} if self._retention is None else {"keep": self._retention}
+            runtime_of(self.consumers[name]).retention = retention
         if self._flask is not None:
             self.consumers[name].add_middleware(self._flask)
         return self.consumers[name]

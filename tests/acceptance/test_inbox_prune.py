@@ -70,3 +70,11 @@ def test_missing_inbox_table_is_reported(shop: Shop, inline: Inline) -> None:
     shop.execute("DROP TABLE inbox_event")
     result = inline.run("prune", "--part", "inbox", env=shop.env)
     assert "PB-006" in result.err
+
+
+def test_business_keys_are_deleted_only_on_request_and_are_not_reported(shop: Shop, inline: Inline) -> None:
+    shop.execute("INSERT INTO inbox_event VALUES ('stock', '\x1finvoice-17', '2020-01-01 00:00:00.000')")
+    assert "not being pruned" not in inline.run("status", env=shop.env).out
+    command = ("prune", "--part", "inbox", "--json")
+    assert inline.run(*command, "--force", env=shop.env).json["removed"] == 0
+    assert inline.run(*command, "--business-keys", env=shop.env).json["removed"] == 1

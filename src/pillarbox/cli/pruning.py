@@ -19,6 +19,7 @@ from pillarbox.errors import ConfigError, PruneLockedError
 from pillarbox.events.destination import Topic
 from pillarbox.events.webhook_signing import is_webhook
 from pillarbox.inbox import heartbeats
+from pillarbox.relay.sql.journal import prune_journal
 from pillarbox.retention.inbox_pruner import InboxPruner, InboxPruneSettings, check_keep
 from pillarbox.retention.pruner import Pruner, record_retention
 from pillarbox.text.logs import get_logger
@@ -63,6 +64,7 @@ def start_audit_entry(engine: Engine, keep: float, by: str, *, inbox: bool = Fal
         else:
             action.record(connection, 0)
             record_retention(connection, keep)
+            prune_journal(connection)  # With Debezium, no relay does this.
 
     Transactions(engine).write(record)
     return action

@@ -26,9 +26,10 @@ from pillarbox.relay.health import RelayStats
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
 from pillarbox.text.logs import get_logger
-from pillarbox.wiring.brokers import require_broker
+from pillarbox.wiring.brokers import require_broker, resolve_database_broker
 from pillarbox.wiring.databases import dialect_name, open_tables, resolve_database
 from pillarbox.wiring.monitoring import collect_backlog
+from pillarbox.wiring.pruning import create_pruner
 from pillarbox.wiring.relays import build_relay, new_relay_id
 
 if TYPE_CHECKING:
@@ -145,6 +146,13 @@ class RelayRunner:
         if (relay := self._relay) is not None:
             relay.stop()
 
+    def prune(self) -> None:
+        """Delete old events after a run, until none is left or `stop` is called."""
+        config = self.plan.config
+        pruner = create_pruner(config, self.plan.relay_id, resolve_database_broker(config))
+        if pruner and not self._stopping.is_set():
+            pruner.prune_once(self._stats_of_runs[-1], self._stopping)
+
     def snapshot(self) -> RelaySnapshot:
         relay = self._relay
         # Without a running relay, report live=True and ready=False. A failed liveness probe would restart the whole
@@ -201,6 +209,10 @@ class RelayGroup:
     def stop(self) -> None:
         for runner in self._runners:
             runner.stop()
+
+    def prune(self) -> None:
+        for runner in self._runners:
+            runner.prune()
 
     def record_interval(self, seconds: float) -> None:
         """Record in each outbox that a scheduled run has ended, and that the next one starts within `seconds`."""

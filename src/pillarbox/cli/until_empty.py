@@ -97,7 +97,8 @@ class Drain:
     def run(self) -> None:
         """Return when nothing is due, after a timeout, or after `stop`."""
         with stop_after(self._timeout, self.stop) as timed_out:
-            is_empty = self._run_rounds()
+            if is_empty := self._run_rounds():
+                self._prune()
         if is_empty and self._interval:
             if self._relays:
                 self._relays.record_interval(self._interval)
@@ -127,6 +128,15 @@ class Drain:
                 return False
             if self._count_activity() == activity:
                 return True
+
+    def _prune(self) -> None:
+        """Delete old rows. If the timeout interrupts this, the run has still succeeded, and the next one continues."""
+        from pillarbox.consumer.pruning import prune_if_due
+
+        if self._relays:
+            self._relays.prune()
+        for consumer in self._consumers:
+            prune_if_due(consumer, consumer.load_config().retention, self._stopping)
 
     def _count_activity(self) -> int:
         counters = (consumer.stats for consumer in self._consumers)

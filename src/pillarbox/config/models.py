@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Annotated, Final, Literal
 
-from pydantic import BaseModel, BeforeValidator, Field
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
 
 from pillarbox.config.locations import BrokerSetting, DatabaseSetting
 from pillarbox.config.relay import RelaySettings
@@ -54,6 +54,9 @@ Level = Annotated[
 ]
 
 
+INBOX_RETENTION: Final = 30 * 86_400.0
+"""Every consumer keeps its inbox records for at least this many seconds."""
+
 _SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 
 
@@ -66,6 +69,12 @@ def _parse_duration(value: object) -> object:
     return value
 
 
+def _check_inbox_period(seconds: float) -> float:
+    if seconds < INBOX_RETENTION:
+        raise ValueError('It must be at least "30d", because producers rely on that when they send an event again')
+    return seconds
+
+
 def _parse_rate(value: object) -> object:
     """Remove the unit from a string such as `"500/s"`."""
     return value.strip().removesuffix("/s") if isinstance(value, str) else value
@@ -76,23 +85,29 @@ Rate = Annotated[float, Field(ge=0, allow_inf_nan=False), BeforeValidator(_parse
 
 
 class RetentionConfig(Section):
-    """When old events are deleted. `keep` and `keep_dead` take seconds, or a number with s, m, h, d or w: `"7d"`.
+    """When old events and inbox records are deleted. A period is seconds, or a number with s, m, h, d or w: `"7d"`.
 
     Attributes:
         by_relay: Delete old events in a thread of the relay. If you turn this off, schedule `pillarbox prune`.
+        by_consumer: Let each consumer delete its old inbox records. If you turn this off, schedule
+            `pillarbox prune --part inbox`.
         keep: How long to keep an event after it was published to all its destinations, or canceled. Defaults to 7 days.
         keep_dead: How long to keep dead letters and discarded events. By default, they are kept forever.
-        rate: The maximum number of events to delete per second, or 0 for no limit.
+        keep_inbox: The minimum time to keep an inbox record. Set it above the time for which any producer can send an
+            event again. The default of 30 days is also the lowest value.
+        rate: The maximum number of events or inbox records to delete per second, or 0 for no limit.
         batch: The number of events to delete in one transaction.
-        interval: The time between a relay's pruning runs, in seconds.
+        interval: The time between a relay's pruning runs, in seconds. A consumer waits at least ten times as long.
         archive: Before deleting events, copy them to the archive tables (`table`) or pass them to a `module:function`.
         minimal_row_image: On MySQL and MariaDB, write only the keys of deleted rows to the binary log. The user needs
             the privilege to set `binlog_row_image`.
     """
 
     by_relay: bool = True
+    by_consumer: bool = True
     keep: Duration = 604_800.0
     keep_dead: Duration | None = None
+    keep_inbox: Annotated[Duration, AfterValidator(_check_inbox_period)] = INBOX_RETENTION
     rate: Rate = 0.0
     batch: Annotated[int, Field(ge=1, le=10_000)] = 500
     interval: Seconds = 60.0

@@ -7,7 +7,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final
@@ -35,6 +35,7 @@ from pillarbox.consumer.monitoring import Instruments, LoopState, evaluate_healt
 from pillarbox.consumer.outcomes import Succeeded
 from pillarbox.consumer.parking.claiming import HoldWatch
 from pillarbox.consumer.parking.poison_detection import is_crash_loop
+from pillarbox.consumer.pruning import prune_in_background
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, broker_prefetch
 from pillarbox.consumer.shared_connections import SharedConnections, share_connections
 from pillarbox.consumer.start_position import StartAt, open_at_latest
@@ -99,6 +100,7 @@ class ConsumerRuntime:
         self.until_empty = False  # If true, an event that fails is left to the next run.
         self.config_file: Path | None = None  # The command's --config option.
         self.application_loop: asyncio.AbstractEventLoop | None = None  # Set while a lifespan runs the consumer.
+        self.retention: Mapping[str, Any] = {}  # The application's own [retention] settings.
         self.hold_watch = HoldWatch()
         self._database = database
         self._unchecked_handlers: list[Callable[..., object]] = []  # registered before the database was known
@@ -115,7 +117,8 @@ class ConsumerRuntime:
     def load_config(self) -> Config:
         """Merge the consumer's arguments with the environment and the configuration file."""
         registry = {"schema_registry": self._schema_registry_url} if self._schema_registry_url else {}
-        return load_in_application({"database": self._database, "broker": self._broker, **registry}, self.config_file)
+        application = {"database": self._database, "broker": self._broker, "retention": self.retention, **registry}
+        return load_in_application(application, self.config_file)
 
     @background_work()
     def run(self, on_ready: Callable[[], None], *, retry_on_start: bool = True) -> None:
@@ -129,14 +132,19 @@ class ConsumerRuntime:
             raise InvalidConsumerError(
                 f"The consumer {self.name!r} has no handlers.", fix="Register one with @consumer.on(EventType)."
             )
-        self.handlers.use_schema_registry(self.load_config().schema_registry)
+        config = self.load_config()
+        self.handlers.use_schema_registry(config.schema_registry)
         if not self._run_lock.acquire(blocking=False):
             raise InvalidConsumerError(
                 f"The consumer {self.name!r} is already running.", fix="Start a second process to consume faster."
             )
         try:
-            # A broker object, such as MemoryBroker, cannot be monitored from another process.
-            with send_heartbeats(self) if isinstance(self._broker, str) else nullcontext():
+            with ExitStack() as stack:
+                # A broker object, such as MemoryBroker, cannot be asked for its lag or its oldest message.
+                if isinstance(self._broker, str):
+                    stack.enter_context(send_heartbeats(self))
+                    if not self.until_empty:  # Such a run prunes at its end.
+                        stack.enter_context(prune_in_background(self, config.retention))
                 self._consume_with_reconnects(on_ready, retry_on_start=retry_on_start)
         finally:
             self.stop_flag = Flag()  # use a new flag, so that a late stop request for this run cannot stop the next run
@@ -288,10 +296,15 @@ class ConsumerRuntime:
             )
         loop = self._loop
         # Events move from the broker to the consumer, so the consumer is checked again after the broker.
-        return loop is not None and loop.is_idle() and not self._read_lag(self._broker) and loop.is_idle()
+        return loop is not None and loop.is_idle() and not self._read_lag() and loop.is_idle()
 
-    def _read_lag(self, url: str) -> int:
-        url = bind(url, self.database_for_broker, self._broker_options.get("table_prefix", ""))
+    def broker_url(self) -> str:
+        """Return the URL with which to inspect the broker. The consumer must not have a broker object."""
+        assert isinstance(self._broker, str)
+        return bind(self._broker, self.database_for_broker, self._broker_options.get("table_prefix", ""))
+
+    def _read_lag(self) -> int:
+        url = self.broker_url()
         read = load_component(url, "subscriptions")
         report = read(url, (), [(self.name, source) for source in self.sources], timeout=_LAG_TIMEOUT_SECONDS)
         lags = {item.source: item.waiting for item in report.subscriptions if item.consumer in (self.name, "")}

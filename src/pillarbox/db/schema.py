@@ -600,6 +600,19 @@ inbox_subscription = Table(
     **_INNODB,
 )
 
+# The progress of each consumer in deleting its old inbox records.
+inbox_pruning = Table(
+    "inbox_pruning",
+    inbox_metadata,
+    Column("consumer", _text(100, indexed=True), primary_key=True),  # The consumer's name.
+    Column("due_at", _TIMESTAMP, nullable=False),  # When a process may start or continue a scan of the records.
+    Column("after_event_id", _text(100), nullable=False),  # Where the scan continues, or empty.
+    Column("succeeded_at", _TIMESTAMP, nullable=True),  # When a scan last ended without a problem.
+    Column("problem", _LONG_TEXT, nullable=False),  # Why the latest scan kept expired records, or empty.
+    sqlite_with_rowid=False,
+    **_INNODB,
+)
+
 # One row for each external effect (a handler's call to another system), identified by its consumer, event and step.
 inbox_effect = Table(
     "inbox_effect",
@@ -617,6 +630,7 @@ inbox_effect = Table(
     Column("refusal", _LONG_TEXT, nullable=True),  # Why the other system refused the call.
     Column("error", _LONG_TEXT, nullable=True),
     Index("inbox_effect_state", "state", "started_at"),
+    Index("inbox_effect_event", "event_id"),
     **_INNODB,
 )
 

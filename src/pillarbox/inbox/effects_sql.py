@@ -278,6 +278,11 @@ def delete_expired_effects(connection: Connection, keep: float, limit: int) -> i
     """
     query = select(_columns.effect_id).where(*_expiry_conditions(connection, keep))
     ids = connection.scalars(query.order_by(_columns.state, _columns.started_at).limit(limit)).all()
+    return delete_effects(connection, ids)
+
+
+def delete_effects(connection: Connection, ids: Sequence[str]) -> int:
+    """Delete these finished effects and their audit entries. Return their number."""
     if ids:
         connection.execute(delete(inbox_audit).where(inbox_audit.c.effect_id.in_(ids)))
         connection.execute(delete(inbox_effect).where(_columns.effect_id.in_(ids), _columns.state == "done"))

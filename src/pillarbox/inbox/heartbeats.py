@@ -12,7 +12,7 @@ from sqlalchemy import Connection, delete, insert, select, update
 from pillarbox.db import clock
 from pillarbox.db.inspection import has_table
 from pillarbox.db.raw_sql import execute, placeholders
-from pillarbox.db.schema import inbox_consumer, inbox_subscription
+from pillarbox.db.schema import inbox_consumer, inbox_pruning, inbox_subscription
 from pillarbox.errors import SchemaMismatchError
 
 INTERVAL_SECONDS: Final = 5.0
@@ -148,4 +148,5 @@ def remove(connection: Connection, consumer: str) -> None:
     """Delete a retired consumer's heartbeats, and let a later consumer of that name start at the latest event."""
     if has_table(connection, inbox_consumer.name):
         connection.execute(delete(inbox_consumer).where(_columns.consumer == consumer))
+        connection.execute(delete(inbox_pruning).where(inbox_pruning.c.consumer == consumer))
         connection.execute(delete(inbox_subscription).where(inbox_subscription.c.consumer == consumer))

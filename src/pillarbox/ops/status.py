@@ -38,7 +38,7 @@ from pillarbox.ops.sql import facts as queries
 from pillarbox.ops.sql import parked_health
 from pillarbox.ops.sql.inbox import is_read_only, summarize_effects
 from pillarbox.ops.sql.locks import MIN_LOCK_SECONDS, find_blocking_sessions, find_handler_blockers
-from pillarbox.ops.sql.retention import has_forced_prune, read_retention, read_unpruned_inbox_age
+from pillarbox.ops.sql.retention import describe_unpruned_consumers, has_forced_prune, read_retention
 from pillarbox.ops.subscriptions import add_consumers
 
 T = TypeVar("T")
@@ -200,8 +200,8 @@ class Monitor:
                 parked=[*facts.parked, *(summary for summary in parked if summary.consumer not in known)],
                 effects_in_doubt=[*facts.effects_in_doubt, *(reader.read(name, summarize_effects, None) or ())],
             )
-            if seconds := reader.read(name, read_unpruned_inbox_age, None):
-                facts = replace(facts, unpruned_inboxes={**facts.unpruned_inboxes, name: seconds})
+            if unpruned := reader.read(name, describe_unpruned_consumers, None):
+                facts = replace(facts, unpruned_inboxes={**facts.unpruned_inboxes, name: unpruned})
 
         def read_heartbeats() -> list[heartbeats.Heartbeat]:
             # An instance is listed twice if two URLs lead to the same database.

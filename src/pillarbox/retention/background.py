@@ -23,6 +23,7 @@ from pillarbox.errors import (
 )
 from pillarbox.process.background_work import create_thread
 from pillarbox.relay.health import RelayStats
+from pillarbox.relay.sql.journal import prune_journal
 from pillarbox.retention.pruner import PruneBroker, Pruner, PruneSettings, prune_messages, record_retention
 from pillarbox.text.logs import get_logger
 from pillarbox.text.masking import mask_text
@@ -80,22 +81,36 @@ class BackgroundPruner:
             if not is_leader():
                 self._recorded_error = None
                 continue
-            error = ""
-            try:
-                self._prune(engine, is_leader, stats, stopping)
-                if self._prune_broker is not None:
-                    prune_messages(self._prune_broker, self._settings, stopping)
-            except AccessDeniedError as denied:
-                error = f"[{denied.code}] {denied.message}"
-            except ArchiveFailedError as failure:
-                # The message may quote a payload, so it is not stored where every dashboard user can read it.
-                log.error("%s", failure)
-                error = f"[{failure.code}] The archive function raised {type(failure.__cause__).__name__}. See the log."
-            except Exception as failure:  # noqa: BLE001 - reported below; the thread must survive any error
-                error = str(failure) if isinstance(failure, PillarboxError) else mask_text(repr(failure))
-            if error != self._recorded_error:
-                self._report(engine, error)
-            engine.dispose()
+            self._prune_and_report(engine, is_leader, stats, stopping)
+
+    def prune_once(self, stats: RelayStats, stopping: threading.Event) -> None:
+        """Prune in the calling thread, after a relay has run for too short a time to do so."""
+        engine = self._create_engine()
+        try:
+            Transactions(engine, tries=2).write(prune_journal)
+        except DatabaseError as error:
+            log.warning("old statistics cannot be pruned: %s", error)
+        self._prune_and_report(engine, lambda: True, stats, stopping)
+
+    def _prune_and_report(
+        self, engine: Engine, is_leader: Callable[[], bool], stats: RelayStats, stopping: threading.Event
+    ) -> None:
+        error = ""
+        try:
+            self._prune(engine, is_leader, stats, stopping)
+            if self._prune_broker is not None:
+                prune_messages(self._prune_broker, self._settings, stopping)
+        except AccessDeniedError as denied:
+            error = f"[{denied.code}] {denied.message}"
+        except ArchiveFailedError as failure:
+            # The message may quote a payload, so it is not stored where every dashboard user can read it.
+            log.error("%s", failure)
+            error = f"[{failure.code}] The archive function raised {type(failure.__cause__).__name__}. See the log."
+        except Exception as failure:  # noqa: BLE001 - reported below; the thread must survive any error
+            error = str(failure) if isinstance(failure, PillarboxError) else mask_text(repr(failure))
+        if error != self._recorded_error:
+            self._report(engine, error)
+        engine.dispose()
 
     def _prune(
         self, engine: Engine, is_leader: Callable[[], bool], stats: RelayStats, stopping: threading.Event

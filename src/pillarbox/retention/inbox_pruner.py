@@ -11,33 +11,35 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import cached_property, partial
 from typing import Final
 
 from sqlalchemy import Connection, Engine, delete, select, text
 
 from pillarbox.brokers.consuming import TopicReader
+from pillarbox.config.models import INBOX_RETENTION
+from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.queries.audit_log import Action
-from pillarbox.db.schema import inbox_erasure, inbox_parked, inbox_repair
-from pillarbox.errors import ConfigError, DatabaseBusyError, SourceMissingError
-from pillarbox.inbox.effects_sql import count_expired_effects, delete_expired_effects
+from pillarbox.db.queries.audit_log import Action, delete_old_entries
+from pillarbox.db.schema import inbox_audit, inbox_erasure, inbox_parked, inbox_repair
+from pillarbox.errors import ConfigError, DatabaseBusyError
+from pillarbox.inbox.deduplication import BUSINESS_KEY_PREFIX
+from pillarbox.inbox.effects_sql import count_expired_effects, delete_effects, delete_expired_effects
+from pillarbox.retention import inbox_selection
 from pillarbox.retention.policy import Throttle
 from pillarbox.retention.pruner import StepResult
+from pillarbox.retention.redelivery import has_older_messages
 from pillarbox.text.logs import get_logger
 from pillarbox.text.wording import age
 
 log = get_logger("pillarbox.retention")
 
 DAY: Final = 86_400.0
-DEFAULT_KEEP: Final = 30 * DAY
 REDELIVERY_WINDOW: Final = 7 * DAY
 """The shortest time for which an event is assumed to be redeliverable: Kafka's and the outbox's default retention."""
 
 MAX_BATCH: Final = 1_000
-_PAGE_SIZE: Final = 1_000
 _PAGES_PER_STEP: Final = 20
 
 
@@ -49,10 +51,12 @@ class InboxPruneSettings:
 
     Args:
         keep: Seconds to keep a record. Check it with `check_keep`. Defaults to 30 days.
-        consumer: Delete only this consumer's records, and keep all external effects. Defaults to all consumers.
+        consumer: Delete only this consumer's records, and their completed effects. Defaults to all consumers.
         batch: The maximum number of records per transaction, up to 1,000. Defaults to 500.
         rate: The maximum number of records deleted per second. Defaults to 0, which means no limit.
         share: The maximum fraction of the time spent deleting. Defaults to 0.5.
+        business_keys: Also delete the records of ``once_by_key``. Defaults to False.
+        force: Also delete the records of events that an outbox in this database still has. Defaults to False.
 
     Raises:
         ConfigError: ``batch`` is too large (PB-001).
@@ -61,11 +65,13 @@ class InboxPruneSettings:
         >>> settings = InboxPruneSettings(keep=14 * DAY, consumer="billing")
     """
 
-    keep: float = DEFAULT_KEEP
+    keep: float = INBOX_RETENTION
     consumer: str | None = None
     batch: int = 500
     rate: float = 0.0
     share: float = 0.5
+    business_keys: bool = False
+    force: bool = False
 
     def __post_init__(self) -> None:
         if self.batch > MAX_BATCH:
@@ -77,8 +83,7 @@ class InboxPruneSettings:
 def check_keep(keep: float, outbox_keep: float, reader: TopicReader | None = None, topics: Iterable[str] = ()) -> None:
     """Raise ConfigError (PB-001) if an event may be delivered again after its inbox record was deleted.
 
-    That can happen while the outbox or the broker has the event. The broker's oldest records are checked instead of its
-    settings, because it often keeps records for longer than its retention period.
+    That can happen while the outbox or the broker has the event.
 
     Args:
         keep: Seconds to keep an inbox record.
@@ -92,13 +97,8 @@ def check_keep(keep: float, outbox_keep: float, reader: TopicReader | None = Non
             f"Inbox records would be kept for {age(keep)}, but an event may be delivered again for {age(window)}.",
             fix=fix,
         )
-    cutoff = datetime.now(UTC) - timedelta(seconds=min(keep, time.time()))
     for topic in topics:
-        try:
-            stored, recent = (reader.offsets(topic), reader.offsets(topic, cutoff)) if reader else ({}, {})
-        except SourceMissingError:
-            continue  # A topic that does not exist cannot redeliver anything.
-        if any(offsets and recent[number].start > offsets.start for number, offsets in stored.items()):
+        if reader and has_older_messages(reader, topic, keep):
             raise ConfigError(
                 f"The broker still has messages in {topic!r} that are older than {age(keep)}, and can deliver them"
                 " again.",
@@ -109,8 +109,8 @@ def check_keep(keep: float, outbox_keep: float, reader: TopicReader | None = Non
 class InboxPruner:
     """Deletes old inbox records and then old completed effects, one batch per call of `step`.
 
-    It also deletes the old audit entries about parked events, and the old IDs of erased events. The effects and audit
-    entries of an event that is still parked are kept.
+    It also deletes the old audit entries about parked events, and the old IDs of erased events. The records, effects
+    and audit entries of an event that is still parked are kept.
 
     A step is one short transaction and never sleeps. The process can stop at any time without losing data. An instance
     is not thread-safe, and goes through the inbox only once. Concurrent pruners are safe, but repeat each other's work.
@@ -120,10 +120,13 @@ class InboxPruner:
         settings: What to delete, and how fast.
         dry_run: Only count what would be deleted. Defaults to False.
         action: The entry in the audit log that counts the deleted rows. Defaults to none.
+        after: The ``position`` of an earlier pruner for the same single consumer. Defaults to its first record.
 
     Attributes:
         removed: The number of inbox records deleted so far, by consumer.
         effects_removed: The number of external effects deleted so far.
+        scanned: The number of inbox records examined so far.
+        position: The event ID that the scan of the current consumer has reached, or an empty string.
 
     Example:
         pruner = InboxPruner(engine, InboxPruneSettings(keep=30 * 86_400))
@@ -132,18 +135,24 @@ class InboxPruner:
     """
 
     def __init__(
-        self, engine: Engine, settings: InboxPruneSettings, *, dry_run: bool = False, action: Action | None = None
+        self,
+        engine: Engine,
+        settings: InboxPruneSettings,
+        *,
+        dry_run: bool = False,
+        action: Action | None = None,
+        after: str = "",
     ) -> None:
         self._action = action
         self.removed: dict[str, int] = {}
         self.effects_removed = 0
         self._settings = settings
         self._database = Transactions(engine, tries=2)
-        rate, share = (0.0, 1.0) if dry_run else (settings.rate, settings.share)
-        self._throttle = Throttle(batch=settings.batch, rate=rate, share=share)
+        self._throttle = Throttle(batch=settings.batch, rate=0.0 if dry_run else settings.rate, share=settings.share)
         self._dry_run = dry_run
         self._consumer = settings.consumer
-        self._after_event_id = ""  # The event ID that the scan of this consumer's records has reached.
+        self.position = after
+        self.scanned = 0
         self._records_finished = False
         self._finished = False
 
@@ -171,31 +180,43 @@ class InboxPruner:
         if consumer is None:
             return 0
         event_ids, next_after = self._database.read(partial(self._find_expired, consumer=consumer))
+        if event_ids:
+            exclude = partial(inbox_selection.without_stored_events, event_ids=event_ids, outboxes=self._outbox_tables)
+            event_ids = self._database.read(exclude)
         count = len(event_ids)
         if event_ids and not self._dry_run:
             count = self._database.write(partial(self._delete_records, consumer=consumer, event_ids=event_ids))
+            if self._settings.consumer is not None:
+                # This follows the commit, so that two consumers do not both leave an effect to the other one.
+                self.effects_removed += self._database.write(
+                    lambda conn: delete_effects(conn, inbox_selection.find_effects_of(conn, consumer, event_ids))
+                )
         self.removed[consumer] = self.removed.get(consumer, 0) + count
         if next_after is not None:
-            self._after_event_id = next_after
+            self.position = next_after
         else:
             self._move_to_next_consumer(consumer)
         return count
 
+    @cached_property
+    def _outbox_tables(self) -> list[str]:
+        return [] if self._settings.force else inbox_selection.find_outbox_tables(self._database)
+
     def _find_expired(self, connection: Connection, consumer: str) -> tuple[list[str], str | None]:
         """Return up to one batch of expired event IDs, and the ID after which to continue (None at the end)."""
-        query = text(
-            f"SELECT event_id, CASE WHEN applied_at < {self._cutoff(connection)} THEN 1 ELSE 0 END FROM inbox_event"
-            " WHERE consumer = :consumer AND event_id > :after ORDER BY event_id LIMIT :limit"
-        )
-        after, batch_size = self._after_event_id, self._throttle.batch
+        with_keys, batch_size = self._settings.business_keys, self._throttle.batch
+        start = inbox_selection.BEFORE_BUSINESS_KEYS if with_keys else inbox_selection.AFTER_BUSINESS_KEYS
+        after = self.position or start
         for _ in range(_PAGES_PER_STEP):
-            rows = connection.execute(query, {"consumer": consumer, "after": after, "limit": _PAGE_SIZE}).all()
-            expired = [event_id for event_id, is_expired in rows if is_expired]
+            page = inbox_selection.read_page(connection, consumer, after, self._settings.keep)
+            self.scanned += page.size
+            # The start position alone would not protect business keys if the column had another collation.
+            expired = [name for name in page.expired if with_keys or not name.startswith(BUSINESS_KEY_PREFIX)]
             if len(expired) > batch_size:
                 return expired[:batch_size], expired[batch_size - 1]
-            if len(rows) < _PAGE_SIZE:
+            if page.size < inbox_selection.PAGE_SIZE:
                 return expired, None
-            after = rows[-1][0]
+            after = page.last
             if expired:
                 return expired, after
         return [], after
@@ -215,12 +236,12 @@ class InboxPruner:
 
     def _move_to_next_consumer(self, current: str) -> str | None:
         """Start on the next consumer and return its name. If none is left, mark the records as finished."""
-        self._after_event_id = ""
+        self.position = ""
         self._consumer = None
         if self._settings.consumer is None:
-            self._consumer = self._database.read(partial(next_consumer, after=current))
+            self._consumer = self._database.read(partial(inbox_selection.next_consumer, after=current))
         self._records_finished = self._consumer is None
-        # A run for a single consumer does not delete external effects, so the run ends here.
+        # A run for a single consumer has already deleted its external effects, so the run ends here.
         self._finished = self._settings.consumer is not None
         return self._consumer
 
@@ -236,24 +257,21 @@ class InboxPruner:
             )
         self.effects_removed += removed
         if not (removed or self._dry_run):
-            removed = self._database.write(self._delete_history)
+            removed = self._database.write(
+                lambda conn: self._audit(conn, delete_history(conn, keep, self._throttle.batch))
+            )
         self._finished = self._dry_run or removed == 0
         return removed
 
-    def _delete_history(self, connection: Connection) -> int:
-        """Delete one batch of ``inbox_repair`` or ``inbox_erasure``."""
-        replay, erasure, cutoff = inbox_repair.c, inbox_erasure.c, text(self._cutoff(connection))
-        is_parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id == replay.event_id).exists()
-        expiries = (replay.seq, (replay.acted_at < cutoff) & ~is_parked), (erasure.event_id, erasure.erased_at < cutoff)
-        for key, is_expired in expiries:
-            if keys := connection.scalars(select(key).where(is_expired).limit(self._throttle.batch)).all():
-                connection.execute(delete(key.table).where(key.in_(keys)))
-                return self._audit(connection, len(keys))
-        return 0
 
-
-def next_consumer(connection: Connection, after: str) -> str | None:
-    """Return the name of the first consumer in the inbox that sorts after ``after``, or None."""
-    query = text("SELECT MIN(consumer) FROM inbox_event WHERE consumer > :after")
-    consumer: str | None = connection.execute(query, {"after": after}).scalar()
-    return consumer
+def delete_history(connection: Connection, keep: float, limit: int) -> int:
+    """Delete one batch of ``inbox_repair`` or ``inbox_erasure``, and return its size. Also shorten the audit log."""
+    replay, erasure, cutoff = inbox_repair.c, inbox_erasure.c, text(clock.after(connection, f"{-keep:.3f}"))
+    is_parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id == replay.event_id).exists()
+    expiries = (replay.seq, (replay.acted_at < cutoff) & ~is_parked), (erasure.event_id, erasure.erased_at < cutoff)
+    for key, is_expired in expiries:
+        if keys := connection.scalars(select(key).where(is_expired).limit(limit)).all():
+            connection.execute(delete(key.table).where(key.in_(keys)))
+            return len(keys)
+    delete_old_entries(connection, inbox_audit)
+    return 0

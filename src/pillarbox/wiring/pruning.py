@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from sqlalchemy import Engine
 
-from pillarbox.db.connections.engines import Timeouts
+from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.errors import ObjectImportError
-from pillarbox.wiring.databases import open_checked_engine
+from pillarbox.wiring.databases import open_checked_engine, resolve_database
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
+    from pillarbox.retention.background import BackgroundPruner
     from pillarbox.retention.pruner import ArchiveFunction, PruneSettings
 
 
@@ -53,3 +55,17 @@ def prune_settings(config: Config, archive_function: ArchiveFunction | None = No
         archive=archive,
         minimal_row_image=retention.minimal_row_image,
     )
+
+
+def create_pruner(config: Config, relay_id: str, database_broker: str | None) -> BackgroundPruner | None:
+    """Create a relay's pruner, unless the settings turn it off. ``database_broker`` is that broker's URL, if used."""
+    from pillarbox.brokers.database import maintenance
+    from pillarbox.retention.background import BackgroundPruner
+
+    if not config.retention.by_relay:
+        return None
+    settings = prune_settings(config, load_archive_function(config.retention.archive))
+    database, prefix = resolve_database(config), config.table_prefix
+    create_engine = partial(relay_engine, database, pool_size=1, timeouts=Timeouts(lock=1), table_prefix=prefix)
+    prune_broker = partial(maintenance.prune, database_broker) if database_broker else None
+    return BackgroundPruner(create_engine, settings, relay_id, prune_broker)

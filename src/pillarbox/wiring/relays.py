@@ -23,7 +23,7 @@ from pillarbox.db.naming import naming_of
 from pillarbox.process.memory_limit import cap_to_memory_limit
 from pillarbox.wiring.brokers import create_publisher
 from pillarbox.wiring.databases import open_checked_engine, open_engine, resolve_database
-from pillarbox.wiring.pruning import load_archive_function, prune_settings
+from pillarbox.wiring.pruning import create_pruner
 from pillarbox.wiring.settings import settings_from_arguments
 
 if TYPE_CHECKING:
@@ -116,19 +116,16 @@ def relay_for(
 
 
 def _create_relay(config: Config, engine: Engine, publisher: Publisher, relay_id: str) -> Relay:
-    from pillarbox.brokers.database import maintenance
     from pillarbox.brokers.database.publisher import DatabasePublisher
     from pillarbox.brokers.greenlets import adapt_to_greenlets
     from pillarbox.brokers.webhooks.routing import route_webhooks
     from pillarbox.cdc.store import ModeSwitchingStore
     from pillarbox.relay import Relay
     from pillarbox.relay.wakeup.watcher import CommitWatcher
-    from pillarbox.retention.background import BackgroundPruner
     from pillarbox.schemas.registry import SchemaRegistry
 
-    database, retention = resolve_database(config), config.retention
+    database = resolve_database(config)
     settings = config.relay.model_copy(update={"max_bytes": cap_to_memory_limit(config.relay.max_bytes)})
-    pruning = prune_settings(config, load_archive_function(retention.archive)) if retention.by_relay else None
     if engine.dialect.name == "sqlite":
         event.listen(engine, "do_connect", lambda *_: require_sqlite_file(str(engine.url)))
     store = ModeSwitchingStore(
@@ -139,13 +136,12 @@ def _create_relay(config: Config, engine: Engine, publisher: Publisher, relay_id
         host=socket.gethostname(),
         version=__version__,
     )
-    prefix, prune_broker = naming_of(engine).prefix, None
+    prefix, database_broker = naming_of(engine).prefix, None
     if isinstance(event_publisher := publisher.event_publisher, DatabasePublisher):
         event_publisher.detect_restores(bind("database", lambda: database, prefix), store.relay_id)
-        prune_broker = partial(maintenance.prune, event_publisher.url)
+        database_broker = event_publisher.url
     publisher = adapt_to_greenlets(publisher, engine.driver)
-    create_engine = partial(relay_engine, database, pool_size=1, timeouts=Timeouts(lock=1), table_prefix=prefix)
-    pruner = None if pruning is None else BackgroundPruner(create_engine, pruning, store.relay_id, prune_broker)
+    pruner = create_pruner(config, store.relay_id, database_broker)
     return Relay(
         store,
         route_webhooks(publisher, config.webhooks, settings.broker_timeout),

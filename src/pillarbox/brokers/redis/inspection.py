@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -29,6 +29,15 @@ def read_subscriptions(
                 elif (subscription.consumer, stream) in consumers:
                     subscriptions.append(subscription)
     return SubscriptionReport(subscriptions, [stream for stream in streams if stream in names])
+
+
+def read_oldest_entry_age(url: str, streams: Sequence[str], timeout: float) -> float:
+    """Return the age in seconds of the oldest entry in these streams, or 0 if they are empty."""
+    commands = [("XRANGE", stream, "-", "+", "COUNT", 1) for stream in streams]
+    with closing(RedisClient(url, timeout)) as client:
+        (now, _), *replies = client.call(("TIME",), *commands, deadline=time.monotonic() + timeout)
+    stored_at = [int(entries[0][0].partition(b"-")[0]) / 1000 for entries in replies if entries]
+    return int(now) - min(stored_at, default=int(now))
 
 
 def _read_groups(client: RedisClient, stream: str, deadline: float) -> list[Subscription]:

@@ -52,6 +52,9 @@ def prune(
     force: Annotated[
         bool, option("--force", "Inbox: prune even if events may be delivered again, and then be processed twice.")
     ] = False,
+    business_keys: Annotated[
+        bool, option("--business-keys", "Inbox: also delete the old records of once_by_key().")
+    ] = False,
     by: By = "",
     dry_run: DryRun = False,
 ) -> Result:
@@ -69,8 +72,12 @@ def prune(
             "--table-prefix": context.values["table_prefix"],
         }
         reject_options(outbox_only, "cannot be used with --part inbox")
-        return _prune_inboxes(context, consumer, by, force=force, once=once, dry_run=dry_run)
-    reject_options({"--consumer": consumer, "--force": force}, "requires --part inbox")
+        return _prune_inboxes(
+            context, consumer, by, force=force, business_keys=business_keys, once=once, dry_run=dry_run
+        )
+    reject_options(
+        {"--consumer": consumer, "--force": force, "--business-keys": business_keys}, "requires --part inbox"
+    )
     outboxes = context.settings_by_outbox()
     if drop_slot_over is not None:
         return combine(map_outboxes(outboxes, partial(_drop_slot, max_bytes=drop_slot_over * 2**20, dry_run=dry_run)))
@@ -188,21 +195,31 @@ def _drop_slot(config: Config, max_bytes: int, *, dry_run: bool) -> Result:
 
 
 def _prune_inboxes(
-    context: CommandContext, consumer: str | None, by: str, *, force: bool, once: bool, dry_run: bool
+    context: CommandContext,
+    consumer: str | None,
+    by: str,
+    *,
+    force: bool,
+    business_keys: bool,
+    once: bool,
+    dry_run: bool,
 ) -> Result:
     from pydantic import PositiveInt
 
     from pillarbox.config.models import Duration, Rate
     from pillarbox.retention.inbox_pruner import InboxPruneSettings
 
-    # --keep, --batch and --rate normally override the [retention] settings, which configure only the outbox. Here they
+    # --keep, --batch and --rate normally override the outbox's [retention] settings. Here they
     # apply to the inbox, so remove them from the context before it loads the settings.
     keep, batch, rate = (context.values.pop(f"retention__{name}") for name in ("keep", "batch", "rate"))
     settings = InboxPruneSettings(
-        _parse_option(Duration, keep or "30d", "--keep"),
+        _parse_option(Duration, keep or context.load().config.retention.keep_inbox, "--keep"),
         consumer,
         batch=_parse_option(PositiveInt, 500 if batch is None else batch, "--batch"),
         rate=_parse_option(Rate, rate or "0", "--rate"),
+        share=1.0 if dry_run else 0.5,
+        business_keys=business_keys,
+        force=force,
     )
     # Outboxes in the same database share one inbox.
     databases = dict(

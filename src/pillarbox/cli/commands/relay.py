@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import nullcontext
-from functools import partial
 from typing import Annotated, Any
 
 from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command
@@ -45,7 +44,13 @@ def relay(
     runs_user_code = context.application is not None or any(map(imports_user_code, outboxes.values()))
     memory_tuning = nullcontext() if runs_user_code else tuned_memory_management()
     with memory_tuning, http_server, stop_after(timeout, relays.stop) as timed_out:
-        work = partial(relays.run, until_empty=until_empty, broker_timeout=broker_timeout)
+
+        def work() -> None:
+            relays.run(until_empty=until_empty, broker_timeout=broker_timeout)
+            if until_empty and not timed_out.is_set():
+                relays.prune()
+                timed_out.clear()  # A timeout during pruning is no failure, because the next run continues it.
+
         run_until_signaled(work, relays.stop, config.relay.shutdown_timeout)
     report = relays.report(count_remaining=until_empty)
     if timed_out.is_set():

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 from uuid import uuid4
 
-from sqlalchemy import Connection, Table, insert, text, update
+from sqlalchemy import Connection, Table, delete, func, insert, select, text, update
 
 from pillarbox.db import clock
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.db.queries.backlog import combine_selects
 from pillarbox.db.schema import inbox_audit, outbox_audit, outbox_incident, sanitize_text
+
+HISTORY_SECONDS: Final = 400 * 86_400.0
+"""How long audit entries and incidents are kept. This is long enough for a yearly audit."""
+
+# Findings depend on the first three, an erasure must stay provable, and a resolution is deleted with its effect.
+_PERMANENT_ACTIONS: Final = ("ack", "close", "retire", "erase", "resolve")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +68,24 @@ class Action:
 def choose_table(connection: Connection) -> Table:
     """Return the audit log for responses to findings and for the dashboard's actions."""
     return inbox_audit if is_inbox_only(connection) else outbox_audit
+
+
+def delete_old_entries(connection: Connection, table: Table) -> None:
+    """Delete up to 1,000 expired entries of ``outbox_audit`` or ``inbox_audit``. This uses the index on their time."""
+    entry, cutoff = table.c, text(clock.after(connection, str(-HISTORY_SECONDS)))
+    expired = select(entry.action_id).where(entry.acted_at < cutoff, entry.action.not_in(_PERMANENT_ACTIONS))
+    if ids := connection.scalars(expired.limit(1_000)).all():
+        connection.execute(delete(table).where(entry.action_id.in_(ids)))
+
+
+def delete_old_incidents(connection: Connection) -> None:
+    """Delete up to 1,000 expired incidents. The newest of each kind stays, so that an open finding stays open."""
+    incident, other = outbox_incident.c, outbox_incident.alias().c
+    newest = select(func.max(other.reported_at)).where(other.kind == incident.kind).scalar_subquery()
+    cutoff = text(clock.after(connection, str(-HISTORY_SECONDS)))
+    expired = select(incident.incident_id).where(incident.reported_at < cutoff, incident.reported_at < newest)
+    if ids := connection.scalars(expired.limit(1_000)).all():
+        connection.execute(delete(outbox_incident).where(incident.incident_id.in_(ids)))
 
 
 class Response(NamedTuple):

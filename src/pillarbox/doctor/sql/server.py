@@ -165,13 +165,15 @@ REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
     # A relay may also prune old events. Pruning needs UPDATE to lock their rows, and DELETE to remove them.
     "relay": dict.fromkeys(outbox_metadata.tables, _WRITE) | {"outbox_meta": READ, "outbox_event": _WRITE - {"INSERT"}},
     "consumer": {
-        "inbox_event": _APPEND,
+        "inbox_event": _APPEND | {"DELETE"},
         "inbox_effect": _WRITE,
         "inbox_consumer": _WRITE,
         "inbox_hold": _WRITE,
         "inbox_parked": _WRITE,
-        "inbox_repair": _APPEND,
-        "inbox_erasure": READ,
+        "inbox_repair": _APPEND | {"DELETE"},
+        "inbox_erasure": READ | {"DELETE"},
+        "inbox_audit": _WRITE,
+        "inbox_pruning": _WRITE,
         "inbox_subscription": _APPEND,
         # The following are needed only with the database broker.
         "outbox_broker_partition": _APPEND | {"UPDATE"},

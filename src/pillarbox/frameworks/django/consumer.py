@@ -17,6 +17,7 @@ from django.utils.module_loading import module_has_submodule
 from sqlalchemy import Engine
 
 from pillarbox import consumer as consume
+from pillarbox.config import Config
 from pillarbox.consumer import Broker, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.consumer import H
 from pillarbox.consumer.handling.handlers import event_type_name
@@ -43,6 +44,10 @@ _USES_PILLARBOX: Final = re.compile(rb"pillarbox|\.on(?:_batch)?\(")  # an impor
 class _DjangoRuntime(ConsumerRuntime):
     connection_class = DjangoInboxConnection
     atomic_by_default = True
+
+    def load_config(self) -> Config:
+        self.retention = conf.current().values["RETENTION"]
+        return super().load_config()
 
     def is_async(self) -> bool:
         """Return False, because Django's transactions are synchronous."""

@@ -26,13 +26,13 @@ def check_table_growth(facts: Facts) -> Iterator[Finding]:
             title = gettext("Published events are not being pruned")
             advice = gettext("Let the relays prune (`retention.by_relay`), or run this command on a schedule.")
             yield Finding("table-growth", "warning", title, advice, ["pillarbox prune"], [evidence])
-    for name, seconds in facts.unpruned_inboxes.items():
+    for name, consumers in facts.unpruned_inboxes.items():
         yield Finding(
             "table-growth",
             "warning",
             gettext("Inbox records are not being pruned"),
-            gettext("Relays do not prune inboxes. Run this command on a schedule, against the consumer's database."),
+            gettext("Fix the cause, or run this command on a schedule against the consumer's database."),
             commands=["pillarbox prune --part inbox"],
-            evidence=[f"{name} has a record that is {age(seconds)} old"],
+            evidence=[f"{name}: {description}" for description in consumers],
             subject=name,
         )

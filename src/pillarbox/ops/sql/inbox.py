@@ -21,7 +21,7 @@ from pillarbox.db.inspection import check_schema, has_table
 from pillarbox.db.schema import inbox_effect, inbox_event, inbox_hold, inbox_parked
 from pillarbox.inbox import heartbeats
 from pillarbox.ops.facts import EffectsInDoubt
-from pillarbox.retention.inbox_pruner import next_consumer
+from pillarbox.retention.inbox_selection import next_consumer
 
 SCAN_SIZE: Final = 10_000
 IN_DOUBT_STATES: Final = ("started", "unknown")

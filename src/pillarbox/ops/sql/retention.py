@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Final
 
 from sqlalchemy import Connection, text
 
+from pillarbox.config.models import INBOX_RETENTION
 from pillarbox.db import clock
 from pillarbox.db.inspection import has_table
 from pillarbox.db.queries.outbox_state import read_state
+from pillarbox.db.raw_sql import execute
 from pillarbox.ops.facts import RetentionFacts
-from pillarbox.retention.inbox_pruner import DEFAULT_KEEP, REDELIVERY_WINDOW
+from pillarbox.retention.inbox_pruner import REDELIVERY_WINDOW
+from pillarbox.retention.inbox_selection import AFTER_BUSINESS_KEYS, iter_consumers
 from pillarbox.retention.policy import RetentionPeriods
+from pillarbox.text.wording import age as format_age
 
 SAMPLE_SIZE: Final = 1_000
+_MAX_CONSUMERS: Final = 100
 
 
 def read_retention(connection: Connection) -> RetentionFacts:
@@ -22,20 +28,29 @@ def read_retention(connection: Connection) -> RetentionFacts:
     return RetentionFacts(keep, error, oldest_prunable_age(connection))
 
 
-def read_unpruned_inbox_age(connection: Connection) -> float | None:
-    """Return the age in seconds of an inbox record that is twice the default period old, unless pruning is scheduled.
+def describe_unpruned_consumers(connection: Connection) -> list[str]:
+    """Describe each consumer that has a record of twice the default period's age, and that nobody prunes.
 
     Event IDs start with a timestamp, so a consumer's first records are its oldest.
     """
     if not has_table(connection, "inbox_event"):
-        return None
-    first_records = f"SELECT applied_at FROM inbox_event ORDER BY consumer, event_id LIMIT {SAMPLE_SIZE}"
-    oldest = connection.scalar(text(f"SELECT MAX({clock.age(connection, 'applied_at')}) FROM ({first_records}) r"))
-    if oldest is None or oldest < 2 * DEFAULT_KEEP:
-        return None
-    since = clock.after(connection, str(-DEFAULT_KEEP))
-    sql = f"SELECT 1 FROM inbox_audit WHERE action = 'prune' AND acted_at > {since} LIMIT 1"
-    return None if connection.scalar(text(sql)) else float(oldest)
+        return []
+    since = clock.after(connection, str(-INBOX_RETENTION))
+    by_command = f"SELECT 1 FROM inbox_audit WHERE action = 'prune' AND acted_at > {since} AND reason <> 'retention'"
+    by_consumer = f"SELECT succeeded_at > {since}, problem FROM inbox_pruning WHERE consumer = ?"
+    oldest_record = (
+        f"SELECT MAX({clock.age(connection, 'applied_at')}) FROM"
+        " (SELECT applied_at FROM inbox_event WHERE consumer = ? AND event_id > ? ORDER BY event_id LIMIT 20) r"
+    )
+    descriptions = []
+    for name in islice(iter_consumers(connection), _MAX_CONSUMERS):
+        oldest = float(execute(connection, oldest_record, name, AFTER_BUSINESS_KEYS).scalar() or 0)
+        if oldest >= 2 * INBOX_RETENTION:
+            is_pruned, problem = execute(connection, by_consumer, name).first() or (False, "")
+            if not is_pruned:
+                reason = problem or "No running consumer prunes it."
+                descriptions.append(f"{name} has a record that is {format_age(oldest)} old. {reason}")
+    return [] if descriptions and connection.scalar(text(f"{by_command} LIMIT 1")) else descriptions
 
 
 def has_forced_prune(connection: Connection) -> bool:

@@ -19,8 +19,8 @@ from sqlalchemy import Connection, delete, exc, insert, text
 from pillarbox.db import clock
 from pillarbox.db.errors import translate_error
 from pillarbox.db.outages import OutageTracker
-from pillarbox.db.queries import backlog, orphans
-from pillarbox.db.schema import outbox_attempt, sanitize_error
+from pillarbox.db.queries import audit_log, backlog, orphans
+from pillarbox.db.schema import outbox_attempt, outbox_audit, sanitize_error
 from pillarbox.errors import DatabaseError
 from pillarbox.relay.journal import RelayState
 from pillarbox.relay.sql.lost_commits import RewindDetector, SeenEvent, report_rewind
@@ -174,12 +174,14 @@ class DatabaseJournal:
 
 
 def prune_journal(connection: Connection) -> None:
-    """Delete expired statistics, resolved reports about orphans, and attempts whose events no longer exist.
+    """Delete expired statistics and history, resolved reports about orphans, and attempts without an event.
 
     Such attempts exist if the event's table partition was dropped, or if the event was deleted before the journal
     wrote the attempt.
     """
     backlog.delete_old_stats(connection)
+    audit_log.delete_old_entries(connection, outbox_audit)
+    audit_log.delete_old_incidents(connection)
     orphans.remove_resolved_incidents(connection)
     sql = (
         "SELECT DISTINCT a.id FROM (SELECT id FROM outbox_attempt ORDER BY id LIMIT 5000) a"

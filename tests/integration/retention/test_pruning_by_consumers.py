@@ -1,0 +1,286 @@
+"""Consumers delete their old inbox records, but never one whose event can still come back."""
+
+import threading
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from confluent_kafka import Producer
+from sqlalchemy import Column, Engine, create_engine, insert, select, update
+
+from pillarbox import Consumer, Event, Inbox, Outbox, Pillarbox, Received, install, relay_for
+from pillarbox.config.models import RetentionConfig
+from pillarbox.consumer.consumer import runtime_of
+from pillarbox.consumer.pruning import prune_if_due
+from pillarbox.db import schema
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.queries import incidents
+from pillarbox.db.queries.audit_log import Action
+from pillarbox.db.schema import inbox_effect, inbox_event, inbox_pruning, outbox_audit, outbox_event, outbox_incident
+from pillarbox.errors import ConfigError
+from pillarbox.inbox import Effects, parking
+from pillarbox.ops.sql.retention import describe_unpruned_consumers
+from pillarbox.relay.sql.journal import prune_journal
+from pillarbox.retention.inbox_schedule import claim_scan
+from tests.acceptance.processes import Cli
+from tests.any_broker import open_broker
+from tests.paths import ROOT
+from tests.servers import bootstrap_of
+from tests.waiting import wait_until
+
+
+def open_database(url: str) -> Iterator[Engine]:
+    install(engine := relay_engine(url))
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def engine(database_url: str) -> Iterator[Engine]:
+    yield from open_database(database_url)
+
+
+@pytest.fixture
+def sqlite(sqlite_url: str) -> Iterator[Engine]:
+    yield from open_database(sqlite_url)
+
+
+def days_ago(days: float) -> datetime:
+    return datetime.now(UTC) - timedelta(days=days)
+
+
+def add_records(engine: Engine, days_by_id: dict[str, int], consumer: str = "stock") -> None:
+    rows = [{"consumer": consumer, "event_id": name, "applied_at": days_ago(days)} for name, days in days_by_id.items()]
+    with engine.begin() as connection:
+        connection.execute(insert(inbox_event), rows)
+
+
+def set_age(engine: Engine, days: float, *columns: Column[Any]) -> None:
+    with engine.begin() as connection:
+        for column in columns:
+            connection.execute(update(column.table).values({column: days_ago(days)}))
+
+
+def read(engine: Engine, column: Column[Any] = inbox_event.c.event_id) -> set[Any]:
+    with engine.connect() as connection:
+        return set(connection.scalars(select(column)))
+
+
+def add_event(engine: Engine, prefix: str = "") -> str:
+    with engine.begin() as connection:
+        return str(Outbox(table_prefix=prefix).add(connection, Event({}, type="order.placed"), to="orders").id)
+
+
+def prune(
+    engine: Engine, broker: str = "database", source: str = "orders", name: str = "stock", **options: Any
+) -> None:
+    runtime = runtime_of(Consumer(name, database=engine, broker=broker, sources=[source]))
+    stopping = options.pop("stopping", threading.Event())
+    prune_if_due(runtime, RetentionConfig(**options), stopping)
+
+
+def find_problems(engine: Engine) -> str:
+    with engine.connect() as connection:
+        return " ".join(describe_unpruned_consumers(connection))
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_only_old_records_whose_events_are_gone_are_deleted(engine: Engine, database_url: str) -> None:
+    install(database_url, ["outbox"], table_prefix="eu_")
+    application = create_engine(database_url)
+    kept = dict.fromkeys([add_event(application), add_event(application, "eu_"), "parked"], 90) | {"recent": 29}
+    application.dispose()
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE legacy_outbox_event (id integer)")
+        Inbox("stock").once_by_key(connection, "invoice-17")
+        failure = parking.Failure("KeyError", 1, None)
+        event = parking.NewEvent(1, "parked", "orders", "0/1", "order-7", {}, b"{}", failure)
+        parking.park(connection, consumer="stock", events=[event])
+    set_age(engine, 900, inbox_event.c.applied_at)
+    add_records(engine, kept | {"订单": 31} | {f"old-{number}": 31 for number in range(1_200)})
+    add_records(engine, {"of-another-consumer": 90}, "mail")
+
+    prune(engine)
+
+    assert read(engine) == {*kept, "\x1finvoice-17", "of-another-consumer"}
+    assert read(engine, schema.inbox_audit.c.affected) == {1_201}
+    assert find_problems(engine) == "mail has a record that is 90 days old. No running consumer prunes it."
+
+
+def test_a_completed_effect_is_deleted_with_the_last_record_that_may_own_it(engine: Engine) -> None:
+    for name in ("stock", "mail", "payments"):
+        Effects(name, engine).call("e-1", name, lambda key: "ok")
+    Effects("stock", engine).call("invoice-17", "business-key", lambda key: "ok")
+    with pytest.raises(ZeroDivisionError):
+        Effects("stock", engine).call("e-1", "unresolved", lambda key: 1 / 0)
+    set_age(engine, 900, inbox_effect.c.started_at)
+    for name in ("stock", "mail"):
+        add_records(engine, {"e-1": 31}, name)
+
+    prune(engine)
+    assert read(engine, inbox_effect.c.step) == {"mail", "payments", "business-key", "unresolved"}
+    prune(engine, name="mail")
+    assert read(engine, inbox_effect.c.step) == {"business-key", "unresolved"}
+
+
+def check_broker_with_a_message_of_70_days(engine: Engine, broker: str, source: str) -> None:
+    add_records(engine, {"requeued-six-days-later": 76})
+    prune(engine, broker, source)
+    assert "The broker can still deliver" in find_problems(engine)
+    add_records(engine, {"gone": 90})
+    prune(engine, broker, source)
+    assert (read(engine), find_problems(engine)) == ({"requeued-six-days-later"}, "")
+
+
+def test_records_outlive_the_messages_in_the_database_broker(sqlite: Engine) -> None:
+    add_event(sqlite)
+    relay_for(sqlite, "database").run(until_empty=True)
+    set_age(sqlite, 70, schema.outbox_broker_message.c.published_at)
+    check_broker_with_a_message_of_70_days(sqlite, "database", "orders")
+
+
+def test_records_outlive_the_messages_in_kafka(sqlite: Engine, kafka_url: str, make_topic: Any) -> None:
+    topic, producer = make_topic(), Producer({"bootstrap.servers": bootstrap_of(kafka_url)})
+    for days in (70, 0):  # The second message keeps Kafka from deleting the segment.
+        producer.produce(topic, b"", partition=0, timestamp=int(days_ago(days).timestamp() * 1_000))
+    assert producer.flush(30) == 0
+    check_broker_with_a_message_of_70_days(sqlite, kafka_url, topic)
+
+
+def test_records_outlive_the_messages_in_redis(request: pytest.FixtureRequest, sqlite: Engine, redis_url: str) -> None:
+    with open_broker(request, "redis") as redis:
+        stream = redis.new_source()
+        redis.streams.client.xadd(stream, {"body": ""}, id=f"{days_ago(70).timestamp() * 1_000:.0f}-0")
+        check_broker_with_a_message_of_70_days(sqlite, redis_url, stream)
+
+
+@pytest.mark.services
+@pytest.mark.parametrize("name", ["rabbitmq", "sqs", "nats"])
+def test_waiting_messages_of_an_unknown_age_prevent_pruning(
+    request: pytest.FixtureRequest, sqlite: Engine, name: str
+) -> None:
+    add_records(sqlite, {"e-1": 90})
+    with open_broker(request, name) as broker:
+        broker.send_raw(source := broker.new_source(), b"{}")
+        prune(sqlite, broker.broker, source)
+        assert read(sqlite) == (set() if name == "nats" else {"e-1"})  # NATS reports the age.
+        prune(sqlite, broker.broker, broker.new_source())
+    assert not read(sqlite)
+
+
+def test_an_unavailable_broker_prevents_pruning_and_is_reported(sqlite: Engine) -> None:
+    add_records(sqlite, {"e-1": 90})
+    prune(sqlite, "redis://127.0.0.1:1")
+    assert "PB-005" in find_problems(sqlite)
+
+
+def test_the_settings_can_only_extend_the_period(sqlite: Engine) -> None:
+    add_records(sqlite, {"e-1": 90})
+    for settings in ({"keep_inbox": "91d"}, {"keep": "85d"}, {"by_consumer": False}):
+        prune(sqlite, **settings)
+    for retention in ("85d", None):
+        runtime = runtime_of(
+            Pillarbox(sqlite, broker="database", retention=retention).consumer("stock", sources=["orders"])
+        )
+        prune_if_due(runtime, runtime.load_config().retention, threading.Event())
+    assert (read(sqlite), find_problems(sqlite)) == ({"e-1"}, "")
+    with pytest.raises(ConfigError, match='at least "30d"'):
+        RetentionConfig(keep_inbox="29d")
+
+
+def test_processes_take_turns_and_resume_an_interrupted_scan(engine: Engine) -> None:
+    class StopAtFirstPause(threading.Event):
+        def wait(self, timeout: float | None = None) -> bool:
+            self.set()
+            return True
+
+    add_records(engine, {f"e-{number:03}": 31 for number in range(600)})
+    prune(engine, stopping=StopAtFirstPause())
+    with engine.begin() as connection:
+        assert claim_scan(connection, "stock") == "e-499"
+    prune(engine)
+    assert len(read(engine)) == 100
+    set_age(engine, 1, inbox_pruning.c.due_at)  # The process with the claim has died.
+    prune(engine)
+    assert not read(engine)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_a_running_consumer_prunes(postgres_url: str, driver: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PILLARBOX_RETENTION__INTERVAL", "0.02")
+    consumer = Consumer(
+        "stock", database=postgres_url.replace("psycopg", driver), broker="database", sources=["orders"]
+    )
+
+    def handle(event: Received[dict[str, int]]) -> None: ...
+    async def handle_async(event: Received[dict[str, int]]) -> None: ...
+
+    consumer.on("order.placed")(handle if driver == "psycopg" else handle_async)
+    install(engine := relay_engine(postgres_url))
+    with consumer.start():
+        for name in ("first", "second"):
+            add_records(engine, {name: 31})
+            wait_until(lambda: not read(engine))
+    engine.dispose()
+
+
+APPLICATION = """
+from pillarbox import Pillarbox, Received
+
+pillarbox = Pillarbox({url!r}, broker="database")
+
+@pillarbox.consumer("stock", sources=["orders"]).on("order.placed")
+def handle(event: Received[dict]): ...
+"""
+
+
+@pytest.mark.parametrize("commands", [["run"], ["relay", "consume"]], ids=" ".join)
+def test_until_empty_prunes_events_messages_and_records(sqlite: Engine, tmp_path: Path, commands: list[str]) -> None:
+    def run(command: str) -> None:
+        result = Cli(tmp_path).run("--app", "shop:pillarbox", command, "--until-empty")
+        assert (result.code, "WARNING" in result.err) == (0, False), result.err
+
+    (tmp_path / "shop.py").write_text(APPLICATION.format(url=str(sqlite.url)))
+    *_, newest = (add_event(sqlite) for _ in range(3))
+    run("run")
+    published_at = schema.outbox_broker_message.c.published_at
+    set_age(
+        sqlite, 31, outbox_event.c.recorded_at, schema.outbox_receipt.c.sent_at, inbox_event.c.applied_at, published_at
+    )
+
+    for command in commands:
+        run(command)
+
+    assert read(sqlite, outbox_event.c.event_id) == read(sqlite) == {newest}
+    assert not read(sqlite, published_at)
+
+
+def test_history_is_deleted_after_400_days_unless_it_is_still_needed(engine: Engine) -> None:
+    with engine.begin() as connection:
+        for table in (outbox_audit, schema.inbox_audit):
+            for name, days in {"prune": 401, "erase": 401, "retire": 401, "replay": 399}.items():
+                Action(name, "", "ann", "").insert(connection, table, acted_at=days_ago(days))
+        for days in (402, 401):
+            incidents.write(connection, "broker-changed", by="relay", incident_id=str(days))
+            incident = update(outbox_incident).where(outbox_incident.c.incident_id == str(days))
+            connection.execute(incident.values(reported_at=days_ago(days)))
+        for days in (401, 399):
+            connection.execute(insert(schema.inbox_erasure).values(event_id=str(days), erased_at=days_ago(days)))
+        prune_journal(connection)
+    prune(engine)
+
+    assert (
+        read(engine, outbox_audit.c.action)
+        == read(engine, schema.inbox_audit.c.action)
+        == {"erase", "retire", "replay"}
+    )
+    assert read(engine, outbox_incident.c.incident_id) == {"401"}
+    assert read(engine, schema.inbox_erasure.c.event_id) == {"399"}
+
+
+def test_the_retention_of_every_table_is_documented() -> None:
+    page = (ROOT / "docs/operations/retention.md").read_text().partition("## How long each table")[2].partition("##")[0]
+    tables = [*schema.outbox_metadata.tables, *schema.inbox_metadata.tables]
+    assert [name for name in tables if f"`{name}`" not in page] == []
