@@ -109,3 +109,14 @@ def test_malformed_event_id_is_rejected(inline: Inline, shop: Shop, command: str
 @pytest.mark.parametrize("time", ["yesterday", "-1h", "999999999w", "0001-01-01"])
 def test_invalid_time_is_rejected(inline: Inline, shop: Shop, time: str) -> None:
     assert inline.run("find", f"--since={time}", env=shop.env).assert_stderr("--since").code == 2
+
+
+def test_requeuing_an_event_that_inboxes_may_have_pruned_needs_confirmation(inline: Inline, shop: Shop) -> None:
+    _, recent, _ = shop.add_events(3)
+    shop.execute("DELETE FROM outbox_ready")
+    shop.execute("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00.000' WHERE id = 1")
+
+    assert inline.run("requeue", env=shop.env).assert_stderr("1 event is over 21 days old", "--yes").code == 2
+    assert states(shop) == {"ORPHAN": 3}
+    assert inline.run("requeue", recent, "--json", env=shop.env).json["requeued"] == 1
+    assert inline.run("requeue", "--yes", "--json", env=shop.env).json["requeued"] == 2

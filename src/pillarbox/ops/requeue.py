@@ -16,6 +16,7 @@ from pillarbox.ops.reconcile.discrepancies import Discrepancy, DiscrepancyKind
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql.deliveries import DeliveryState, find_orphans_in_window, read_deliveries
 from pillarbox.ops.sql.repair import check_operator_name, requeue_deliveries
+from pillarbox.ops.sql.retention import count_old_events
 
 _BATCH_SIZE: Final = 200
 _MAX_EXAMPLES: Final = 10
@@ -64,6 +65,12 @@ def find_listed(transactions: Transactions, discrepancies: Iterable[Discrepancy]
 
 def find_orphans_by_id(transactions: Transactions, event_ids: Iterable[str]) -> Batches:
     return find_listed(transactions, [Discrepancy(DiscrepancyKind.ORPHAN, event_id) for event_id in event_ids])
+
+
+def count_old(transactions: Transactions, batches: Batches) -> int:
+    """Apply `count_old_events` to the result of `find_orphans` or `find_listed`."""
+    row_ids = ([delivery.event.id for delivery in batch] for batch in batches if batch)
+    return sum(transactions.read(partial(count_old_events, row_ids=ids)) for ids in row_ids)
 
 
 def requeue(

@@ -30,6 +30,7 @@ VARIABLES = {
     **{f"OTEL_{signal}_EXPORTER": "none" for signal in ("TRACES", "METRICS", "LOGS")},
     **{f"DD_{name}_ENABLED": "0" for name in ("INSTRUMENTATION_TELEMETRY", "REMOTE_CONFIGURATION", "CRASHTRACKING")},
     "DD_TRACE_AGENT_URL": "http://127.0.0.1:1",
+    "DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE": "0",  # See docs/operations/tracing.md.
     "NEW_RELIC_DEVELOPER_MODE": "true",
     "NEW_RELIC_LICENSE_KEY": "0" * 40,
     "NEW_RELIC_HOST": "127.0.0.1",

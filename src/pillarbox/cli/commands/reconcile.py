@@ -7,13 +7,14 @@ the systems that could not be checked.
 from __future__ import annotations
 
 import shlex
+from collections.abc import Callable
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, confirm
 from pillarbox.cli.commands.trace import (
     Consumers,
     RequestTimeout,
@@ -25,12 +26,13 @@ from pillarbox.cli.commands.trace import (
 )
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, DryRun, Inboxes, Reason, ReconcileFile, Since, option, parse_time
-from pillarbox.cli.outboxes import apply_plans, run_on_outboxes
-from pillarbox.cli.output import progress
+from pillarbox.cli.outboxes import apply_plans, map_outboxes, run_on_outboxes, without_errors
+from pillarbox.cli.output import print_lines, progress
 from pillarbox.text.wording import adapt_commands, counted
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
+    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.reconcile import Report
     from pillarbox.ops.requeue import RequeueResult
 
@@ -193,6 +195,7 @@ def requeue(
         bool, option("--unapplied", "With --file: also requeue events that a consumer has not processed.")
     ] = False,
     dry_run: DryRun = False,
+    yes: Annotated[bool, option("--yes", "Do not ask before requeuing events that are over 21 days old.")] = False,
     by: By = "",
     reason: Reason = "not given",
 ) -> Result:
@@ -208,6 +211,7 @@ def requeue(
     from pillarbox.ops import requeue as ops
     from pillarbox.ops.find import parse_event_id, resolve_time
     from pillarbox.ops.reconcile.discrepancies import DiscrepancyKind, read_validated_file
+    from pillarbox.ops.sql.retention import describe_old_events
     from pillarbox.wiring.databases import open_tables
 
     kinds = {
@@ -216,24 +220,35 @@ def requeue(
         *([DiscrepancyKind.NOT_APPLIED, DiscrepancyKind.BEHIND] if unapplied else []),
     }
 
+    def find(transactions: Transactions, update_progress: Callable[[int, int], None]) -> ops.Batches:
+        if file is not None:
+            return ops.find_listed(transactions, (entry for entry in read_validated_file(file) if entry.kind in kinds))
+        if event_ids:
+            return ops.find_orphans_by_id(transactions, map(parse_event_id, event_ids))
+        start = None if since is None else resolve_time(transactions, parse_time(since, "--since"))
+        return ops.find_orphans(transactions, start, update_progress)
+
+    def count_old_events(config: Config) -> tuple[Config, int]:
+        with open_tables(config) as transactions, progress("checking") as update_progress:
+            return config, ops.count_old(transactions, find(transactions, update_progress))
+
     def requeue_in_outbox(config: Config) -> Result:
         with open_tables(config) as transactions, progress("searching") as update_progress:
-            batches: ops.Batches
-            if file is not None:
-                listed = (entry for entry in read_validated_file(file) if entry.kind in kinds)
-                batches = ops.find_listed(transactions, listed)
-            elif event_ids:
-                batches = ops.find_orphans_by_id(transactions, map(parse_event_id, event_ids))
-            else:
-                start = None if since is None else resolve_time(transactions, parse_time(since, "--since"))
-                batches = ops.find_orphans(transactions, start, update_progress)
+            batches = find(transactions, update_progress)
             result = ops.requeue(transactions, batches, by=by, reason=reason, dry_run=dry_run)
         examples = [*map(delivery_to_json, result.examples)]
         data = {"matched": result.matched, "requeued": result.requeued, "dry_run": dry_run, "examples": examples}
         code = ExitCode.OK if result.matched else ExitCode.FAILED
         return Result(data, lambda: _render_requeued(result, dry_run), code, empty=not result.matched)
 
-    return run_on_outboxes(context, requeue_in_outbox)
+    if yes:
+        return run_on_outboxes(context, requeue_in_outbox)
+    checked = map_outboxes(context.settings_by_outbox(), count_old_events)
+    if old := sum(count for _, count in without_errors(checked).values()):
+        print_lines(describe_old_events(old), stderr=True)
+        if not dry_run:
+            confirm(context, "Requeue anyway?", "pass --yes to requeue old events")
+    return apply_plans(checked, lambda outcome: requeue_in_outbox(outcome[0]))
 
 
 def _render_requeued(result: RequeueResult, dry_run: bool) -> object:

@@ -1,7 +1,6 @@
 """Read inbox records and external effects for the operator tools.
 
-Inbox records have no index on time, and effects have no index on the event ID. Queries on those columns therefore scan
-at most `SCAN_SIZE` rows per statement.
+Inbox records have no index on time, so queries on that column scan at most `SCAN_SIZE` rows per statement.
 """
 
 from __future__ import annotations
@@ -137,25 +136,9 @@ def scan_records(
     return [(event_id, aware(applied_at)) for event_id, applied_at in rows], last_id
 
 
-def find_effects(
-    connection: Connection, event_id: str, since: datetime, likely_times: Sequence[datetime]
-) -> tuple[list[EffectRow], bool]:
-    """Return the event's effects, and whether every effect since `since` was searched.
-
-    For each state, this scans the first `SCAN_SIZE` effects after `since`. If there are more, it also scans the last
-    `SCAN_SIZE` effects before each of `likely_times`, the times at which the event was probably processed.
-    """
-    effect_ids, complete = set[str](), True
-    for state in (*IN_DOUBT_STATES, "not_done", "done"):
-        query = with_index(select(_effect.effect_id, _effect.event_id), inbox_effect, "inbox_effect_state")
-        query = query.where(_effect.state == state).limit(SCAN_SIZE)
-        scans = [query.where(_effect.started_at >= since).order_by(_effect.started_at).subquery()]
-        if connection.scalar(select(func.count()).select_from(scans[0])) == SCAN_SIZE:
-            complete, backward = False, query.order_by(_effect.started_at.desc())
-            scans += [backward.where(_effect.started_at <= time).subquery() for time in likely_times]
-        for scan in scans:
-            effect_ids.update(connection.scalars(select(scan.c.effect_id).where(scan.c.event_id == event_id)))
-    return _fetch_effects(connection, _SELECT_EFFECTS.where(_effect.effect_id.in_(effect_ids))), complete
+def find_effects(connection: Connection, event_id: str) -> list[EffectRow]:
+    """Return the event's effects. This uses the index `inbox_effect_event`."""
+    return _fetch_effects(connection, _SELECT_EFFECTS.where(_effect.event_id == event_id))
 
 
 def read_effects_page(connection: Connection, state: str, since: datetime, after: str) -> list[EffectRow]:

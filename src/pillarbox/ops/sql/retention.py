@@ -2,24 +2,50 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
-from sqlalchemy import Connection, text
+from sqlalchemy import Connection, func, select, text
 
 from pillarbox.config.models import INBOX_RETENTION
 from pillarbox.db import clock
 from pillarbox.db.inspection import has_table
 from pillarbox.db.queries.outbox_state import read_state
-from pillarbox.db.raw_sql import execute
+from pillarbox.db.raw_sql import chunked, execute
+from pillarbox.db.schema import outbox_event
 from pillarbox.ops.facts import RetentionFacts
+from pillarbox.ops.sql.events import in_list
 from pillarbox.retention.inbox_pruner import REDELIVERY_WINDOW
 from pillarbox.retention.inbox_selection import AFTER_BUSINESS_KEYS, iter_consumers
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.text.wording import age as format_age
+from pillarbox.text.wording import counted
 
 SAMPLE_SIZE: Final = 1_000
 _MAX_CONSUMERS: Final = 100
+
+OLD_EVENT_DAYS: Final = 21
+"""Publishing an older event again needs a confirmation.
+
+Consumers keep their inbox records for at least 30 days. The difference gives the new copy time to reach them.
+"""
+
+
+def count_old_events(connection: Connection, row_ids: Iterable[int]) -> int:
+    """Count the events that a consumer may no longer recognize as duplicates if they are published again."""
+    is_old = outbox_event.c.recorded_at < text(clock.after(connection, str(-OLD_EVENT_DAYS * 86_400)))
+    return sum(
+        connection.scalars(select(func.count()).where(in_list(outbox_event.c.id, chunk), is_old)).one()
+        for chunk in chunked(sorted(set(row_ids)), 1_000)
+    )
+
+
+def describe_old_events(count: int) -> str:
+    return (
+        f"{counted(count, 'event is', 'events are')} over {OLD_EVENT_DAYS} days old."
+        " A consumer that has already pruned such an event from its inbox would process it again."
+    )
 
 
 def read_retention(connection: Connection) -> RetentionFacts:

@@ -39,7 +39,6 @@ from pillarbox.text.i18n import gettext
 NEIGHBOR_SEARCH_ROWS: Final = 20_000
 """The search for events with the same key covers this many rows before and after the traced event."""
 _MAX_NEIGHBORS: Final = 3
-_CLOCK_MARGIN: Final = timedelta(seconds=5)
 
 Presence = Literal["there", "expired", "missing"]
 """Whether the broker has the event at its offset. "expired" means that retention or compaction has removed it."""
@@ -192,13 +191,10 @@ def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> list[
     for database in systems.inboxes:
         with record_failure(f"inbox {database.name}", gaps):
             read = partial(_read_inbox, optional=database.optional, systems=systems, facts=facts)
-            inbox_records, complete = database.transactions.read(read)
+            inbox_records = database.transactions.read(read)
             url = None if database.optional else database.name
             records += [replace(record, inbox=url) for record in inbox_records or ()]
             has_inbox.append(inbox_records is not None)
-            if not complete:
-                reason = f"only {inbox.SCAN_SIZE:,} effects after the commit and before each inbox record were searched"
-                gaps.append(Gap(f"inbox {database.name}", reason))
     # If a database did not respond, it may have a consumer's record. So report missing records only if all responded.
     if len(has_inbox) == len(systems.inboxes):
         if any(has_inbox):
@@ -222,19 +218,17 @@ def _merge_by_consumer(records: list[ConsumerRecord]) -> list[ConsumerRecord]:
 
 def _read_inbox(
     connection: Connection, optional: bool, systems: Systems, facts: TraceFacts
-) -> tuple[list[ConsumerRecord] | None, bool]:
-    """Return the records (None if the database has no inbox), and whether all effects were searched."""
+) -> list[ConsumerRecord] | None:
+    """Return the records, or None if the database has no inbox."""
     consumers = inbox.list_consumers(connection, optional=optional)
     if consumers is None:
-        return None, True
+        return None
     # Read the parked event first, because it gets its inbox record before it is removed.
     parked, actions = parked_health.find_event(connection, facts.event_id)
-    applied_at, now = inbox.read_applied_times(connection, facts.event_id, consumers), clock.read(connection)
-    # Use the event's age instead of its timestamp, because this database's clock may differ from the outbox's.
-    since = now - (facts.outbox.age + _CLOCK_MARGIN if facts.outbox else timedelta(days=3_650))
-    effects, complete = inbox.find_effects(connection, facts.event_id, since, [*applied_at.values(), now])
+    applied_at = inbox.read_applied_times(connection, facts.event_id, consumers)
+    effects = inbox.find_effects(connection, facts.event_id)
     subscribed = _find_subscribed(connection, facts.outbox.event) if facts.outbox else set()
-    records = [
+    return [
         ConsumerRecord(
             name,
             expected=name in systems.consumers or name in subscribed,
@@ -246,7 +240,6 @@ def _read_inbox(
         for name in sorted({*consumers, *(effect.consumer for effect in effects)})
         if systems.includes_consumer(name)
     ]
-    return records, complete
 
 
 def _find_subscribed(connection: Connection, event: EventRow) -> set[str]:
