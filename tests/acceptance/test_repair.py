@@ -120,3 +120,15 @@ def test_requeuing_an_event_that_inboxes_may_have_pruned_needs_confirmation(inli
     assert states(shop) == {"ORPHAN": 3}
     assert inline.run("requeue", recent, "--json", env=shop.env).json["requeued"] == 1
     assert inline.run("requeue", "--yes", "--json", env=shop.env).json["requeued"] == 2
+
+
+def test_replaying_an_old_dead_letter_or_orphan_by_id_needs_confirmation(inline: Inline, shop: Shop) -> None:
+    (dead,) = shop.add_events(1)
+    shop.dead_letter_all()
+    (orphan,) = shop.add_events(1)
+    shop.execute("DELETE FROM outbox_ready")
+    shop.execute("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00.000'")
+
+    for event_id in (dead, orphan):
+        assert inline.run("failures", "replay", event_id, env=shop.env).assert_stderr("over 21 days", "--yes").code == 2
+    assert inline.run("failures", "replay", dead, orphan, "--yes", "--json", env=shop.env).json["replayed"] == 2

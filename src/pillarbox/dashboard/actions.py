@@ -194,7 +194,10 @@ def _preview_orphans(sources: Sources, query: Fields) -> Preview:
     else:
         orphans = previews.preview_orphans(sources.transactions)
     event_ids = [orphan.event.event_id for orphan in orphans]
-    context = {"examples": orphans[: previews.MAX_EXAMPLES]}
+    context = {
+        "examples": orphans[: previews.MAX_EXAMPLES],
+        "old_events": requeue.count_old(sources.transactions, [orphans]),
+    }
     return Preview(query["id"] or "orphans", len(orphans), event_ids, context, event_id=query["id"] or None)
 
 

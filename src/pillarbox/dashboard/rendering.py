@@ -23,6 +23,7 @@ from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
 from pillarbox.ops.diagnose.relays import format_ranges, is_unresponsive
 from pillarbox.ops.facts import LATE_SECONDS
 from pillarbox.ops.find import parse_event_id
+from pillarbox.ops.sql.retention import OLD_EVENT_DAYS
 from pillarbox.text.wording import adapt_commands
 
 _CONTENT_TYPES: Final = {
@@ -87,6 +88,7 @@ def _environment(language: str) -> Environment:
         MANUALLY_CLOSED_CAUSES=MANUALLY_CLOSED_CAUSES,
         MAX_DELIVERIES=previews.MAX_DELIVERIES,
         MAX_GROUPS_SHOWN=previews.MAX_GROUPS_SHOWN,
+        OLD_EVENT_DAYS=OLD_EVENT_DAYS,
         MAX_HELD_COUNTED=previews.MAX_HELD_COUNTED,
     )
     return environment

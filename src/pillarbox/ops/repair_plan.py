@@ -45,6 +45,7 @@ class Plan:
         orphans: The orphans that were selected by ID. They can be replayed or discarded like dead letters.
         waiting: The events that were selected by ID for a discard, and wait to be published without having failed.
         left_out: The selected IDs that the action does not apply to, each with the event's state.
+        old_events: For a replay, the number of events that consumers may have pruned from their inboxes.
     """
 
     action: Action
@@ -53,6 +54,7 @@ class Plan:
     orphans: list[str] = field(default_factory=list)
     waiting: list[str] = field(default_factory=list)
     left_out: dict[str, str] = field(default_factory=dict)
+    old_events: int = 0
 
     def __len__(self) -> int:
         return sum(len(snapshot) for _, snapshot in self.snapshots) + len(self.orphans) + len(self.waiting)
@@ -122,6 +124,9 @@ def make_plan(failures: Failures, action: Action, selection: Selection, dead_by:
         snapshot, grouper = owner.transactions.read(read)
         plan.snapshots.append((owner, snapshot))
         plan.groups = FailureGroups.merge([plan.groups, grouper.result()])
+        if action == "replay" and owner.consumer is None:
+            orphans = requeue.find_orphans_by_id(owner.transactions, plan.orphans) if plan.orphans else ()
+            plan.old_events += snapshot.old_events + requeue.count_old(owner.transactions, orphans)
     return plan
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from sqlalchemy import Connection, column, inspect, select, table
+from sqlalchemy import Connection, String, column, inspect, select, table
 
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
@@ -69,7 +69,7 @@ def _is_event_table(connection: Connection, name: str) -> bool:
 
 def without_stored_events(connection: Connection, event_ids: Sequence[str], outboxes: Sequence[str]) -> list[str]:
     """Leave out the events that are parked or in an outbox, because an operator can replay or requeue them."""
-    stored, event_id = set[str](), column("event_id")
+    stored, event_id = set[str](), column("event_id", String)
     ascii_ids = [*filter(str.isascii, event_ids)]  # MySQL cannot compare an outbox's IDs with other text.
     for name, ids in (("inbox_parked", event_ids), *((name, ascii_ids) for name in outboxes)):
         if ids:

@@ -194,3 +194,15 @@ def test_a_search_does_not_reveal_a_hidden_error_message(dashboard: DashboardHar
     dashboard.open("events?error=teapot").assert_text("e-1")
     assert "teapot" not in dashboard.open("events?error=KeyError", "viewer").assert_text("e-1").text
     dashboard.open("events?error=teapot", "viewer").assert_text("None found")
+
+
+def test_the_confirmation_warns_of_events_that_inboxes_may_have_pruned(dashboard: DashboardHarness) -> None:
+    dashboard.block("a", "b")
+    dashboard.add("c")
+    assert "processed twice" not in dashboard.open("failures").click("Replay…").text
+    dashboard.shop.execute("DELETE FROM outbox_ready")
+    dashboard.shop.execute("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00.000'")
+    ((orphan,),) = dashboard.shop.rows("SELECT event_id FROM outbox_event WHERE event_key = 'c'")
+
+    dashboard.open("failures").click("Replay…").assert_text("2 events are over 21 days old")
+    dashboard.open(f"requeue?id={orphan}").assert_text("1 event is over 21 days old")

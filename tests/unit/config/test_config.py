@@ -135,6 +135,8 @@ def test_every_setting_can_be_given_in_the_environment(tmp_path: Path) -> None:
         "relay.lease": "50",
         "relay.batch": "9",
         "relay.poll_max": "3",
+        "retention.by_consumer": "false",
+        "retention.keep_inbox": "90d",
     }
     values |= {
         "relay.retry.max_attempts": "4",

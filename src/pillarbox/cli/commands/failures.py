@@ -204,6 +204,7 @@ def replay_failures(
     from pillarbox.ops.failures.actions import REPLAY_RATE
     from pillarbox.ops.reconcile.discrepancies import DiscrepancyKind, read_file
     from pillarbox.ops.sql.relay_failures import FailureFilter
+    from pillarbox.ops.sql.retention import describe_old_events
 
     criteria = FailureFilter(event_type, destination, error, key, state=state)
     selection = _select(event_ids, criteria, {"--all": select_all, "--file": file is not None})
@@ -214,7 +215,9 @@ def replay_failures(
         active = [plan for plan in without_errors(plans).values() if plan]
         if not context.json:
             _print_replay_hints(active)
-        _preview(context, plans, ask=not (yes or dry_run or event_ids))
+        if old_events := sum(plan.old_events for plan in active):
+            print_lines(describe_old_events(old_events), stderr=True)
+        _preview(context, plans, ask=not (yes or dry_run) and (old_events > 0 or not event_ids))
         # The outboxes share the rate, because their events usually go to the same consumers.
         rate = (REPLAY_RATE if rate is None else rate) / min(max(len(active), 1), MAX_THREADS)
         apply = partial(_apply, dry_run=dry_run, by=by, reason=reason, rate=rate)

@@ -32,6 +32,7 @@ from pillarbox.ops.failures import Failures, Owner
 from pillarbox.ops.repair_plan import make_plan
 from pillarbox.ops.sql.deliveries import read_state_names
 from pillarbox.ops.sql.repair import replay
+from pillarbox.ops.sql.retention import count_old_events, describe_old_events
 from pillarbox.relay.store import EVERY_KEY
 from pillarbox.text.masking import printable
 from pillarbox.text.wording import running_as
@@ -169,6 +170,12 @@ class DeadLetterAdmin(_EventReferenceAdmin):
     def replay(self, request: HttpRequest, queryset: Any) -> None:
         event_ids = list(queryset.values_list("event_id", flat=True)[:MAX_LISTED])
         with transaction.atomic(queryset.db), borrow_connection(queryset.db) as connection:
+            if old_events := count_old_events(connection, queryset.values_list("id", flat=True)[:MAX_LISTED]):
+                advice = (
+                    "Nothing was replayed. Confirm it in the dashboard, or with manage.py pillarbox failures replay."
+                )
+                self.message_user(request, f"{describe_old_events(old_events)} {advice}", "warning")
+                return
             count = replay(
                 connection, sorted(set(event_ids) - {None}), by=request.user.get_username(), reason="Django admin"
             )

@@ -28,6 +28,7 @@ from pillarbox.ops.sql.consumer_failures import ParkedRow
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import get_by_row_ids
 from pillarbox.ops.sql.relay_failures import PAGE_SIZE, FailureRow
+from pillarbox.ops.sql.retention import count_old_events
 from pillarbox.process.clock import Clock, SystemClock
 
 Action = Literal["replay", "discard", "release"]
@@ -62,6 +63,7 @@ class RelaySnapshot:
             process, pass this time to `take_snapshot`. The new snapshot then excludes later failures.
         possibly_delivered: The number of events that the broker may have received, because it did not respond to
             an attempt.
+        old_events: The number of events that consumers may have pruned from their inboxes.
     """
 
     row_ids: Sequence[int] = field(repr=False)
@@ -69,11 +71,12 @@ class RelaySnapshot:
     was_dead: Sequence[int] = field(repr=False)
     last_failed_at: datetime | None
     possibly_delivered: int = 0
+    old_events: int = 0
 
     @classmethod
     def of(cls, connection: Connection, rows: Iterable[FailureRow]) -> RelaySnapshot:
         row_ids, destination_nos, was_dead, remaining = array("q"), array("h"), array("b"), iter(rows)
-        last_failed_at, possibly_delivered = None, 0
+        last_failed_at, possibly_delivered, old_events = None, 0, 0
         while page := list(islice(remaining, PAGE_SIZE)):
             row_ids.extend(row.id for row in page)
             destination_nos.extend(row.destination_no for row in page)
@@ -81,7 +84,8 @@ class RelaySnapshot:
             latest = aware(max(row.error_at for row in page))
             last_failed_at = max(latest, last_failed_at or latest)
             possibly_delivered += relay_failures.count_possibly_delivered(connection, page)
-        return cls(row_ids, destination_nos, was_dead, last_failed_at, possibly_delivered)
+            old_events += count_old_events(connection, (row.id for row in page))
+        return cls(row_ids, destination_nos, was_dead, last_failed_at, possibly_delivered, old_events)
 
     def __len__(self) -> int:
         return len(self.row_ids)
@@ -122,6 +126,7 @@ class ConsumerSnapshot:
     was_dead: Sequence[int] = field(repr=False)
     last_failed_at: datetime | None
     possibly_delivered: int = 0  # The inbox prevents duplicates.
+    old_events: int = 0  # The records and effects of a parked event are never pruned.
 
     @classmethod
     def of(cls, consumer: str, rows: Iterable[ParkedRow]) -> ConsumerSnapshot:

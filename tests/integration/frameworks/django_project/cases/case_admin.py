@@ -77,6 +77,8 @@ class Admin(TransactionTestCase):
         self.client.post("/pillarbox/deadletter/", replay)
         assert DeadLetter.objects.exists()
         user.user_permissions.add(Permission.objects.get(codename="replay_deadletter"))
+        with patch("pillarbox.ops.sql.retention.OLD_EVENT_DAYS", 0):
+            self.assertContains(self.client.post("/pillarbox/deadletter/", replay, follow=True), "Nothing was replayed")
         self.assertContains(self.client.post("/pillarbox/deadletter/", replay, follow=True), "1 of 1")
         relay_for(engines.standalone_engine("default"), "memory:").run(until_empty=True)
         assert column("SELECT status FROM outbox_status") == ["SENT", "SENT"]
