@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +14,13 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine
 
+from pillarbox import install
 from pillarbox.consumer.parking.poison_detection import RESTARTS_BEFORE_DETECTION, is_crash_loop
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Crash, crash_at
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import Rabbit
+from tests.conformance.test_database_broker import DatabaseUnderTest
 from tests.servers import unique
 from tests.services_fixtures import MakeTopic
 from tests.waiting import wait_until
@@ -107,6 +109,15 @@ def test_only_the_poison_event_is_blamed_if_processes_also_crash_for_other_reaso
     harness: ConsumerHarness, tmp_path: Path, atomic: bool
 ) -> None:
     assert_only_poison_events_are_dead_lettered(harness, tmp_path, [9], atomic=atomic, lifetimes=[0.1, 0.4, 0])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ["postgres", "mysql"], indirect=True)
+def test_poison_event_is_found_although_quick_handlers_run_without_a_claim(engine: Engine, tmp_path: Path) -> None:
+    install(engine, ["outbox"])
+    with closing(DatabaseUnderTest(engine.url.render_as_string(hide_password=False))) as broker:
+        harness = ConsumerHarness(broker, engine)
+        assert_only_poison_events_are_dead_lettered(harness, tmp_path, [9], atomic=False, broker_options={"lease": 6})
 
 
 @pytest.mark.long

@@ -127,6 +127,15 @@ class PrefetchingSource(Protocol):
 
 
 @runtime_checkable
+class ExclusiveSource(Protocol):
+    """A `Source` whose broker assigns each key to one process under a lease that this process can verify."""
+
+    def is_leased(self, incoming: IncomingMessage) -> bool:
+        """Return whether no other process can get the message's key for some seconds. Thread-safe, and without I/O."""
+        ...
+
+
+@runtime_checkable
 class HistorySource(Protocol):
     """A `Source` whose broker keeps messages after they were read. It supports ``Consumer(start_at="latest")``.
 

@@ -7,6 +7,8 @@ from math import inf
 
 from pillarbox.config import retry
 from pillarbox.consumer.error_text import format_reason
+from pillarbox.consumer.internal_errors import is_bug
+from pillarbox.db.dialects import Dialect
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.outages import OutageTracker
 from pillarbox.text.logs import get_logger
@@ -54,6 +56,14 @@ class DatabaseOutage:
     def record_success(self) -> None:
         self._failures = 0
         self._tracker.record_success()
+
+
+def is_outage(error: BaseException, dialect: Dialect) -> bool:
+    """Return whether a failed write would also fail for any other event."""
+    kind = classify_error(error)
+    if kind is ErrorKind.LOCK_CONFLICT:
+        return not dialect.has_row_locks
+    return kind is not ErrorKind.UNKNOWN and not is_bug(error)
 
 
 def describe_database_error(error: BaseException) -> str:

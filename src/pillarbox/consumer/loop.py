@@ -1,6 +1,6 @@
 """The consumer's main loop. Its methods appear in the order of the steps that each message goes through.
 
-1. Poll the broker and schedule each message behind the earlier messages of its key (``scheduler.py``).
+1. Poll the broker and schedule each message behind the earlier messages of its key (``scheduling/``).
 2. A worker decodes the message (``processor.py``) and runs its handlers in the transaction that also writes its
    inbox record (``inbox_transaction.py``).
 3. If the event fails, or an earlier event of its key has failed, it is parked in the database (``parking/worker.py``).
@@ -18,6 +18,7 @@ polling thread) uses it.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -25,29 +26,34 @@ from typing import Final, Protocol
 
 from sqlalchemy.exc import DBAPIError
 
-from pillarbox import faultpoints
-from pillarbox.brokers.consuming import IncomingMessage, Source
+from pillarbox.brokers.consuming import ExclusiveSource, IncomingMessage, Source
+from pillarbox.config import retry
+from pillarbox.consumer.acknowledging import Acknowledger
 from pillarbox.consumer.database_outage import DatabaseOutage
 from pillarbox.consumer.handling.handler_timeout import HandlerWatchdog, ShutdownInterrupted
 from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.internal_errors import InternalErrors, is_bug
+from pillarbox.consumer.jobs import Job
 from pillarbox.consumer.lifecycle import Flag
-from pillarbox.consumer.limits import Limits
 from pillarbox.consumer.monitoring import Instruments, LoopState
-from pillarbox.consumer.outcomes import Crashed, NotAttempted
-from pillarbox.consumer.parking.claiming import HoldClaimer, HoldWatch, LeaseRenewer
+from pillarbox.consumer.outcomes import Crashed, NextStep, NotAttempted, Postpone
+from pillarbox.consumer.parking.claiming import HoldClaimer, HoldWatch
+from pillarbox.consumer.parking.lease_renewal import LeaseRenewer
 from pillarbox.consumer.parking.poison_detection import PoisonDetector
 from pillarbox.consumer.parking.worker import ParkingWorker
 from pillarbox.consumer.processor import Processor
-from pillarbox.consumer.scheduler import Job, Scheduler
+from pillarbox.consumer.scheduling.key_order import Scheduler
+from pillarbox.consumer.scheduling.max_parked import ParkedCapacity
+from pillarbox.consumer.scheduling.worker_limits import Limits
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, buffer_capacity
+from pillarbox.consumer.shutdown import finish_running_handlers
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.consumer.workers import Workers
 from pillarbox.db.connections.engines import is_in_memory
 from pillarbox.db.errors import translate_error
 from pillarbox.db.outages import OutageTracker, is_transient
-from pillarbox.errors import BrokerError
 from pillarbox.inbox.claims import Claimant
 from pillarbox.process.memory_limit import cap_to_memory_limit
 from pillarbox.text.logs import get_logger
@@ -69,16 +75,11 @@ REVOCATION_CHECK_SECONDS: Final = 0.05
 The check looks at every message, so the interval is longer for a buffer of more than 500 messages.
 """
 
-MAX_ACK_DELAY_SECONDS: Final = 1.0
-"""The longest delay of an acknowledgment under constant load. This limits the redeliveries after a crash."""
-
-EMPTY_POLL_ACK_DELAY_SECONDS: Final = 0.05
-"""The longest delay of an acknowledgment after an empty poll. The broker may be waiting for acknowledgments."""
-
 LEAVE_AFTER_SECONDS: Final = 10.0
 """A process leaves the broker after this long without its database, so that other processes get its partitions."""
 
 MIN_RECONNECT_SECONDS: Final = 1.0
+CLAIM_BEFORE_LEAVING_SECONDS: Final = 3.0
 
 
 class LoopRuntime(Protocol):
@@ -93,6 +94,7 @@ class LoopRuntime(Protocol):
     stop_flag: Flag
     pause_flag: Flag
     outage: OutageTracker
+    internal_errors: InternalErrors
     hold_watch: HoldWatch
 
 
@@ -127,23 +129,11 @@ class ConsumerLoop:
         self._stop = runtime.stop_flag
         self._broker_outage = runtime.outage
         self._monotonic = monotonic = settings.clock.monotonic
-        self._shutdown_timeout = settings.shutdown_timeout
+        self._settings = settings
+        self._internal_errors = runtime.internal_errors
 
-        # Acknowledge half of the buffer at a time, so that the broker refills it while the other half is handled.
         capacity = buffer_capacity(settings, limits.workers)
-        self._ack_batch_size = capacity // 2
         self._revocation_check_seconds = REVOCATION_CHECK_SECONDS * max(1.0, capacity / 500)
-        self._queue = queue = WorkQueue(
-            Scheduler(capacity, cap_to_memory_limit(settings.prefetch_bytes)),
-            limits,
-            self._stats,
-            settings.clock,
-            self._stop,
-            runtime.pause_flag,
-            batch=settings.batch,
-            ack_batch=self._ack_batch_size,
-            mode_of=handlers.mode_of,
-        )
         self._database_outage = outage = DatabaseOutage(name, monotonic, policy.rng)
         processor = Processor(
             name,
@@ -154,81 +144,132 @@ class ConsumerLoop:
             outage,
             monotonic,
             settings.lease,
-            lambda: queue.closed,
+            lambda: self._queue.closed,
         )
         self._poison_detector = PoisonDetector(
             name, processor.process, monotonic, crash_loop=crash_loop, holds_key=policy.on_failure == "hold"
         )
-        self._claimer = HoldClaimer(
+        parked = ParkedCapacity(name, policy, processor.unknown_types.first_seen_at)
+        self._queue = queue = WorkQueue(
+            Scheduler(capacity, cap_to_memory_limit(settings.prefetch_bytes)),
+            limits,
+            parked,
+            self._stats,
+            settings.clock,
+            self._stop,
+            runtime.pause_flag,
+            batch=settings.batch,
+            mode_of=handlers.mode_of,
+        )
+        self._claimer = HoldClaimer(claimant, settings, parked, handlers, queue, outage, runtime.hold_watch)
+        self._parking_worker = ParkingWorker(
             claimant,
+            self._claimer,
+            parked,
             settings,
-            policy,
             handlers,
             queue,
             outage,
-            processor.unknown_types.first_seen_at,
-            runtime.hold_watch,
+            self._internal_errors,
+            self._stats,
+            workers.with_handler_connection,
         )
-        self._parking_worker = ParkingWorker(
-            claimant, self._claimer, settings, handlers, queue, outage, self._stats, workers.with_handler_connection
-        )
+        self._acknowledger = Acknowledger(name, queue, self._stats, monotonic)
         self._renewer = LeaseRenewer(claimant, queue, monotonic, workers.with_independent_connection)
         self._watchdog = HandlerWatchdog(name, settings.handler_timeout, lambda: self._stats.increment("timeouts"))
 
-        self._to_acknowledge: list[IncomingMessage] = []
-        self._ack_pending_since = 0.0
         self._polled_at = monotonic()
         self._revocations_checked_at = 0.0
         self._reopen_at = 0.0
 
     def run(self, on_ready: Callable[[], None]) -> None:
         """Open the broker client, consume until the stop flag is set, and finish the events in progress."""
-        self._source = self._open_source()
+        self._connect()
         # No other process can take over a claim in an in-memory database, which may have only one connection.
         renewing = nullcontext() if is_in_memory(self._workers.engine.url) else self._renewer.running()
         try:
             with self._watchdog.running(), renewing:
                 self._workers.start(self._queue, self._run_jobs, self._parking_worker, self._watchdog)
                 try:
-                    on_ready()
-                    while not self._stop.is_set():
-                        self._queue.raise_worker_error()
-                        self._use_broker()
-                    self._finish_running_handlers()
+                    self._consume(on_ready)
                 except ShutdownInterrupted:
                     self._watchdog.interrupt_all()
                     raise
                 finally:
                     self._workers.stop()
-                    self._acknowledge_all()
+                    self._acknowledger.acknowledge_all(self._source)
         finally:
             if self._source is not None:
                 self._source.close()
 
+    def _consume(self, on_ready: Callable[[], None]) -> None:
+        """Running handlers may finish even after an error, because an abandoned one would get a second copy."""
+        queue = self._queue
+        try:
+            on_ready()
+            while not queue.closed:
+                self._use_broker(self._fetch)
+        except Exception as error:  # noqa: BLE001 - raised again below
+            queue.report_worker_error(error)
+        if queue.worker_error and not is_transient(queue.worker_error):
+            self._stop.set()
+        keep_alive, leave = partial(self._use_broker, self._keep_alive), partial(self._use_broker, self._leave_broker)
+        has_finished = finish_running_handlers(queue, self._settings, self._stop, keep_alive, leave)
+        if queue.worker_error:
+            if not has_finished:
+                self._watchdog.interrupt_all()
+            raise queue.worker_error
+        if not has_finished:
+            raise ShutdownInterrupted(f"A handler of the consumer {self._name!r} exceeded the shutdown timeout.")
+
     # Poll and schedule
 
-    def _use_broker(self) -> None:
+    def _connect(self) -> None:
+        self._source = source = self._open_source()
+        with self._queue.pending_work() as work:
+            work.quick_handlers.is_leased = source.is_leased if isinstance(source, ExclusiveSource) else None
+
+    def _use_broker(self, action: Callable[[], None]) -> None:
+        """Run ``action``. After an error that can end by itself, close the source and schedule its replacement."""
         try:
-            if self._source is None:
-                self._wait_and_reopen()
-            elif self._database_outage.seconds >= LEAVE_AFTER_SECONDS:
-                _log.warning("consumer %s leaves the broker until its database is available again", self._name)
-                self._acknowledge_all()
-                self._close_source()
-            else:
-                self._poll_and_schedule(self._source)
+            action()
         except Exception as error:
             if not is_transient(error):
                 raise
-            self._reopen_at = self._monotonic() + self._broker_outage.record_failure(error, MIN_RECONNECT_SECONDS)
+            if is_bug(error):
+                delay = self._internal_errors.record(error)
+            else:
+                delay = self._broker_outage.record_failure(error, MIN_RECONNECT_SECONDS)
+            self._reopen_at = self._monotonic() + delay
+            self._claim_before_leaving()
             self._close_source()
+
+    def _claim_before_leaving(self) -> None:
+        """Give the handlers that rely on a partition's lease a moment to get their claims."""
+        with self._queue.pending_work() as work:
+            work.quick_handlers.is_leased = None
+            work.claim_long_handlers(self._monotonic())
+        for _ in range(round(CLAIM_BEFORE_LEAVING_SECONDS / BUSY_POLL_SECONDS)):
+            with self._queue.pending_work() as work:
+                if not work.relies_on_lease():
+                    return
+            time.sleep(BUSY_POLL_SECONDS)
+
+    def _fetch(self) -> None:
+        if self._source is None:
+            self._wait_and_reopen()
+        elif self._database_outage.seconds >= LEAVE_AFTER_SECONDS:
+            _log.warning("consumer %s leaves the broker until its database is available again", self._name)
+            self._leave_broker()
+        else:
+            self._poll_and_schedule(self._source)
 
     def _poll_and_schedule(self, source: Source) -> None:
         queue = self._queue
         free_slots = queue.free_slots
         messages = self._poll(source, 0.0, free_slots) if free_slots else []
         timeout = BUSY_POLL_SECONDS if free_slots and queue.is_active else POLL_SECONDS
-        self._acknowledge_if_due(poll_was_empty=not messages, idle=not messages and queue.is_empty)
+        self._acknowledger.acknowledge_if_due(source, poll_was_empty=not messages)
         if not free_slots:
             queue.wait_for_workers(queue.seconds_until_due(timeout))
             self._keep_alive()
@@ -246,13 +287,22 @@ class ConsumerLoop:
         return messages
 
     def _keep_alive(self) -> None:
-        if self._source is not None and self._monotonic() - self._polled_at >= KEEP_ALIVE_SECONDS:
+        if self._source is None:
+            return
+        self._acknowledger.acknowledge_if_due(self._source, poll_was_empty=False)
+        if self._monotonic() - self._polled_at >= KEEP_ALIVE_SECONDS:
             # Acknowledge first, because the poll may revoke partitions, whose offsets can then no longer be committed.
-            self._acknowledge_all()
+            self._acknowledger.acknowledge_all(self._source)
             self._poll(self._source, 0.0, 0)
 
+    def _leave_broker(self) -> None:
+        self._acknowledger.acknowledge_all(self._source)
+        self._close_source()
+        self._polled_at = self._monotonic()
+
     def _close_source(self) -> None:
-        source, self._source, self._to_acknowledge = self._source, None, []
+        source, self._source = self._source, None
+        self._acknowledger.discard_pending()
         self._queue.revoke_all()
         if source is not None:
             source.close()
@@ -263,7 +313,7 @@ class ConsumerLoop:
         self._queue.put([])
         self._polled_at = self._monotonic()
         if not self._database_outage.reason and self._polled_at >= self._reopen_at:
-            self._source = self._open_source()
+            self._connect()
             self._broker_outage.record_success()
 
     # Run the handlers. The workers call this method.
@@ -271,60 +321,21 @@ class ConsumerLoop:
     def _run_jobs(self, jobs: Sequence[Job], inbox: InboxConnection) -> None:
         try:
             outcomes = self._poison_detector.process(jobs, inbox)
-        except BaseException as error:  # noqa: BLE001 - raised again in the polling thread
-            self._queue.report_worker_error(error)
-            # A shutdown or an action such as on_malformed="raise" is not a crash, so the claims are released.
-            step = NotAttempted() if isinstance(error, ShutdownInterrupted | Exception) else Crashed()
+        except BaseException as error:  # noqa: BLE001 - logged, or raised again in the polling thread
+            step = self._choose_step_after_error(jobs[0], error)
             outcomes = [(job, step) for job in jobs]
         self._queue.settle(outcomes)
 
-    # Acknowledge
+    def _choose_step_after_error(self, job: Job, error: BaseException) -> NextStep:
+        if is_bug(error):
+            job.waits, job.isolated = job.waits + 1, True
+            delay = max(self._internal_errors.record(error), retry.OUTAGE_RETRY.delay(job.waits, 1.0))
+            return Postpone(delay, self._internal_errors.problem)
+        self._queue.report_worker_error(error)
+        # A shutdown or an action such as on_malformed="raise" is not a crash, so the claims are released.
+        return NotAttempted() if isinstance(error, ShutdownInterrupted | Exception) else Crashed()
 
-    def _acknowledge_if_due(self, *, poll_was_empty: bool = False, idle: bool = False) -> None:
-        """Acknowledge in groups, which is much cheaper than one request for each message."""
-        if not self._collect_finished():
-            return
-        delay = self._monotonic() - self._ack_pending_since
-        max_delay = EMPTY_POLL_ACK_DELAY_SECONDS if poll_was_empty else MAX_ACK_DELAY_SECONDS
-        if idle or len(self._to_acknowledge) >= self._ack_batch_size or delay >= max_delay:
-            self._acknowledge_all()
-
-    def _acknowledge_all(self) -> None:
-        if self._source is None or not self._collect_finished():
-            return
-        messages, self._to_acknowledge = self._to_acknowledge, []
-        try:
-            self._source.acknowledge(messages)
-        except BrokerError as error:
-            # Nothing is lost. The broker redelivers these messages, and the inbox recognizes them as duplicates.
-            self._stats.broker_errors += 1
-            _log.warning("consumer %s: %d messages could not be acknowledged: %s", self._name, len(messages), error)
-            return
-        self._stats.acknowledged += len(messages)
-        faultpoints.reach("consumer.after-ack")
-
-    def _collect_finished(self) -> bool:
-        """Take the finished messages from the queue, and return whether there is anything to acknowledge."""
-        if finished := self._queue.take_finished():
-            if not self._to_acknowledge:
-                self._ack_pending_since = self._monotonic()
-            self._to_acknowledge += finished
-        return bool(self._to_acknowledge)
-
-    # Shut down
-
-    def _finish_running_handlers(self) -> None:
-        """Wait for the handlers in progress. Raise ShutdownInterrupted if they exceed the shutdown timeout."""
-        self._queue.close()
-        deadline = self._monotonic() + self._shutdown_timeout
-        while self._queue.in_progress:
-            self._queue.raise_worker_error()
-            if self._monotonic() >= deadline:
-                raise ShutdownInterrupted(f"A handler of the consumer {self._name!r} exceeded the shutdown timeout.")
-            self._queue.wait_for_workers(BUSY_POLL_SECONDS)
-            self._acknowledge_if_due()
-            self._keep_alive()
-        self._queue.raise_worker_error()
+    # Monitoring
 
     def is_idle(self) -> bool:
         """Return whether no fetched or parked event is due. This is safe to call from any thread."""
@@ -337,12 +348,13 @@ class ConsumerLoop:
 
     def state(self) -> LoopState:
         """Return a snapshot for health checks. This is safe to call from any thread."""
+        state = self._queue.snapshot()
         errors = [
             self._database_outage.reason,
             self._broker_outage.reason,
             getattr(self._source, "outage_reason", ""),
-            self._queue.find_problem(),
-            self._claimer.problem,
+            *state.errors,
+            self._internal_errors.problem,
         ]
-        buffered, running, overdue = self._queue.buffered(), self._queue.running(), self._watchdog.seconds_overdue()
-        return LoopState(self._monotonic() - self._polled_at, errors, buffered, running, overdue)
+        since_poll, overdue = self._monotonic() - self._polled_at, self._watchdog.seconds_overdue()
+        return state._replace(seconds_since_poll=since_poll, errors=errors, seconds_overdue=overdue)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from pillarbox.consumer.scheduler import Job
+from pillarbox.consumer.jobs import Job
 from pillarbox.inbox.parking import Failure
 
 

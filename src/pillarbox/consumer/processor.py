@@ -31,6 +31,7 @@ from pillarbox.consumer.handling.inbox_transaction import (
     Result,
 )
 from pillarbox.consumer.handling.unknown_types import UnknownTypes
+from pillarbox.consumer.jobs import Job
 from pillarbox.consumer.monitoring import Instruments
 from pillarbox.consumer.outcomes import (
     Finished,
@@ -41,7 +42,6 @@ from pillarbox.consumer.outcomes import (
     Succeeded,
     WaitForDatabase,
 )
-from pillarbox.consumer.scheduler import Job
 from pillarbox.consumer.settings import FailurePolicy
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.errors import (
@@ -125,9 +125,10 @@ class Processor:
         if isinstance(event, Unhandled):
             unknown = UnknownEventTypeError(f"The consumer {self._name!r} has no handler for {event.event_type!r}.")
             return self.unknown_types.choose_step(job, event.event_type, unknown)
-        if job.claim is None or job.claim.is_pending:
-            own_hash, ordering_key = hash_event_id(event.event_id), job.queue.ordering_key
-            event.hold_hashes = (own_hash, hash_key(*ordering_key) if ordering_key else own_hash)
+        if job.claim is None:
+            if job.atomic:  # The parking worker has already checked the holds of any other job.
+                own_hash, ordering_key = hash_event_id(event.event_id), job.queue.ordering_key
+                event.hold_hashes = (own_hash, hash_key(*ordering_key) if ordering_key else own_hash)
         elif job.claim.is_lost or (not job.atomic and self._monotonic() - job.claim.renewed_at >= self._lease):
             return Park()  # Release the claim unused. Another process may be running this event, or an earlier one.
         return event

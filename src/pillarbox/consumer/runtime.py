@@ -28,14 +28,15 @@ from pillarbox.consumer.handling.handlers import HandlerRegistry, Unhandled, dec
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
 from pillarbox.consumer.heartbeat import send_heartbeats
+from pillarbox.consumer.internal_errors import InternalErrors, is_bug
 from pillarbox.consumer.lifecycle import Flag
-from pillarbox.consumer.limits import choose_limits
 from pillarbox.consumer.loop import MIN_RECONNECT_SECONDS, POLL_SECONDS, ConsumerLoop
 from pillarbox.consumer.monitoring import Instruments, LoopState, evaluate_health
 from pillarbox.consumer.outcomes import Succeeded
 from pillarbox.consumer.parking.claiming import HoldWatch
 from pillarbox.consumer.parking.poison_detection import is_crash_loop
 from pillarbox.consumer.pruning import prune_in_background
+from pillarbox.consumer.scheduling.worker_limits import choose_limits
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, broker_prefetch
 from pillarbox.consumer.shared_connections import SharedConnections, share_connections
 from pillarbox.consumer.start_position import StartAt, open_at_latest
@@ -112,6 +113,7 @@ class ConsumerRuntime:
         self._schema_registry_url = schema_registry
         self._run_lock = threading.Lock()
         self.outage = OutageTracker(_log, f"consumer {name}", "its database or broker", settings.clock.monotonic)
+        self.internal_errors = InternalErrors(name)
         self._loop: ConsumerLoop | None = None
 
     def load_config(self) -> Config:
@@ -169,7 +171,10 @@ class ConsumerRuntime:
                 may_retry_first_connection = retry_on_start and isinstance(error, PillarboxError)
                 if not (has_connected or may_retry_first_connection) or not is_transient(error):
                     raise
-                retry_at = time.monotonic() + self.outage.record_failure(error, MIN_RECONNECT_SECONDS)
+                if is_bug(error):
+                    retry_at = time.monotonic() + self.internal_errors.record(error)
+                else:
+                    retry_at = time.monotonic() + self.outage.record_failure(error, MIN_RECONNECT_SECONDS)
             while time.monotonic() < retry_at and not self.stop_flag.is_set():
                 time.sleep(POLL_SECONDS)
             if self.stop_flag.is_set():
@@ -279,7 +284,7 @@ class ConsumerRuntime:
 
     def loop_state(self) -> LoopState:
         loop = self._loop
-        return LoopState(None, [self.outage.reason]) if loop is None else loop.state()
+        return LoopState(None, [self.outage.reason, self.internal_errors.problem]) if loop is None else loop.state()
 
     def is_empty(self) -> bool:
         """Return whether the running consumer has nothing to do now. Any thread may call this.

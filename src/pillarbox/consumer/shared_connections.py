@@ -23,7 +23,7 @@ from pillarbox.consumer.event_loops import run_on_loop, start_on_loop
 from pillarbox.consumer.handling.connection_pool import Borrower, ConnectionPool
 from pillarbox.consumer.handling.handler_timeout import HandlerWatchdog
 from pillarbox.consumer.handling.inbox_connection import AsyncInboxConnection, InboxConnection
-from pillarbox.consumer.limits import DEFAULT_WORKERS
+from pillarbox.consumer.scheduling.worker_limits import DEFAULT_WORKERS
 from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine
 from pillarbox.db.connections.sharing import CONSUMERS_PER_CONNECTION, Registry, database_key
 from pillarbox.db.dialects import dialect_of

@@ -28,7 +28,7 @@ from pillarbox.consumer.handling.connection_pool import Borrower
 from pillarbox.consumer.handling.event_isolation import run_isolated
 from pillarbox.consumer.handling.handler_timeout import HandlerWatchdog
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.consumer.scheduler import Job
+from pillarbox.consumer.jobs import Job
 from pillarbox.consumer.shared_connections import AsyncSharedConnections, SharedConnections
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.process.background_work import create_thread

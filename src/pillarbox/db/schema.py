@@ -499,9 +499,10 @@ inbox_hold = Table(
     Column("crashes", SmallInteger, nullable=False),  # The number of claims on the first event that have expired.
     # The event type or task for which a process had no handler. A process that has one does not wait for `due_at`.
     Column("missing_handler", _text(255), nullable=True),
+    Column("is_retry", Boolean, nullable=False, server_default=false()),  # Whether the first event waits for a retry.
     Column("since", _TIMESTAMP, nullable=False),  # When the hold began.
     # The index is partial so that PostgreSQL does not choose it for lookups that should use the primary key.
-    Index("inbox_hold_due", "consumer", "due_at", postgresql_where=text("due_at IS NOT NULL")),
+    Index("inbox_hold_due", "consumer", "is_retry", "due_at", postgresql_where=text("due_at IS NOT NULL")),
     sqlite_with_rowid=False,
     **_INNODB,
 )

@@ -1,7 +1,7 @@
 """The SQL with which a consumer process claims due holds, runs their events, and releases the holds.
 
 A *claim* is a lease on a hold (see ``parking.py``). It stores the process's token in the hold, and moves ``due_at`` to
-the end of the lease. If the process crashes, the hold therefore becomes due again. Claims only schedule work: the
+the future. If the process crashes, the hold therefore becomes due again. Claims only schedule work: the
 inbox record still ensures that a handler's writes are committed once.
 """
 
@@ -56,6 +56,10 @@ class ParkedEvent(NamedTuple):
     fingerprint: int | None = None
     seconds_early: float = 0.0
 
+    @property
+    def is_retry(self) -> bool:
+        return parking.is_retry(self.state, self.attempts)
+
 
 class ClaimedHold(NamedTuple):
     """A claimed hold with its first events. ``crashes`` counts the expired claims on the first event."""
@@ -102,23 +106,36 @@ class Claimant:
     ignore_failures_since: object = None
 
     @property
-    def lease_schedule(self) -> Schedule:
-        return Schedule(self.lease, self.token)
+    def grace_period(self) -> float:
+        """The last part of a lease. Other processes measure it with their own clocks (``db/expiry_watch.py``)."""
+        return self.lease / 3
 
-    def find_next(self, connection: Connection, limit: int, excluded: Collection[int]) -> list[tuple[int, float]]:
-        """Return the hashes of the holds that are due first, each with the seconds until then (negative if overdue)."""
+    @property
+    def lease_schedule(self) -> Schedule:
+        return Schedule(self.lease - self.grace_period, self.token)
+
+    def find_next(self, connection: Connection, limit: int, excluded: Collection[int]) -> list[tuple[int, float, bool]]:
+        """Return up to ``limit`` holds that wait for a retry, and as many others, in the order in which they are due.
+
+        Each is a hash, the seconds until the hold is due (negative if overdue), and whether it waits for a retry.
+        """
         dialect = dialect_of(connection)
         dialect.prefer_indexes(connection)
         others = f" AND NOT {dialect.id_in(excluded, 'key_hash')}" if excluded else ""
-        columns = f"key_hash, {dialect.seconds_since('due_at')}"
-        rows = self._select_scheduled(connection, columns, f"{others} ORDER BY due_at LIMIT {limit:d}")
-        return [(key_hash, -float(overdue)) for key_hash, overdue in rows]
+        columns = f"key_hash, {dialect.seconds_since('due_at')} AS overdue, is_retry"
+        selects, parameters = [], list[object]()
+        for is_retry in ("false", "true"):
+            sql, values = self._build_select(connection, columns, is_retry)
+            selects.append(f"SELECT * FROM ({sql}{others} ORDER BY due_at LIMIT {limit:d}) AS retry_{is_retry}")
+            parameters += values
+        rows = execute(connection, f"{' UNION ALL '.join(selects)} ORDER BY 2 DESC LIMIT {2 * limit:d}", *parameters)
+        return [(key_hash, -float(overdue), bool(is_retry)) for key_hash, overdue, is_retry in rows]
 
-    def has_work(self, connection: Connection, min_crashes: int) -> bool:
-        """Return whether a hold is due, is claimed by this process, or has that many crashes and is due soon."""
+    def has_work(self, connection: Connection) -> bool:
+        """Return whether a hold is due, is claimed by this process, or was postponed briefly after a crash."""
         dialect = dialect_of(connection)
         now, soon = dialect.now_plus("0"), dialect.now_plus(f"{self.lease:.3f}")
-        condition = f"due_at <= {now} OR claim = ? OR (crashes >= {min_crashes:d} AND due_at <= {soon})"
+        condition = f"due_at <= {now} OR claim = ? OR (crashes > 0 AND due_at <= {soon})"
         return bool(self._select_scheduled(connection, "key_hash", f" AND ({condition}) LIMIT 1", self.token))
 
     def find_missing_handlers(self, connection: Connection) -> list[str]:
@@ -149,14 +166,19 @@ class Claimant:
         return [key_hash for (key_hash,) in self._select_scheduled(connection, "key_hash", condition)]
 
     def _select_scheduled(self, connection: Connection, columns: str, rest: str, *parameters: object) -> Sequence[Any]:
-        if self.ignore_failures_since is not None:
-            rest = f" AND {_has_not_failed_since(connection)}{rest}"
-            parameters = (self.ignore_failures_since, *parameters)
+        sql, values = self._build_select(connection, columns, "false, true")
+        return list(execute(connection, sql + rest, *values, *parameters).all())
+
+    def _build_select(self, connection: Connection, columns: str, retry_values: str) -> tuple[str, list[object]]:
+        """Return a query for this process's scheduled holds, and its parameters."""
         sql = (
-            f"SELECT {columns} FROM inbox_hold{dialect_of(connection).force_index('inbox_hold_due')}"
-            f" WHERE consumer = ? AND due_at IS NOT NULL AND source IN ({placeholders(self.sources)}){rest}"
+            f"SELECT {columns} FROM inbox_hold{dialect_of(connection).force_index('inbox_hold_due')} WHERE consumer = ?"
+            f" AND is_retry IN ({retry_values}) AND due_at IS NOT NULL AND source IN ({placeholders(self.sources)})"
         )
-        return list(execute(connection, sql, self.consumer, *self.sources, *parameters).all())
+        if self.ignore_failures_since is None:
+            return sql, [self.consumer, *self.sources]
+        sql += f" AND {_has_not_failed_since(connection)}"
+        return sql, [self.consumer, *self.sources, self.ignore_failures_since]
 
     def claim(
         self, connection: Connection, hashes: Collection[int], delay_of: Callable[[Hold], float | None], page_size: int
@@ -241,6 +263,12 @@ class Claimant:
         parking.schedule_holds(connection, self.consumer, own, self.lease_schedule, crashes="crashes")
         return own, holds.keys() - own
 
+    def resume(self, connection: Connection, hashes: Collection[int]) -> set[str]:
+        """Renew those of the holds that this process has claimed, and return the IDs of their first events."""
+        parking.lock_holds(connection, self.consumer, hashes)  # `renew` would skip a locked hold.
+        own, _ = self.renew(connection, hashes)
+        return {row[0] for row in parking.read_first_events(connection, self.consumer, own, "p.event_id").values()}
+
     def release(
         self, connection: Connection, releases: Sequence[Release], *, ascii_only: bool = False
     ) -> tuple[set[str], float]:
@@ -291,7 +319,8 @@ def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, 
     """Return for each consumer, given with its sources, whether it has a hold that is not behind a dead letter."""
     select = f"SELECT 1 FROM inbox_hold{dialect_of(connection).force_index('inbox_hold_due')}"
     columns = ", ".join(
-        f"EXISTS ({select} WHERE consumer = ? AND due_at IS NOT NULL AND source IN ({placeholders(sources)}))"
+        f"EXISTS ({select} WHERE consumer = ? AND is_retry IN (false, true) AND due_at IS NOT NULL"
+        f" AND source IN ({placeholders(sources)}))"
         for _, sources in consumers
     )
     parameters = [value for name, sources in consumers for value in (name, *sources)]

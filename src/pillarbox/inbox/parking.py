@@ -116,15 +116,26 @@ class NewEvent(NamedTuple):
 
 
 class Schedule(NamedTuple):
-    """The values of a hold. It is due in ``delay`` seconds, or never if that is None."""
+    """The values of a hold. It is due in ``delay`` seconds, or never if that is None.
+
+    ``is_retry`` is None to keep the stored value, because the hold's first event has not changed.
+    """
 
     delay: float | None = 0.0
     claim: str = ""
     missing_handler: str | None = None
+    is_retry: bool | None = None
 
     @classmethod
     def after(cls, failure: Failure | None) -> Schedule:
-        return cls() if failure is None else cls(failure.delay, missing_handler=failure.missing_handler)
+        if failure is None:
+            return cls()
+        return cls(failure.delay, "", failure.missing_handler, is_retry(failure.state, failure.attempts))
+
+
+def is_retry(state: str, attempts: int) -> bool:
+    """Return whether a parked event's next run follows a failed attempt. A replay or a mere wait does not."""
+    return state == "RETRY" and attempts > 0
 
 
 class ParkResult(NamedTuple):
@@ -188,15 +199,15 @@ def park(
 def _insert_holds(connection: Connection, consumer: str, holds: Mapping[int, tuple[str, Schedule]]) -> None:
     """Create the missing holds, each with its source and schedule, and lock the existing ones in sorted order."""
     dialect = dialect_of(connection)
-    columns = "key_hash, consumer, source, claim, missing_handler, due_at, crashes, since, scheduled_at"
+    columns = "key_hash, consumer, source, claim, missing_handler, is_retry, due_at, crashes, since, scheduled_at"
     insert = f"INSERT INTO inbox_hold ({columns})"
     new_values, lock = f"0, {dialect.now}, {dialect.now}", dialect.on_conflict_update("key_hash, consumer", ["source"])
     if dialect is POSTGRES:
         records = [{"key_hash": key, "source": holds[key][0], **holds[key][1]._asdict()} for key in sorted(holds)]
         sql = (
-            f"{insert} SELECT key_hash, CAST(? AS varchar), source, claim, missing_handler,"
+            f"{insert} SELECT key_hash, CAST(? AS varchar), source, claim, missing_handler, is_retry IS TRUE,"
             f" {dialect.now_plus('delay')}, {new_values} FROM {_JSON_RECORDS}"
-            f"(key_hash bigint, source text, claim text, missing_handler text, delay float8){lock}"
+            f"(key_hash bigint, source text, claim text, missing_handler text, is_retry bool, delay float8){lock}"
         )
         execute(connection, sql, consumer, _to_json(records))
         return
@@ -204,8 +215,8 @@ def _insert_holds(connection: Connection, consumer: str, holds: Mapping[int, tup
         rows, parameters = [], list[object]()
         for key_hash in hashes:
             source, schedule = holds[key_hash]
-            rows.append(f"({key_hash:d}, ?, ?, ?, ?, {_due_sql(connection, schedule.delay)}, {new_values})")
-            parameters += (consumer, source, schedule.claim, schedule.missing_handler)
+            rows.append(f"({key_hash:d}, ?, ?, ?, ?, ?, {_due_sql(connection, schedule.delay)}, {new_values})")
+            parameters += (consumer, source, schedule.claim, schedule.missing_handler, bool(schedule.is_retry))
         execute(connection, f"{insert} VALUES {', '.join(rows)}{lock}", *parameters)
 
 
@@ -337,6 +348,7 @@ class Hold(NamedTuple):
     crashes: int
     missing_handler: str | None
     due_in: float | None
+    scheduled_at: object = None
 
 
 def find_holds(connection: Connection, consumer: str, hashes: Collection[int]) -> set[int]:
@@ -353,13 +365,13 @@ def lock_holds(
         return {}
     dialect = dialect_of(connection)
     sql = (
-        f"SELECT key_hash, claim, crashes, missing_handler, {dialect.seconds_since('due_at')}"
+        f"SELECT key_hash, claim, crashes, missing_handler, {dialect.seconds_since('due_at')}, scheduled_at"
         f" FROM {hold_table(connection)} WHERE {match_holds(connection, hashes)}"
         f" ORDER BY key_hash LIMIT {len(hashes)}{dialect.for_update(skip_locked=skip_locked)}"
     )
     return {
-        key_hash: Hold(key_hash, claim, crashes, missing_handler, None if overdue is None else -float(overdue))
-        for key_hash, claim, crashes, missing_handler, overdue in execute(connection, sql, consumer)
+        key_hash: Hold(key_hash, claim, crashes, missing_handler, None if overdue is None else -float(overdue), at)
+        for key_hash, claim, crashes, missing_handler, overdue, at in execute(connection, sql, consumer)
     }
 
 
@@ -368,10 +380,11 @@ def schedule_holds(
 ) -> None:
     """Update locked holds. ``crashes`` is a SQL expression."""
     if hashes:
+        retry_sql = "is_retry" if schedule.is_retry is None else str(schedule.is_retry)
         sql = (
             f"UPDATE {hold_table(connection)} SET due_at = {_due_sql(connection, schedule.delay)}, claim = ?,"
-            f" missing_handler = ?, crashes = {crashes}, scheduled_at = {dialect_of(connection).now}"
-            f" WHERE {match_holds(connection, hashes)}"
+            f" missing_handler = ?, crashes = {crashes}, scheduled_at = {dialect_of(connection).now},"
+            f" is_retry = {retry_sql} WHERE {match_holds(connection, hashes)}"
         )
         execute(connection, sql, schedule.claim, schedule.missing_handler, consumer)
 
@@ -386,13 +399,13 @@ def advance_holds(
     """
     # This must be a separate statement after the lock. Within one DELETE ... WHERE NOT EXISTS, PostgreSQL would not
     # see an event that was parked while the DELETE waited for the lock, and that event would lose its hold.
-    heads = read_first_events(connection, consumer, hashes, "p.event_id, p.state")
+    heads = read_first_events(connection, consumer, hashes, "p.event_id, p.state, p.attempts")
     if empty := [key_hash for key_hash in hashes if key_hash not in heads]:
         _delete(connection, "inbox_hold", "PRIMARY", match_holds(connection, empty), consumer)
     by_schedule: dict[Schedule, list[int]] = {}
-    for key_hash, (event_id, state) in heads.items():
+    for key_hash, (event_id, state, attempts) in heads.items():
         schedule = Schedule(None) if state == "DEAD" else Schedule.after((failures or {}).get(event_id))
-        by_schedule.setdefault(schedule, []).append(key_hash)
+        by_schedule.setdefault(schedule._replace(is_retry=is_retry(state, attempts)), []).append(key_hash)
     for schedule, group in by_schedule.items():
         schedule_holds(connection, consumer, group, schedule)
     return min((schedule.delay for schedule in by_schedule if schedule.delay is not None), default=inf)

@@ -11,12 +11,7 @@ from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.memory.source import MemorySource
 from pillarbox.consumer import Received
-from pillarbox.consumer.lifecycle import Flag
-from pillarbox.consumer.limits import Limits
-from pillarbox.consumer.outcomes import NotAttempted
-from pillarbox.consumer.scheduler import Claim, Scheduler
-from pillarbox.consumer.stats import ConsumerStats
-from pillarbox.consumer.work_queue import WorkQueue
+from pillarbox.consumer.scheduling.key_order import Scheduler
 from pillarbox.events.types import event_type
 from pillarbox.process.clock import FakeClock
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
@@ -130,16 +125,3 @@ def test_slow_event_that_is_parked_behind_a_dead_letter_does_not_overtake_it(har
         harness.act(consumer, "discard", dead_letter.event_id)
         running.wait_until(lambda: not harness.hold_count(consumer), WAIT)
     assert harness.notes() == list("12345")
-
-
-def test_slow_event_that_is_requeued_while_it_is_being_parked_runs_again_and_can_release_its_claim() -> None:
-    clock = FakeClock()
-    queue = WorkQueue(Scheduler(2, 1 << 20), Limits(2, 2), ConsumerStats(), clock, Flag(), Flag(), batch=1, ack_batch=1)
-    queue.put([message(1), message(2)])
-    (slow,) = queue.take(lambda: None)
-    clock.advance(2)
-    queue.put([])
-    queue.settle([(slow, NotAttempted())])
-    (write,) = queue.take_writes()
-    queue.complete_writes([write], {write: Claim(0, clock.monotonic())})
-    assert queue.take(lambda: None) == [slow]

@@ -199,7 +199,7 @@ def test_replayed_events_that_had_no_handler_run_one_after_the_other_unless_they
         inbox.write(partial(parking.park, consumer=consumer, events=events))
         for ids in ["c", "a"], ["unordered", "b"]:
             inbox.write(partial(parking.act, consumer=consumer, event_ids=ids, action="replay", by=Operator("ann", "")))
-        while due := [key_hash for key_hash, _ in inbox.read(partial(claimant.find_next, limit=10, excluded=()))]:
+        while due := [key_hash for key_hash, *_ in inbox.read(partial(claimant.find_next, limit=10, excluded=()))]:
             holds = inbox.write(partial(claimant.claim, hashes=due, delay_of=lambda _: 0.0, page_size=1))
             rounds.append({hold.events[0].event_id for hold in holds})
             releases = [Release(hold.key_hash, [hold.events[0].event_id]) for hold in holds]

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.scheduler import OVERHEAD_BYTES, Job, Scheduler, Step
+from pillarbox.consumer.jobs import Job, Step
+from pillarbox.consumer.scheduling.key_order import OVERHEAD_BYTES, Scheduler
 
 MAX_MESSAGES, MAX_BYTES = 1_000, 1 << 30
 

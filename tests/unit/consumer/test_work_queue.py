@@ -5,13 +5,20 @@ import itertools
 import pytest
 from sqlalchemy import create_engine
 
+from pillarbox import FailurePolicy
 from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.consumer.jobs import Claim, ClaimKind, Job, Mode
 from pillarbox.consumer.lifecycle import Flag
-from pillarbox.consumer.limits import Limits, SharedLimit, choose_limits
 from pillarbox.consumer.outcomes import Finished, NextStep, NotAttempted, Park, Postpone, Succeeded, WaitForDatabase
-from pillarbox.consumer.scheduler import Claim, Job, Mode, Scheduler
+from pillarbox.consumer.scheduling.claim_budget import MAX_EVENTS_AHEAD
+from pillarbox.consumer.scheduling.consumer_shares import SharedLimit
+from pillarbox.consumer.scheduling.key_order import Scheduler
+from pillarbox.consumer.scheduling.max_parked import ParkedCapacity
+from pillarbox.consumer.scheduling.run_policy import STALL_SECONDS
+from pillarbox.consumer.scheduling.worker_limits import Limits, choose_limits
+from pillarbox.consumer.scheduling.writes import ParkAndClaim, Write
 from pillarbox.consumer.stats import ConsumerStats
-from pillarbox.consumer.work_queue import MAX_CLAIMS_AHEAD, STALL_SECONDS, WorkQueue
+from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.inbox.claims import ClaimedHold, ParkedEvent
 from pillarbox.inbox.parking import Failure
 from pillarbox.process.clock import FakeClock
@@ -28,22 +35,25 @@ class QueueHarness:
         self.queue = WorkQueue(
             scheduler,
             limits,
+            ParkedCapacity("stock", FailurePolicy()),
             self.stats,
             self.clock,
             self.stop,
             self.pause,
             batch=batch,
-            ack_batch=capacity,
             mode_of=lambda _: Mode(atomic),
         )
         self._hashes = itertools.count()
+        with self.queue.pending_work() as work:
+            self.work = work
 
     def put(self, *keys: str | None) -> None:
         self.queue.put([IncomingMessage("orders", {}, b"", key, n, redelivered=False) for n, key in enumerate(keys)])
 
     def add_retries(self, count: int) -> None:
         event = ParkedEvent("id", "orders", "", None, {}, b"", "RETRY", 1, 0.0, is_recorded=False)
-        self.queue.add_retries([ClaimedHold(next(self._hashes), 0, [event]) for _ in range(count)], 0.0)
+        holds, now = [ClaimedHold(next(self._hashes), 0, [event]) for _ in range(count)], self.clock.monotonic()
+        self.work.add_claimed(holds, lambda _: Mode(), now, now)
 
     def take(self) -> list[Job]:
         return self.queue.take(lambda: None)
@@ -57,9 +67,13 @@ class QueueHarness:
 
     def store_writes(self) -> None:
         """Do the work of the parking worker. Every wanted claim is granted."""
-        writes = self.queue.take_writes()
-        claims = {write: Claim(next(self._hashes), 0.0) for write in writes if write.wants_claim}
-        self.queue.complete_writes(writes, claims)
+        now = self.clock.monotonic()
+        for write in self.list_writes():
+            claim = Claim(next(self._hashes), ClaimKind.NEW, write.job.queue, now, now)
+            self.work.complete(write, claim if isinstance(write, ParkAndClaim) else None, now)
+
+    def list_writes(self) -> list[Write]:
+        return self.work.list_writes(self.clock.monotonic(), may_start=True)
 
     def finished(self) -> list[object]:
         return [incoming.position for incoming in self.queue.take_finished()]
@@ -79,7 +93,7 @@ def test_message_of_a_closed_source_is_never_acknowledged(step: NextStep) -> Non
     (job,) = harness.take()
     harness.queue.revoke_all()
     harness.queue.settle([(job, step)])
-    harness.queue.complete_writes(harness.queue.take_writes(), {})
+    harness.store_writes()
     assert (harness.stats.revoked, harness.finished(), harness.take()) == (2, [], [])
 
 
@@ -87,12 +101,12 @@ def test_failed_message_and_the_rest_of_its_key_are_acknowledged_only_once_they_
     harness = QueueHarness()
     harness.put("a", "a")
     harness.settle(DEAD_LETTER)
-    writes = harness.queue.take_writes()
-    assert (harness.take(), harness.finished(), harness.queue.take_writes()) == ([], [], [])
-    harness.queue.postpone_writes(writes, 60.0)
-    assert (harness.take(), harness.finished(), harness.queue.take_writes()) == ([], [], [])
+    (write,) = harness.list_writes()
+    assert (harness.take(), harness.finished()) == ([], [])
+    write.postpone(harness.clock.monotonic() + 60)
+    assert (harness.take(), harness.finished(), harness.list_writes()) == ([], [], [])
     harness.clock.advance(60)
-    harness.queue.complete_writes(harness.queue.take_writes(), {})
+    harness.store_writes()
     assert (harness.finished(), harness.take()) == ([0, 1], [])
 
 
@@ -140,8 +154,31 @@ def test_an_error_of_a_worker_reaches_the_polling_thread() -> None:
     harness.put("a")
     harness.queue.report_worker_error(ZeroDivisionError())
     assert harness.take() == []
-    with pytest.raises(ZeroDivisionError):
-        harness.queue.raise_worker_error()
+    assert isinstance(harness.queue.worker_error, ZeroDivisionError)
+
+
+def test_slow_event_that_is_requeued_while_it_is_being_parked_runs_again_with_its_claim() -> None:
+    harness = QueueHarness(capacity=2)
+    harness.put("a", "a")
+    (slow,) = harness.take()
+    harness.clock.advance(2)
+    harness.put()
+    harness.queue.settle([(slow, NotAttempted())])
+    assert harness.take() == []
+    harness.store_writes()
+    assert (harness.take(), [slow.claim]) == ([slow], [*harness.work.claims.values()])
+
+
+def test_claimed_event_that_is_requeued_is_not_parked_with_its_backlog() -> None:
+    harness = QueueHarness(capacity=2, atomic=False)
+    harness.put("a", "a", "a")
+    harness.store_writes()
+    (slow,) = harness.take()
+    harness.clock.advance(2)
+    harness.put()
+    harness.queue.settle([(slow, NotAttempted())])
+    harness.store_writes()
+    assert (harness.take(), harness.finished()) == ([slow], [0, 1, 2])
 
 
 # The share of retries
@@ -160,13 +197,13 @@ def test_slow_retries_get_half_of_the_time_while_new_events_wait() -> None:
         assert abs(seconds["retry"] - seconds["new"]) <= 10
 
 
-@pytest.mark.parametrize(("new_events", "retries"), [(8, 4), (0, 8)])
-def test_retries_get_more_than_half_of_the_workers_only_if_no_new_event_waits(new_events: int, retries: int) -> None:
+@pytest.mark.parametrize("new_events", [8, 0])
+def test_retries_get_half_of_the_workers_even_if_no_new_event_waits(new_events: int) -> None:
     harness = QueueHarness()
     harness.add_retries(8)
     harness.put(*[None] * new_events)
     jobs = harness.take_all()
-    assert (len(jobs), sum(job.parked is not None for job in jobs)) == (8, retries)
+    assert (len(jobs), sum(job.parked is not None for job in jobs)) == (8 if new_events else 4, 4)
 
 
 # Claims for handlers without a transaction
@@ -186,32 +223,32 @@ def run_without_transaction(seconds: float, rounds: int, limits: Limits = Limits
     return harness
 
 
-@pytest.mark.parametrize(("seconds", "claims"), [(0.001, 2 + MAX_CLAIMS_AHEAD), (0.5, 2)])
+@pytest.mark.parametrize(("seconds", "claims"), [(0.001, 2 + MAX_EVENTS_AHEAD), (0.5, 2)])
 def test_events_are_claimed_before_a_worker_is_free_only_while_handlers_are_quick(seconds: float, claims: int) -> None:
     harness = run_without_transaction(seconds, rounds=8)
-    assert (len(harness.queue.claims()), len(harness.take_all())) == (claims, 2)
+    assert (len(harness.work.claims), len(harness.take_all())) == (claims, 2)
 
 
 @pytest.mark.parametrize("parked_fraction", [0.0, 0.5])
 def test_claims_that_wait_behind_slow_handlers_are_released_for_other_processes(parked_fraction: float) -> None:
     harness = run_without_transaction(0.001, rounds=8)
-    harness.queue.parked_fraction = parked_fraction
+    harness.work.capacity.add(int(parked_fraction * FailurePolicy().max_parked), 0)
     running = harness.take_all()
     harness.clock.advance(2 * STALL_SECONDS)
     harness.put()
     harness.store_writes()
-    assert [*harness.queue.claims().values()] == [job.claim for job in running]
+    assert [*harness.work.claims.values()] == [job.claim for job in running]
 
 
 def test_claims_are_released_if_slow_handlers_of_another_consumer_fill_the_shared_limit() -> None:
     shared = SharedLimit(2)
     harness = run_without_transaction(0.001, rounds=8, limits=Limits(2, 2, shared_others=shared))
-    assert shared.acquire(force=False)
+    assert shared.acquire("other", harness.clock.monotonic(), force=True)
     (running,) = harness.take_all()
     harness.clock.advance(2 * STALL_SECONDS)
     harness.put()
     harness.store_writes()
-    assert [*harness.queue.claims().values()] == [running.claim]
+    assert [*harness.work.claims.values()] == [running.claim]
 
 
 def test_claims_ahead_are_released_when_handlers_become_slower_but_still_finish() -> None:
@@ -223,7 +260,7 @@ def test_claims_ahead_are_released_when_handlers_become_slower_but_still_finish(
             harness.queue.settle([(job, Succeeded())])
         harness.put()
         harness.store_writes()
-    assert len(harness.queue.claims()) == 2
+    assert len(harness.work.claims) == 2
 
 
 # Default limits
@@ -243,11 +280,34 @@ def test_consumers_of_one_database_share_five_workers_but_each_can_run_one() -> 
     assert len(make_busy_queue("postgresql+psycopg://db/shared", workers=7).take_all()) == 7
     for job in jobs:
         first.queue.settle([(job, Finished())])
+    second.clock.advance(1)
     assert len(second.take_all()) == 4
+
+
+@pytest.mark.parametrize(("consumers", "shares"), [(2, [3, 2]), (3, [2, 2, 1]), (5, [1] * 5)])
+def test_busy_consumers_get_equal_shares_although_the_first_had_all_workers(consumers: int, shares: list[int]) -> None:
+    queues = [make_busy_queue(f"postgresql+psycopg://db/shares{consumers}") for _ in range(consumers)]
+    running = [harness.take_all() for harness in queues]
+    for _ in range(8):
+        for harness, jobs in zip(queues, running, strict=True):
+            harness.queue.settle([(jobs.pop(0), Finished())])
+            jobs += harness.take_all()
+    assert sorted(map(len, running), reverse=True) == shares
+
+
+def test_retries_of_several_consumers_leave_each_a_worker_for_new_events() -> None:
+    engine = create_engine("postgresql+psycopg://db/retries")
+    queues = [QueueHarness(limits=choose_limits(None, engine, all_atomic=True)) for _ in range(5)]
+    for harness in queues:
+        harness.add_retries(5)
+    assert [len(harness.take_all()) for harness in queues] == [2, 1, 1, 1, 1]
+    for harness in queues:
+        harness.put("a")
+        assert [job.incoming.key for job in harness.take_all()] == ["a"]
 
 
 @pytest.mark.parametrize("workers", [None, 4])
 def test_sqlite_runs_one_transaction_at_a_time(workers: int | None) -> None:
     harness = make_busy_queue("sqlite://", workers)
-    harness.queue.begin_claiming()  # The first look for due holds comes before any handler.
+    harness.work.budget.begin_search(harness.clock.monotonic(), may_start=True)  # This comes before any handler.
     assert len(harness.take_all()) == 1

@@ -23,6 +23,7 @@ from sqlalchemy import Connection
 from pillarbox.brokers.consuming import warn_about_deleted_history
 from pillarbox.brokers.database.connection import BrokerDatabase, execute, is_lock_conflict, query
 from pillarbox.brokers.database.topics import (
+    GRACE_FRACTION,
     NEW_MEMBER,
     PARTITIONS,
     case_sql,
@@ -31,6 +32,7 @@ from pillarbox.brokers.database.topics import (
     notify_sql,
 )
 from pillarbox.db.dialects import POSTGRES
+from pillarbox.db.expiry_watch import ExpiryWatch
 from pillarbox.errors import BrokerError
 from pillarbox.text.logs import get_logger
 
@@ -102,6 +104,7 @@ class GroupMember:
         self.has_joined = False
         self._previous_ids: list[str] = []  # The IDs of this process whose rows may still exist.
         self.renewed_at = 0.0
+        self._peer_leases = ExpiryWatch()
         self._partition_ids: dict[tuple[str, int], int] = {}
 
     # Called by the monitor, from any thread
@@ -129,9 +132,9 @@ class GroupMember:
     def readable(self) -> list[Assignment]:
         return [assignment for assignment in self.assignments.values() if assignment.release_by is None]
 
-    def has_valid_lease(self) -> bool:
+    def has_valid_lease(self, margin: float = 0.0) -> bool:
         """Return False if another member may have taken over. This process measures from before its last renewal."""
-        return time.monotonic() < self.renewed_at + self.lease
+        return time.monotonic() + margin < self.renewed_at + self.lease
 
     def reset(self) -> None:
         """Give up all partitions. The next heartbeat joins again, and continues at the committed offsets."""
@@ -292,12 +295,17 @@ class GroupMember:
     def _read_members(self) -> dict[str, list[str]]:
         """Return the topics of each member. Delete the members whose lease has expired."""
         is_expired = lease_expired_sql(self._database.dialect)
-        sql = f"SELECT member_id, topics, {is_expired} FROM outbox_broker_member WHERE consumer = ?"
-        rows = self._database.query(sql, self.consumer)
-        if any(expired and member_id != self.id for member_id, _, expired in rows):
-            sql = f"DELETE FROM outbox_broker_member WHERE consumer = ? AND member_id <> ? AND {is_expired}"
-            self._database.execute(sql, self.consumer, self.id)
-        return {id_: json.loads(topics) for id_, topics, expired in rows if id_ == self.id or not expired}
+        columns = f"member_id, topics, renewed_at, lease_ms, {is_expired}"
+        rows = self._database.query(f"SELECT {columns} FROM outbox_broker_member WHERE consumer = ?", self.consumer)
+        members = {}
+        for member_id, topics, renewed_at, lease_ms, expired in rows:
+            unchanged = self._peer_leases.seconds_unchanged(member_id, renewed_at, time.monotonic())
+            if expired and member_id != self.id and unchanged >= lease_ms / 1000 * GRACE_FRACTION:
+                sql = f"DELETE FROM outbox_broker_member WHERE consumer = ? AND member_id = ? AND {is_expired}"
+                self._database.execute(sql, self.consumer, member_id)
+            else:
+                members[member_id] = json.loads(topics)
+        return members
 
     def _release_unwanted(self, wanted: Collection[int]) -> None:
         """Stop reading the other members' partitions. Release each when its messages are finished, or after a lease."""

@@ -24,6 +24,7 @@ _log = get_logger("pillarbox.brokers.database")
 
 _TIMEOUT: Final = POOL_TIMEOUT
 _RECONNECT_DELAY: Final = 0.5
+_LEASE_MARGIN: Final = 3.0  # The seconds that a consumer gets to claim its running events before a lease ends.
 _READ_COUNT: Final = 100  # A consumer that asks for fewer messages gets the others from the buffer later.
 _READ_BYTES: Final = 8 * 1_048_576  # Fewer messages are read at once if the previous ones were large.
 _READ_PARTITIONS: Final = 16
@@ -214,6 +215,11 @@ class DatabaseSource:
 
     def _is_assigned(self, position: Position) -> bool:
         return self._member.assignments.get(position.assignment.id) is position.assignment
+
+    def is_leased(self, incoming: IncomingMessage) -> bool:
+        position: Position = incoming.position
+        is_staying = self._is_assigned(position) and position.assignment.release_by is None
+        return is_staying and self._member.has_valid_lease(margin=_LEASE_MARGIN)
 
     def owns(self, incoming: IncomingMessage) -> bool:
         """Check the lease first. A process that was frozen must not handle the messages that it had fetched."""

@@ -302,9 +302,14 @@ def _to_unix_time(timestamp: datetime | str) -> float:
     return clock.aware(datetime.fromisoformat(timestamp) if isinstance(timestamp, str) else timestamp).timestamp()
 
 
-def lease_expired_sql(dialect: Dialect) -> str:
+GRACE_FRACTION: Final = 0.4
+"""Other members measure this last part of a lease with their own clocks (``db/expiry_watch.py``)."""
+
+
+def lease_expired_sql(dialect: Dialect, *, with_grace_period: bool = True) -> str:
     """Return the condition for an expired row of ``outbox_broker_member``. ABS covers a clock that was set back."""
-    return f"ABS({dialect.seconds_since('renewed_at')}) * 1000 > lease_ms"
+    fraction = 1 if with_grace_period else 1 - GRACE_FRACTION
+    return f"ABS({dialect.seconds_since('renewed_at')}) * 1000 > lease_ms * {fraction}"
 
 
 def list_subscriptions(connection: Connection) -> list[Subscription]:

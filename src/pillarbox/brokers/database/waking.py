@@ -119,10 +119,11 @@ class GroupMonitor:
     def _check(self, database: BrokerDatabase, members: Sequence[GroupMember], *, renews: bool) -> None:
         by_id, now = {member.id: member for member in members}, time.monotonic()
         consumers, (select_ends, topics) = sorted({member.consumer for member in members}), _select_ends(members)
+        is_overdue = lease_expired_sql(database.dialect, with_grace_period=False)
         sql = (
             f"{select_ends} UNION ALL SELECT 'offsets', '', owner, COUNT(*), SUM(next_offset) FROM outbox_broker_offset"
             f" WHERE owner IN ({placeholders(by_id)}) GROUP BY owner UNION ALL SELECT 'member', consumer, member_id,"
-            f" CASE WHEN {lease_expired_sql(database.dialect)} THEN 1 ELSE 0 END, 0 FROM outbox_broker_member"
+            f" CASE WHEN {is_overdue} THEN 1 ELSE 0 END, 0 FROM outbox_broker_member"
             f" WHERE consumer IN ({placeholders(consumers)})"
         )
         parameters = [*topics, *by_id, *consumers]

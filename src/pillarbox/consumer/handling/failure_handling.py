@@ -18,6 +18,7 @@ from pillarbox.consumer.handling.inbox_transaction import (
     DatabaseFailure,
     FailureCause,
 )
+from pillarbox.consumer.jobs import Job
 from pillarbox.consumer.outcomes import (
     Finished,
     NextStep,
@@ -25,7 +26,6 @@ from pillarbox.consumer.outcomes import (
     Postpone,
     WaitForDatabase,
 )
-from pillarbox.consumer.scheduler import Job
 from pillarbox.consumer.settings import ErrorAction, FailurePolicy
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.db.errors import is_deadlock

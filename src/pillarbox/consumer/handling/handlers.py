@@ -24,7 +24,7 @@ from pillarbox.consumer.handling.event_isolation import EXIT_ERRORS, await_witho
 from pillarbox.consumer.handling.middleware import HandlerCall, Middleware, run_async_in_middleware, run_in_middleware
 from pillarbox.consumer.handling.parsing import MessageParser
 from pillarbox.consumer.handling.succeeded_handlers import identify_handlers
-from pillarbox.consumer.scheduler import Mode
+from pillarbox.consumer.jobs import Mode
 from pillarbox.consumer.settings import FailurePolicy, MessageAction
 from pillarbox.errors import (
     DeserializationError,

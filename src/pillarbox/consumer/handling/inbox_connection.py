@@ -37,7 +37,7 @@ from pillarbox.db.connections.network_timeouts import (
     set_server_timeouts,
 )
 from pillarbox.db.connections.pooler import disable_prepare_behind_pooler
-from pillarbox.db.dialects import dialect_of
+from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error, rejects_all_writes, translate_error
 from pillarbox.db.inspection import check_schema
 from pillarbox.errors import HandlerTimeoutError, InvalidConsumerError
@@ -188,6 +188,26 @@ class InboxConnection:
         with self._transaction(opened.connection, session_class) as session:
             self._prepare_write(session.connection(), opened)
             return work(session)
+
+    def write_in_one_round_trip(self, work: Callable[[Connection], T]) -> T:
+        """Like `write`, but in autocommit mode on PostgreSQL. There, ``work`` must limit its own wait for locks."""
+        if self.dialect is not POSTGRES:
+            return self.write(work)
+        connection = self._connect().connection
+        driver_connection = connection.connection.dbapi_connection
+        assert driver_connection is not None
+        try:
+            # `execution_options` would add one more callback to the long-lived connection each time.
+            connection.dialect.set_isolation_level(driver_connection, "AUTOCOMMIT")
+            with connection.begin():
+                result = work(connection)
+            connection.dialect.set_isolation_level(driver_connection, "READ COMMITTED")
+            return result
+        except BaseException as error:
+            self.require_reconnect(after_failover=classify_error(error) is ErrorKind.READ_ONLY)
+            raise
+        finally:
+            self.release()
 
     def read(self, work: Callable[[Connection], T]) -> T:
         """Run ``work``, which must not write, in a separate transaction. Raises SQLAlchemy's errors."""

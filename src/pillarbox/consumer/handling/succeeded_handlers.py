@@ -13,7 +13,7 @@ from functools import partial
 
 from sqlalchemy import Connection
 
-from pillarbox.consumer.scheduler import Job
+from pillarbox.consumer.jobs import Job
 from pillarbox.db.raw_sql import encode_json, execute
 
 

@@ -9,12 +9,12 @@ from pillarbox.consumer.error_text import format_reason
 from pillarbox.consumer.handling.handlers import (
     HandlerRegistry,
 )
+from pillarbox.consumer.jobs import Job
 from pillarbox.consumer.outcomes import (
     Finished,
     NextStep,
     Park,
 )
-from pillarbox.consumer.scheduler import Job
 from pillarbox.consumer.settings import FailurePolicy
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.db.schema import sanitize_text

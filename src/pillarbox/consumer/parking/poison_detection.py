@@ -5,7 +5,8 @@ that takes it over counts a crash (``inbox/claims.py``).
 
 1. New events normally run without a claim. After several crashes in a row, a process therefore parks and claims the
    first messages that it receives. From then on, the poison event delays only its own key.
-2. An event with two crashes is a *suspect*. It runs in isolation, with no other event in progress.
+2. An event with a crash is a *suspect*. Suspects run in groups that shrink with each crash, so most finish soon.
+   After three crashes, a suspect runs in isolation, with no other event in progress.
 3. Processes also crash for unrelated reasons. From the third crash on, a process runs the suspect only after it has
    worked normally for some time. That time doubles with each crash.
 4. A suspect with six crashes is dead-lettered.
@@ -22,9 +23,9 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.jobs import Job
 from pillarbox.consumer.outcomes import JobOutcome, Park, Postpone
 from pillarbox.consumer.processor import ProcessJobs
-from pillarbox.consumer.scheduler import Job
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import execute
 from pillarbox.inbox import heartbeats
@@ -44,7 +45,7 @@ TRACKING_SECONDS: Final = 3.0
 The events before a poison event get acknowledged, so the poison event is among the first to arrive after a restart.
 A short time is therefore enough."""
 
-CRASHES_BEFORE_ISOLATION: Final = 2
+CRASHES_BEFORE_ISOLATION: Final = 3
 CRASHES_BEFORE_DEAD_LETTER: Final = 6
 
 ISOLATION_TIMEOUT_SECONDS: Final = 10.0
@@ -58,14 +59,19 @@ _MAX_HEARTBEATS: Final = 1_000
 _POSTPONE_BRIEFLY: Final = Postpone(0.1)
 
 
+def count_allowed_suspects(crashes: int) -> int:
+    """Return how many events with this many crashes a process may claim at the same time."""
+    return {1: 32, 2: 6}.get(crashes, 1)
+
+
 def required_uptime(crashes: int, lease: float) -> float:
     """Return for how many seconds a process must have been running before it claims an event with this many crashes.
 
     >>> [required_uptime(crashes, lease=30) for crashes in range(7)]
     [0.0, 0.0, 0.0, 30.0, 60.0, 120.0, 0.0]
     """
-    if CRASHES_BEFORE_ISOLATION < crashes < CRASHES_BEFORE_DEAD_LETTER:
-        return lease * 2.0 ** (crashes - CRASHES_BEFORE_ISOLATION - 1)
+    if CRASHES_BEFORE_ISOLATION <= crashes < CRASHES_BEFORE_DEAD_LETTER:
+        return lease * 2.0 ** (crashes - CRASHES_BEFORE_ISOLATION)
     return 0.0
 
 

@@ -18,12 +18,15 @@ from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
 from pillarbox.config import retry
-from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error
+from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error, is_outage
 from pillarbox.consumer.handling.failure_handling import log_retry
 from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.handling.succeeded_handlers import store_succeeded_handlers
+from pillarbox.consumer.internal_errors import InternalErrors, is_bug
+from pillarbox.consumer.jobs import Claim, ClaimKind, Job
 from pillarbox.consumer.outcomes import Park, Succeeded
+from pillarbox.consumer.parking.checking import Checker
 from pillarbox.consumer.parking.claiming import HoldClaimer
 from pillarbox.consumer.parking.dead_letter_callback import (
     CallbackError,
@@ -33,10 +36,11 @@ from pillarbox.consumer.parking.dead_letter_callback import (
 )
 from pillarbox.consumer.parking.early_retries import EarlyRetries
 from pillarbox.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER
-from pillarbox.consumer.scheduler import Claim, Job
+from pillarbox.consumer.scheduling.max_parked import ParkedCapacity
+from pillarbox.consumer.scheduling.writes import ParkAndClaim, ParkEvents, ReleaseClaim, Write
 from pillarbox.consumer.settings import ConsumerSettings
 from pillarbox.consumer.stats import ConsumerStats
-from pillarbox.consumer.work_queue import WorkQueue, Write
+from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.db.dialects import MYSQL
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.raw_sql import chunked, execute
@@ -61,7 +65,7 @@ class _Plan(NamedTuple):
     """The changes for one transaction. ``claims`` has the writes whose first event is claimed, with that event."""
 
     new_events: list[tuple[Job, NewEvent]]
-    claims: dict[Write, NewEvent]
+    claims: dict[ParkAndClaim, NewEvent]
     releases: list[tuple[Job, Release]]
 
     def list_failures(self) -> list[tuple[Job, str, Failure]]:
@@ -76,10 +80,12 @@ class ParkingWorker:
         self,
         claimant: Claimant,
         claimer: HoldClaimer,
+        capacity: ParkedCapacity,
         settings: ConsumerSettings,
         handlers: HandlerRegistry,
         queue: WorkQueue,
         outage: DatabaseOutage,
+        internal_errors: InternalErrors,
         stats: ConsumerStats,
         with_handler_connection: Callable[[Callable[[InboxConnection], Any]], Any],
     ) -> None:
@@ -91,15 +97,23 @@ class ParkingWorker:
         self._handlers = handlers
         self._queue = queue
         self._outage = outage
+        self._internal_errors = internal_errors
         self._stats = stats
+        self._capacity = capacity
+        self._checker = Checker(self._name, queue, outage, stats, self._monotonic)
         self._early_retries = EarlyRetries(claimant, self._monotonic)
 
     def work(self, inbox: InboxConnection) -> None:
-        """Do the work that `WorkQueue.begin_parking` has announced. Database errors only postpone it."""
+        """Do the work that `WorkQueue.begin_parking` has announced. Errors only postpone it."""
         try:
-            if (limit := self._queue.begin_claiming()) is not None:
-                self._claimer.claim_due_holds(inbox, limit)
-            self._store_all(self._queue.take_writes(), inbox)
+            started_at = self._monotonic()
+            for task in (self._claimer.claim_due_holds, self._store_all, self._checker.record_and_check):
+                try:
+                    task(inbox)
+                except Exception as error:  # noqa: BLE001 - the results of running handlers must still be stored
+                    self._queue.wait_for_database(self._internal_errors.record(error))
+                if self._outage.last_unavailable_at > started_at:  # Do not wait for a timeout in each task.
+                    break
         finally:
             if not inbox.dialect.has_server:
                 inbox.close()  # On SQLite, the connection belongs to the application's pool.
@@ -109,12 +123,15 @@ class ParkingWorker:
         """Store the remaining writes and return the open claims, so that a shutdown does not count as a crash."""
         if self._queue.in_progress and not inbox.dialect.has_row_locks:
             return  # A handler that could not be interrupted has SQLite's write lock.
-        self._store_all(self._queue.take_writes(), inbox)
+        self._store_all(inbox, ignore_backoff=True)
+        self._checker.record_and_check(inbox)
+        self._store_all(inbox)  # A handler that ended while it was being claimed has its release now.
         # A handler that could not be interrupted runs until the process exits, so its key waits for one more lease.
-        releases = [
-            Release(claim.key_hash, claim.finished, delay=self._claimant.lease if is_running else 0.0)
-            for claim, is_running in self._queue.take_open_claims()
-        ]
+        with self._queue.pending_work() as work:
+            releases = [
+                Release(claim.key_hash, claim.finished, delay=self._claimant.lease if work.is_running(claim) else 0.0)
+                for claim in work.claims.values()
+            ]
         try:
             if releases:
                 inbox.write(partial(self._claimant.release, releases=releases))
@@ -122,27 +139,55 @@ class ParkingWorker:
             template = "consumer %s: could not release %d claims, so their events wait for the lease to expire: %s"
             _log.warning(template, self._name, len(releases), describe_database_error(error))
 
-    def _store_all(self, writes: Sequence[Write], inbox: InboxConnection) -> None:
+    def _store_all(self, inbox: InboxConnection, *, ignore_backoff: bool = False) -> None:
         """Store the writes in one transaction, except those that could make the others fail."""
+        with self._queue.pending_work() as work:
+            writes = work.list_writes(
+                self._monotonic(), may_start=self._queue.may_start(), ignore_backoff=ignore_backoff
+            )
         shared, separate = list[Write](), list[Write]()
-        for write in writes:
-            is_risky = write.problem or write.jobs[0].size > STATEMENT_BYTES or self._needs_callback(write)
+        for write in self._refuse_backlogs(writes, inbox):
+            is_risky = write.problem or write.job.size > STATEMENT_BYTES or self._needs_callback(write)
             (separate if is_risky else shared).append(write)
         started_at = self._monotonic()
-        for group in (shared, *([write] for write in separate)):
+        for group in filter(None, (shared, *([write] for write in separate))):
             if self._outage.last_failure_at > started_at:  # Do not wait for a timeout for each group.
-                self._queue.postpone_writes(group, 0.0)
-            elif group:
+                return
+            try:
                 self._store(group, inbox)
+            except Exception:
+                self._retry_later(group, 0.0)  # The next try must know that this one may have been committed.
+                raise
+
+    def _refuse_backlogs(self, writes: Sequence[Write], inbox: InboxConnection) -> Sequence[Write]:
+        """Return the writes to store. Those that would add to a busy key's backlog need room (``max_parked.py``)."""
+        if self._capacity.accepts_backlog:
+            return writes
+        waiting = [write for write in writes if not isinstance(write, ReleaseClaim) and write.may_be_refused]
+        if not (hashes := {write.job.key_hash for write in waiting}):
+            return writes
+        try:
+            heads = inbox.read(lambda connection: parking.read_first_events(connection, self._name, hashes, "p.state"))
+        except Exception as error:  # A custom connection hook may raise anything.
+            if is_bug(error):
+                raise
+            self._queue.wait_for_database(self._outage.record_failure(error))
+            return []
+        busy = {key_hash for key_hash, (state,) in heads.items() if state == "HELD"}
+        with self._queue.pending_work() as work:
+            for write in waiting:
+                if write.job.key_hash in busy:
+                    work.refuse(write, self._monotonic())
+            return [write for write in writes if work.writes.get(write.job) is write]
 
     def _needs_callback(self, write: Write) -> bool:
-        failure = write.step.failure if isinstance(write.step, Park) else None
+        failure = self._choose_failure(write)
         return self._handlers.dead_letter_callback is not None and failure is not None and failure.delay is None
 
     def _store(self, writes: Sequence[Write], inbox: InboxConnection, *, with_callback: bool = True) -> None:
         plan, started_at, first = self._plan(writes), self._monotonic(), writes[0]
         # If the callback itself crashes the process, the count of crashes exceeds the limit.
-        has_crashed = first.claim is not None and first.claim.crashes > CRASHES_BEFORE_DEAD_LETTER
+        has_crashed = isinstance(first, ReleaseClaim) and first.claim.crashes > CRASHES_BEFORE_DEAD_LETTER
         callback = self._handlers.dead_letter_callback if with_callback and not has_crashed else None
 
         def write_plan(writer: InboxConnection, session: Session) -> tuple[ParkResult, set[str]]:
@@ -154,21 +199,22 @@ class ParkingWorker:
             return result, failed_ids
 
         try:
-            self._check_size(first.jobs[0], inbox)
+            self._check_size(first.job, inbox)
             if callback and self._needs_callback(first):
                 result, failed_ids = write_for_callback(callback, write_plan, inbox, self._with_handler_connection)
             else:
                 result, failed_ids = inbox.write_in_session(partial(write_plan, inbox))
             self._remove_erased(plan, inbox)
+            claimed_ids = result.first | self._recover_claims(plan, inbox)
         except NoConnectionError as error:
-            self._queue.postpone_writes(writes, retry.OUTAGE_RETRY.delay(first.errors + 1, 1.0))
+            self._retry_later(writes, retry.OUTAGE_RETRY.delay(first.errors + 1, 1.0))
             _log.warning("consumer %s: the dead-letter callback waits for a connection: %s", self._name, error)
         except CallbackError as error:
             if error.may_be_outage and first.errors < _CALLBACK_TRIES - 1:
-                self._queue.postpone_writes(writes, retry.OUTAGE_RETRY.base * 2**first.errors)
+                self._retry_later(writes, retry.OUTAGE_RETRY.base * 2**first.errors)
                 return
             template = "consumer %s: the dead-letter callback failed for %s; storing the dead letter without it"
-            _log.error(template, self._name, first.jobs[0].incoming, exc_info=error.__cause__)
+            _log.error(template, self._name, first.job.incoming, exc_info=error.__cause__)
             self._store(writes, inbox, with_callback=False)
         except Exception as error:  # noqa: BLE001 - drivers raise various errors for text that they cannot encode
             self._postpone(writes, error, inbox, has_callback=callback is not None and self._needs_callback(first))
@@ -176,39 +222,55 @@ class ParkingWorker:
             faultpoints.reach("consumer.after-park")
             self._outage.record_success()
             self._count(plan, result, failed_ids)
-            claimed = {write: event for write, event in plan.claims.items() if event.event_id in result.first}
-            claims = {write: Claim(event.key_hash, started_at) for write, event in claimed.items()}
-            if self._early_retries.schedule(inbox, [(write.jobs[0], write.step) for write in writes]):
-                self._queue.claim_after(0.0)
-            self._queue.complete_writes(writes, claims)
+            self._complete(writes, plan, result, claimed_ids, started_at)
+            outcomes = [(write.job, write.outcome) for write in writes if not isinstance(write, ParkAndClaim)]
+            if self._early_retries.schedule(inbox, outcomes):
+                self._claimer.search_after(0.0, ClaimKind.RETRY)
+
+    def _complete(
+        self, writes: Sequence[Write], plan: _Plan, result: ParkResult, claimed_ids: set[str], started_at: float
+    ) -> None:
+        now = self._monotonic()
+        with self._queue.pending_work() as work:
+            for write in writes:
+                claim = None
+                if isinstance(write, ParkAndClaim):
+                    event = plan.claims.get(write)
+                    if event and event.event_id in claimed_ids:
+                        claim = Claim(event.key_hash, ClaimKind.NEW, write.job.queue, started_at, now)
+                    else:
+                        write.found_hold = write.job.event_id in result.stored
+                work.complete(write, claim, now)
+
+    def _recover_claims(self, plan: _Plan, inbox: InboxConnection) -> set[str]:
+        """Return the IDs of the events that an earlier try has claimed, although it reported an error."""
+        hashes = [event.key_hash for write, event in plan.claims.items() if write.errors]
+        return inbox.write(partial(self._claimant.resume, hashes=hashes)) if hashes else set()
 
     def _plan(self, writes: Sequence[Write]) -> _Plan:
-        plan, claimed_hashes = _Plan([], {}, []), set(self._queue.claims())
+        plan = _Plan([], {}, [])
+        with self._queue.pending_work() as work:
+            claimed_hashes = set(work.claims)
         for write in writes:
-            first, failure = write.jobs[0], self._choose_failure(write)
-            if write.claim is not None:
-                event_id, finished = first.event_id, write.claim.finished
-                release = Release(write.claim.key_hash, finished, (event_id, failure) if failure else None)
-                if not isinstance(write.step, Park):
-                    unrecorded = [event_id] if isinstance(write.step, Succeeded) else []
-                    release = release._replace(finished=[*finished, event_id], unrecorded=unrecorded)
-                plan.releases.append((first, release))
-                continue
-            events = [(job, _to_new_event(job, failure if job is first else job.failure)) for job in write.jobs]
-            if write.running:
-                events.insert(0, (write.running, _to_new_event(write.running, None)))
-            plan.new_events.extend(events)
-            event = events[0][1]
-            if write.running or (write.wants_claim and event.key_hash not in claimed_hashes):
-                claimed_hashes.add(event.key_hash)
-                plan.claims[write] = event
+            job, failure = write.job, self._choose_failure(write)
+            match write:
+                case ReleaseClaim():
+                    plan.releases.append((job, _to_release(write, failure)))
+                case ParkEvents():
+                    plan.new_events.append((job, _to_new_event(job, failure or job.failure)))
+                    plan.new_events.extend((later, _to_new_event(later, later.failure)) for later in write.later_jobs)
+                case ParkAndClaim():
+                    plan.new_events.append((job, event := _to_new_event(job, None)))
+                    if event.key_hash not in claimed_hashes:
+                        claimed_hashes.add(event.key_hash)
+                        plan.claims[write] = event
         return plan
 
     def _choose_failure(self, write: Write) -> Failure | None:
         """Return the failure to store. It counts no attempt if an outage occurred after the handler started."""
-        if not isinstance(step := write.step, Park):
+        if isinstance(write, ParkAndClaim) or not isinstance(step := write.outcome, Park):
             return None
-        saw_outage = self._outage.last_unavailable_at >= write.jobs[0].started_at
+        saw_outage = self._outage.last_unavailable_at >= write.job.started_at
         failure = step.during_outage if saw_outage and step.during_outage else step.failure
         return failure._replace(missing_handler=None) if failure and write.problem else failure
 
@@ -218,7 +280,7 @@ class ParkingWorker:
         if plan.releases:
             releases = [release for _, release in plan.releases]
             failed_ids, delay = self._claimant.release(connection, releases, ascii_only=ascii_only)
-            self._queue.claim_after(delay)
+            self._claimer.search_after(delay)
         if plan.new_events:
             events = [event for _, event in plan.new_events]
             claims = {event.event_id: self._claimant.lease_schedule for event in plan.claims.values()}
@@ -249,26 +311,32 @@ class ParkingWorker:
     def _postpone(
         self, writes: Sequence[Write], error: Exception, inbox: InboxConnection, *, has_callback: bool
     ) -> None:
-        kind = classify_error(error)
-        is_row_lock = kind is ErrorKind.LOCK_CONFLICT and inbox.dialect.has_row_locks
-        if kind is not ErrorKind.UNKNOWN and not is_row_lock:
-            inbox.close()
+        is_row_lock = classify_error(error) is ErrorKind.LOCK_CONFLICT
+        if is_outage(error, inbox.dialect):
             self._queue.wait_for_database(self._outage.record_failure(error))
-            self._queue.postpone_writes(writes, 0.0)
+            self._retry_later(writes, 0.0)
         elif len(writes) > 1:
+            self._retry_later(writes, 0.0)
             for write in writes:
                 self._store([write], inbox)
         elif has_callback and not is_row_lock:  # The callback's writes may have violated a deferred constraint.
             _log.error("consumer %s: storing a dead letter with its callback failed", self._name, exc_info=error)
             self._store(writes, inbox, with_callback=False)
+        elif is_bug(error):
+            self._retry_later(writes, self._internal_errors.record(error), self._internal_errors.problem)
         else:
             write = writes[0]
             reason = str(error) if isinstance(error, _TooLargeError) else describe_database_error(error)
-            problem = f"{write.jobs[0].incoming} cannot be parked, so its key is blocked: {reason}"
+            problem = f"{write.job.incoming} cannot be parked, so its key is blocked: {reason}"
             if (write.errors + 1).bit_count() == 1:  # 1, 2, 4, 8, ...
                 _log.log(logging.WARNING if is_row_lock else logging.ERROR, "consumer %s: %s", self._name, problem)
             delay = retry.OUTAGE_RETRY.delay(write.errors + 1, 1.0)
-            self._queue.postpone_writes(writes, delay, "" if is_row_lock else problem)
+            self._retry_later(writes, delay, "" if is_row_lock else problem)
+
+    def _retry_later(self, writes: Sequence[Write], seconds: float, problem: str = "") -> None:
+        """Later messages with the same keys keep waiting."""
+        for write in writes:
+            write.postpone(self._monotonic() + seconds, problem)
 
     def _count(self, plan: _Plan, result: ParkResult, failed_ids: set[str]) -> None:
         """Update the statistics, log the dead letters, and schedule the next look for due holds."""
@@ -286,9 +354,17 @@ class ParkingWorker:
         waiting = [event for event in events if event.event_id in result.stored and event.event_id not in claimed_ids]
         self._stats.increment("duplicates", len(events) - len(result.stored))
         self._stats.increment("held", sum(event.failure is None for event in waiting))
-        self._claimer.add_usage(len(waiting), sum(len(event.body) for event in waiting))
+        self._capacity.add(len(waiting), sum(len(event.body) for event in waiting))
         delays = (event.failure.delay if event.failure else 0.0 for event in waiting)
-        self._queue.claim_after(min((delay for delay in delays if delay is not None), default=inf))
+        self._claimer.search_after(min((delay for delay in delays if delay is not None), default=inf))
+
+
+def _to_release(write: ReleaseClaim, failure: Failure | None) -> Release:
+    claim, event_id = write.claim, write.job.event_id
+    if isinstance(write.outcome, Park):
+        return Release(claim.key_hash, claim.finished, (event_id, failure) if failure else None)
+    unrecorded = [event_id] if isinstance(write.outcome, Succeeded) else []
+    return Release(claim.key_hash, [*claim.finished, event_id], unrecorded=unrecorded)
 
 
 def _to_new_event(job: Job, failure: Failure | None) -> NewEvent:

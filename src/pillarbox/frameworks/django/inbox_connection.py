@@ -87,6 +87,10 @@ class DjangoInboxConnection(InboxConnection):
         cause = self._statement_error or (error.__cause__ if isinstance(error, Error) else None)
         return cause if isinstance(cause, self._db.Database.Error) else None
 
+    def write_in_one_round_trip(self, work: Callable[[Connection], Any]) -> Any:
+        """Use a transaction, because Django controls the connection's autocommit mode."""
+        return self.write(work)
+
     def end(self, session: Session) -> None:
         """End the transaction, and return connections to other databases to their pools, for other workers to use."""
         super().end(session)

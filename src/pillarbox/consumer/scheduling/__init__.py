@@ -1,0 +1,1 @@
+"""The rules that decide which buffered event runs next. These modules start no threads and perform no I/O."""

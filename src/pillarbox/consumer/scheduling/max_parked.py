@@ -1,0 +1,65 @@
+"""The limits on parked events. Failures can reach them, and the consumer then stops fetching. Busy keys cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from pillarbox.consumer.settings import FailurePolicy
+from pillarbox.inbox.parking import Usage
+from pillarbox.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+MAX_BACKLOG_FRACTION: Final = 0.25
+"""From this part of the limits on, the events of a key that is merely busy wait in the buffer and in the broker."""
+
+_WARNING_FRACTION: Final = 0.5
+
+
+class ParkedCapacity:
+    """Tracks the use of ``max_parked`` and ``max_parked_bytes``. Only the parking worker changes it.
+
+    Args:
+        unknown_types: The event types that have arrived without a handler, for the warning about the limits.
+
+    Attributes:
+        problem: Why the consumer has stopped fetching, or an empty string.
+        max_backlog: The most events to park for busy keys.
+    """
+
+    def __init__(self, consumer: str, policy: FailurePolicy, unknown_types: Collection[str] = ()) -> None:
+        self.usage = Usage()
+        self.problem = ""
+        self.max_backlog = int(policy.max_parked * MAX_BACKLOG_FRACTION)
+        self._consumer = consumer
+        self._policy = policy
+        self._unknown_types = unknown_types
+        self._fraction = 0.0
+
+    @property
+    def accepts_backlog(self) -> bool:
+        return self._fraction < MAX_BACKLOG_FRACTION
+
+    def add(self, events: int, size: int) -> None:
+        """Count newly parked events, until the next `update` counts them in the database."""
+        self.update(Usage(self.usage.events + events, self.usage.size + size))
+
+    def update(self, usage: Usage) -> None:
+        policy, previous = self._policy, self._fraction
+        self.usage = usage
+        self._fraction = max(usage.events / policy.max_parked, usage.size / policy.max_parked_bytes)
+        self.problem = f"fetching has stopped, because {self._describe_usage()}" if self._fraction >= 1 else ""
+        if previous < 1 <= self._fraction:
+            _log.error("consumer %s: %s", self._consumer, self.problem)
+        elif previous < _WARNING_FRACTION <= self._fraction:
+            _log.warning("consumer %s: %s; fetching stops at the limit", self._consumer, self._describe_usage())
+
+    def _describe_usage(self) -> str:
+        (events, size), policy = self.usage, self._policy
+        text = (
+            f"{events:,} of {policy.max_parked:,} events and {size:,} of {policy.max_parked_bytes:,} bytes are parked"
+        )
+        if unknown_types := sorted(self._unknown_types)[:3]:
+            text += f'; there is no handler for {unknown_types}, and on_unknown_type="skip" would ignore such events'
+        return text
