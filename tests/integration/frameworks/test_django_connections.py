@@ -214,3 +214,46 @@ def test_handlers_share_connections_and_cache_clients_but_not_the_language_or_ti
     project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
     project.settings["DATABASES"]["default"]["OPTIONS"] |= options
     run_script(project, HANDLE_A_BURST)
+
+
+SPOIL_CONNECTIONS = """
+from contextlib import suppress
+from django.db import Error, connection, transaction
+from pillarbox import Event
+from pillarbox.frameworks.django import Consumer, outbox
+from shop.models import Reservation
+
+def end_session():
+    is_mysql = connection.vendor == "mysql"
+    sql = "KILL CONNECTION_ID()" if is_mysql else "SELECT pg_terminate_backend(pg_backend_pid())"
+    with suppress(Error):
+        connection.cursor().execute(sql)
+
+mistakes = [
+    lambda: connection.close(),
+    lambda: transaction.set_autocommit(False),
+    lambda: transaction.atomic().__enter__(),
+    end_session,
+]
+consumer = Consumer("stock", sources=["orders"])
+consumer.on("spoil", atomic=False)(lambda event: mistakes[event.payload["n"]]())
+consumer.on("reserve")(lambda event: Reservation.objects.create(order_id=event.payload["n"]))
+call_command("migrate")
+with transaction.atomic():
+    for n in range(4):
+        for kind in ("spoil", "reserve"):
+            outbox.add(Event({"n": n}, type=kind, aggregate=("order", 1)), to="orders")
+call_command("pillarbox", "relay", "--until-empty")
+with consumer.start() as running:
+    running.wait_until(lambda: consumer.stats.applied == 8, 30)
+assert (Reservation.objects.count(), consumer.stats.retried, consumer.stats.database_unavailable) == (4, 0, 0)
+"""
+
+
+@pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
+def test_a_connection_that_a_handler_left_unusable_does_not_reach_the_next_event(
+    database_url: str, tmp_path: Path
+) -> None:
+    project = Project(tmp_path, database_url)
+    project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
+    run_script(project, SPOIL_CONNECTIONS)
