@@ -170,6 +170,8 @@ class QueueStateMachine(RuleBasedStateMachine):
         """Do the checks of `Processor` and of the inbox transaction."""
         if job.parked and job.parked.is_recorded:
             return Finished()
+        if job.claim and job.claim.is_lost:
+            return Park()
         with self.engine.connect() as connection:
             if job.atomic and job.claim is None and find_holds(connection, "stock", [job.key_hash]):
                 return Park()
