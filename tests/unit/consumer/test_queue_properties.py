@@ -216,6 +216,18 @@ class QueueStateMachine(RuleBasedStateMachine):
     def fail_write(self, error: type[Exception]) -> None:
         self.parking.throw(error("injected"))
 
+    @rule(atomic=st.booleans(), steps=st.integers(0, 5))
+    def stall_while_a_failed_key_gets_a_burst(self, atomic: bool, steps: int) -> None:
+        """Combine other rules, because random choices would rarely reach this state."""
+        self.every_event_finishes()
+        self.send("a", count=1, atomic=True)
+        self.end_handler(0, "failure")
+        for _ in range(20):
+            self.park(0 if self.queue.is_empty else 1)
+        self.park(steps)
+        self.send("a", count=5, atomic=atomic)
+        self.poll(1.5)
+
     # Fairness
 
     @rule()
@@ -281,16 +293,3 @@ def key_of(message: IncomingMessage) -> str:
 def test_keys_stay_in_order_with_one_running_copy_and_fair_turns(examples: int) -> None:
     options = settings(max_examples=examples, stateful_step_count=60, deadline=None, derandomize=True)
     run_state_machine_as_test(QueueStateMachine, settings=options)
-
-
-def test_hold_is_claimed_once_if_the_database_stalls_while_its_key_gets_a_burst() -> None:
-    machine = QueueStateMachine()
-    machine.start(has_leases=False, max_parked=1_000)
-    machine.send("a", count=1, atomic=True)
-    machine.end_handler(0, "failure")
-    while not machine.queue.is_empty:
-        machine.park(1)
-    machine.park(1)  # The search for the retry stalls, and so does the worker that takes the key's next event.
-    machine.send("a", count=5, atomic=True)
-    machine.poll(1.5)
-    machine.every_event_finishes()

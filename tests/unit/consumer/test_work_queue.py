@@ -1,8 +1,11 @@
 """The queue between the polling thread and the workers: acknowledgments, capacity and dispatch order."""
 
 import itertools
+from uuid import uuid4
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from sqlalchemy import create_engine
 
 from pillarbox import FailurePolicy
@@ -284,15 +287,21 @@ def test_consumers_of_one_database_share_five_workers_but_each_can_run_one() -> 
     assert len(second.take_all()) == 4
 
 
-@pytest.mark.parametrize(("consumers", "shares"), [(2, [3, 2]), (3, [2, 2, 1]), (5, [1] * 5)])
-def test_busy_consumers_get_equal_shares_although_the_first_had_all_workers(consumers: int, shares: list[int]) -> None:
-    queues = [make_busy_queue(f"postgresql+psycopg://db/shares{consumers}") for _ in range(consumers)]
+@settings(max_examples=30, deadline=None)
+@given(st.integers(2, 5), st.data())
+def test_busy_consumers_get_equal_shares_although_the_first_had_all_workers(
+    consumers: int, data: st.DataObject
+) -> None:
+    url = f"postgresql+psycopg://db/{uuid4()}"
+    queues = [make_busy_queue(url) for _ in range(consumers)]
     running = [harness.take_all() for harness in queues]
     for _ in range(8):
-        for harness, jobs in zip(queues, running, strict=True):
-            harness.queue.settle([(jobs.pop(0), Finished())])
-            jobs += harness.take_all()
-    assert sorted(map(len, running), reverse=True) == shares
+        for index in data.draw(st.permutations(range(consumers))):
+            queues[index].queue.settle([(running[index].pop(0), Finished())])
+            running[index] += queues[index].take_all()
+    shares = [*map(len, running)]
+    assert sum(shares) == 5
+    assert max(shares) - min(shares) <= 1
 
 
 def test_retries_of_several_consumers_leave_each_a_worker_for_new_events() -> None:
