@@ -13,6 +13,7 @@ REQUIRED_PAGES = [
     "index.md",
     *(f"getting-started/{name}.md" for name in ("installation", "sqlalchemy", "django", "fastapi")),
     *(f"concepts/{page.name}" for page in (DOCS / "concepts").glob("*.md")),
+    "guides/two-services.md",
     "operations/checklist.md",
 ]
 TRANSLATED_PAGES = [page.relative_to(CHINESE).as_posix() for page in CHINESE.glob("**/*.md")]
