@@ -553,13 +553,14 @@ inbox_parked = Table(
 )
 
 # One row for each parked event that an operator has changed, with the error that it had before.
+# The consumer adds a "rename" row when it finds the real ID of a replayed message. Its `reason` is that ID.
 inbox_repair = Table(
     "inbox_repair",
     inbox_metadata,
     Column("seq", _ROW_ID, Identity(), primary_key=True, autoincrement=True),  # The entry's sequence number.
     Column("consumer", _text(100), nullable=False),
     Column("event_id", _text(100, indexed=True), nullable=False),
-    Column("action", _ascii(16), nullable=False),  # "replay", "retry", "release", "discard" or "erase"
+    Column("action", _ascii(16), nullable=False),  # "replay", "retry", "release", "discard", "erase" or "rename"
     Column("acted_at", _TIMESTAMP, nullable=False),  # When the operator acted.
     Column("acted_by", _text(255), nullable=False),  # The operator's name.
     Column("reason", _LONG_TEXT, nullable=False),  # The operator's reason.

@@ -153,7 +153,7 @@ def _read_parked_entries(connection: Connection) -> Iterator[AuditEntry]:
     cut_off = rows[-1] if len(rows) == _MAX_REPLAY_ROWS else None
     for (by, action, consumer, reason, _), group in groupby(rows, lambda row: (*row[1:], f"{row.acted_at:%F %R}")):
         *newer, oldest = group
-        if action != "erase":
+        if action not in ("erase", "rename"):
             at, is_partial = clock.aware(oldest.acted_at), oldest is cut_off
             yield AuditEntry(at, by, action, consumer, reason, len(newer) + 1, is_partial=is_partial)
 

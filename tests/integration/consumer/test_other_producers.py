@@ -15,6 +15,8 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, ForeignMessage, ParsedMessage, Received
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.ops.failures.actions import ConsumerSnapshot, replay_first
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from services import connect, maven
 from services.layout import Layout
@@ -169,6 +171,18 @@ def test_malformed_messages_are_replayed_once_and_in_order_after_a_parser_is_add
     (letter,) = harness.parked(new)
     assert (letter.payload, letter.state, harness.hold_count(new)) == (b"not JSON", "DEAD", 1)
     assert "JSONDecodeError" in letter.error
+
+
+@on_rabbitmq
+def test_a_canary_is_followed_to_the_id_that_the_parser_finds(harness: ConsumerHarness, broker: Any) -> None:
+    send_alarms(broker, harness.source, [5])
+    consume(harness, consumer := harness.recording_consumer(), 1)
+    consumer.message_parser(lambda _: ParsedMessage(id=5, type=TYPE, payload={"wrong": True}))
+    snapshot = ConsumerSnapshot(consumer.name, [harness.dead_letters(consumer)[0].event_id], [1], None)
+    with consumer.start():
+        _, canary = replay_first(Transactions(harness.database), snapshot, WAIT, by="ann", reason="")
+    assert canary is not None
+    assert (canary.event_id, canary.has_failed) == ("5", True)
 
 
 def run_java(program: str, version: str, coordinates: list[str], *arguments: str) -> None:

@@ -16,6 +16,8 @@ from pillarbox.consumer.database_outage import describe_database_error
 from pillarbox.consumer.handling.decoding import MalformedMessageError
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.handling.parsing import MessageParser
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.raw_sql import execute
 from pillarbox.events.foreign import is_unparsed
 from pillarbox.events.ids import read_event_id
 from pillarbox.inbox.claims import Claimant, ClaimedHold, ParkedEvent, Release
@@ -59,3 +61,9 @@ def _parse(parked: ParkedEvent, parser: MessageParser) -> NewEvent | None:
 def _replace(connection: Connection, claimant: Claimant, key_hash: int, events: dict[str, NewEvent]) -> None:
     claimant.release(connection, [Release(key_hash, finished=[*events])])
     park(connection, claimant.consumer, [*events.values()])
+    sql = (
+        "INSERT INTO inbox_repair (consumer, event_id, action, acted_at, acted_by, reason, attempts, error)"
+        f" VALUES (?, ?, 'rename', {dialect_of(connection).now}, 'pillarbox', ?, 0, '')"
+    )
+    for old_id, event in events.items():  # A replay with --canary follows the event to its new ID.
+        execute(connection, sql, claimant.consumer, old_id, event.event_id)

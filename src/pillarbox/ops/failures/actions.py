@@ -155,7 +155,10 @@ class ConsumerSnapshot:
 
     def read_first(self, connection: Connection, replayed_at: datetime) -> Unfinished | None:
         event_id = self.event_ids[0]
-        for row in consumer_failures.read_rows(connection, self.consumer, [event_id]):
+        rows = consumer_failures.read_rows(connection, self.consumer, [event_id])
+        if not rows and (new_id := consumer_failures.find_new_id(connection, self.consumer, event_id)):
+            event_id, rows = new_id, consumer_failures.read_rows(connection, self.consumer, [new_id])
+        for row in rows:
             # The first failure is the result, because the consumer would retry the event for hours.
             has_failed = row.state == "DEAD" or _failed_after(row, replayed_at)
             return Unfinished(event_id, row.state, row.error, has_failed)

@@ -201,6 +201,15 @@ def read_repairs(connection: Connection, consumer: str, event_id: str) -> list[R
     ]
 
 
+def find_new_id(connection: Connection, consumer: str, event_id: str) -> str | None:
+    """Return the ID that the consumer has found in a message that it could not parse before its replay."""
+    query = select(_replay.reason).where(_replay.event_id == event_id, _replay.consumer == consumer)
+    new_id: str | None = connection.scalar(
+        query.where(_replay.action == "rename").order_by(_replay.seq.desc()).limit(1)
+    )
+    return new_id
+
+
 def is_discarded(connection: Connection, consumer: str, event_id: str) -> bool:
     query = select(_replay.seq).where(_replay.event_id == event_id, _replay.consumer == consumer)
     return connection.scalar(query.where(_replay.action.in_(("discard", "erase"))).limit(1)) is not None
