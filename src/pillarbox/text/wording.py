@@ -21,7 +21,7 @@ _COMMAND: Final = re.compile(
 _OUTBOX_OPTIONS: Final = ("--database", "--outbox", "--table-prefix")
 # The commands that do not accept all of `OPTIONS`, with the options that they do accept.
 _ACCEPTED_OPTIONS: Final = {
-    **dict.fromkeys(("runbook", "demo", "lab", "debezium plugin"), ()),
+    **dict.fromkeys(("runbook", "asyncapi", "demo", "lab", "debezium plugin"), ()),
     **dict.fromkeys(("run", "consume"), ("--config",)),
     **dict.fromkeys(("config", "effects"), ("--config", "--database")),
 }
