@@ -166,6 +166,15 @@ tests:
       - expr: *rang
         eval_time: 30m
         exp_samples: [{labels: '{alertname="OutboxConsumerMissedEvents"}', value: 1}]
+  - name: a queue can discard events
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="queue-discards"}', values: _x20 2x100}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxQueueUnsafe"}', value: 1}]
   - name: nobody consumes a destination
     interval: 15s
     input_series:

@@ -145,6 +145,13 @@ groups:
         annotations:
           summary: Nobody consumes a destination of outbox {{ $labels.outbox }}
           runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxQueueUnsafe
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"queue-discards|queue-unordered"})
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: A queue of outbox {{ $labels.outbox }} can discard or reorder events
+          runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxConsumerNeedsAction
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-dead-letters|effects-in-doubt"})
         for: 1m

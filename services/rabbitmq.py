@@ -93,7 +93,7 @@ class RabbitMQ:
         configuration = home / "rabbitmq.conf"
         configuration.write_text(CONFIGURATION.format(amqp=self._port(AMQP), management=self._port(MANAGEMENT)))
         plugins = home / "enabled_plugins"
-        plugins.write_text("[rabbitmq_management].\n")
+        plugins.write_text("[rabbitmq_management, rabbitmq_consistent_hash_exchange].\n")
         return {
             "HOME": str(home),  # where Erlang keeps its cookie
             "PATH": self.programs()[1],

@@ -60,7 +60,8 @@ def create_tables_and_queue() -> None:
         channel = connection.channel()
         channel.exchange_declare("orders", "topic", durable=True)
         # By default, RabbitMQ 4 drops a message from a quorum queue after 20 deliveries.
-        channel.queue_declare("orders", durable=True, arguments={"x-queue-type": "quorum", "x-delivery-limit": -1})
+        arguments = {"x-queue-type": "quorum", "x-delivery-limit": -1, "x-single-active-consumer": True}
+        channel.queue_declare("orders", durable=True, arguments=arguments)
         channel.queue_bind("orders", "orders", "#")
 
 

@@ -27,6 +27,8 @@ def prepare(shelves: dict[str, int]) -> None:
     for exchange, queue in EXCHANGES.items():
         channel.exchange_declare(exchange, "topic", durable=True)
         # A quorum queue confirms a message once a majority of nodes has it. It also works on a single node.
-        channel.queue_declare(queue, durable=True, arguments={"x-queue-type": "quorum"})
+        channel.queue_declare(
+            queue, durable=True, arguments={"x-queue-type": "quorum", "x-single-active-consumer": True}
+        )
         channel.queue_bind(queue, exchange, "#")
     connection.close()

@@ -28,10 +28,13 @@ from tests.servers import fresh_database, unique
 APPLICATION = """
 import os, signal, time
 from sqlalchemy import Connection, text
-from pillarbox import Consumer, Received
+from pillarbox import Consumer, ConsumerSettings, Received
 
 env = os.environ
-consumer = Consumer(env["NAME"], database=env["INBOX"], broker=env["PILLARBOX_BROKER"], sources=[env["SOURCE"]])
+settings = ConsumerSettings(competing=True)  # On RabbitMQ, a second environment then receives events immediately.
+consumer = Consumer(
+    env["NAME"], database=env["INBOX"], broker=env["PILLARBOX_BROKER"], sources=[env["SOURCE"]], settings=settings
+)
 
 @consumer.on("order.created")
 def reserve(event: Received[dict], connection: Connection):

@@ -168,7 +168,7 @@ def open_pipeline(request: pytest.FixtureRequest, inline: Inline, pair: str) -> 
             with pika.BlockingConnection(pika.URLParameters(broker)) as connection:
                 channel, source = connection.channel(), "stock"
                 channel.exchange_declare(topic, "topic", durable=True)
-                channel.queue_declare(source, durable=True, arguments={"x-max-length": 1_000})
+                channel.queue_declare(source, durable=True, arguments={"x-single-active-consumer": True})
                 channel.queue_bind(source, topic, "#")
         pipeline = Pipeline(inline, Shop.create(request.getfixturevalue(f"{database}_url"), broker), topic, source)
         stack.callback(pipeline.engine.dispose)

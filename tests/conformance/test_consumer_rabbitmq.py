@@ -15,19 +15,22 @@ from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from pillarbox_lab.conformance.consumer_parking import HoldConformance
 from tests.conformance.shared_database import shared_database
 
+SINGLE_ACTIVE: dict[str, object] = {"x-single-active-consumer": True}
+
 
 class Rabbit:
     capabilities = ConsumerCapabilities("amqp", broadcast=False)
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, arguments: dict[str, object] | None = None) -> None:
         self.broker = url
+        self.arguments = arguments
         self.connection = pika.BlockingConnection(pika.URLParameters(url))
         self.channel = self.connection.channel()
 
     def new_source(self) -> str:
         name = f"source-{uuid4().hex[:8]}"
         self.channel.exchange_declare(name, "fanout", durable=True)
-        self.channel.queue_declare(name, durable=True)
+        self.channel.queue_declare(name, durable=True, arguments=self.arguments)
         self.channel.queue_bind(name, name)
         return name
 

@@ -14,7 +14,7 @@ from sqlalchemy import Engine, text
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
-from tests.conformance.test_consumer_rabbitmq import Rabbit
+from tests.conformance.test_consumer_rabbitmq import SINGLE_ACTIVE, Rabbit
 from tests.crash.killed_consumer import EVENTS, MODES, POINTS, ConsumerScript, duplicates_of
 from tests.servers import unique
 from tests.services_fixtures import MakeTopic
@@ -71,7 +71,7 @@ def assert_recovers_after_kill(
 
 
 def run_on_rabbitmq(engine: Engine, url: str, folder: Path, *, point: str, mode: str, driver: str) -> None:
-    rabbit = Rabbit(url)
+    rabbit = Rabbit(url, SINGLE_ACTIVE)
     harness = ConsumerHarness(rabbit, engine)
     database = engine.url.set(drivername=driver).render_as_string(hide_password=False)
 

@@ -19,7 +19,7 @@ from pillarbox.consumer.parking.poison_detection import RESTARTS_BEFORE_DETECTIO
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Crash, crash_at
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
-from tests.conformance.test_consumer_rabbitmq import Rabbit
+from tests.conformance.test_consumer_rabbitmq import SINGLE_ACTIVE, Rabbit
 from tests.conformance.test_database_broker import DatabaseUnderTest
 from tests.servers import unique
 from tests.services_fixtures import MakeTopic
@@ -36,7 +36,7 @@ def engine(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 @pytest.fixture
 def harness(engine: Engine, rabbitmq_url: str) -> Iterator[ConsumerHarness]:
-    rabbit = Rabbit(rabbitmq_url)
+    rabbit = Rabbit(rabbitmq_url, SINGLE_ACTIVE)
     yield ConsumerHarness(rabbit, engine)
     rabbit.connection.close()
 

@@ -53,15 +53,11 @@ def declare(cluster: Cluster, *, single_active: bool) -> None:
     wait_until(lambda: cluster.online(QUEUE) == 3, interval=0.1)
 
 
-@pytest.mark.parametrize("single_active", [True, False], ids=["single-active", "competing"])
+@pytest.mark.parametrize("single_active", [True, False], ids=["single-active", "leased"])
 def test_killing_the_leader_loses_nothing_and_recovery_takes_seconds(
     cluster: Cluster, engine: Engine, single_active: bool
 ) -> None:
-    """Kill two leaders in turn, so that the publisher and the consumer also lose the node they are connected to.
-
-    Order is kept only with a single active consumer. Otherwise RabbitMQ redelivers the lost connection's messages
-    after newer ones, because it does not immediately treat the consumers of a failed node as gone.
-    """
+    """Kill two leaders in turn, so that the publisher and the consumer also lose the node they are connected to."""
     declare(cluster, single_active=single_active)
     url = without_limit_check(cluster.url)
     consumer = Consumer("stock", database=engine, broker=url, sources=[QUEUE], settings=ConsumerSettings(workers=2))
@@ -101,7 +97,7 @@ def test_killing_the_leader_loses_nothing_and_recovery_takes_seconds(
     for _, key, number in rows:
         by_key[key].append(number)
     out_of_order = sum(later < earlier for numbers in by_key.values() for earlier, later in pairwise(numbers))
-    assert out_of_order == 0 or not single_active
+    assert out_of_order == 0
     assert consumer.stats.dead == 0
     print(
         f"{len(pump.sent)} events, {consumer.stats.duplicates} duplicates, "

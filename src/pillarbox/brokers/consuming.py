@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
+
+import msgspec
 
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.destination import Destination
@@ -151,6 +153,53 @@ class HistorySource(Protocol):
             sources: The topics whose stored messages a new consumer skips.
         """
         ...
+
+
+class FetchLeases(Protocol):
+    """Chooses one of a consumer's processes for each queue. The methods do no I/O, and any thread may call them."""
+
+    def request(self, queues: Collection[str]) -> None:
+        """Keep trying to lease these queues, and release all others."""
+        ...
+
+    def is_held(self, queue: str) -> bool:
+        """Return whether this process has a lease that has not expired, so that it may start to fetch."""
+        ...
+
+    def is_taken(self, queue: str) -> bool:
+        """Return whether another process is known to have the lease, so that this one must stop fetching."""
+        ...
+
+
+@runtime_checkable
+class CompetingSource(Source, Protocol):
+    """A `Source` whose broker divides the messages between processes regardless of their keys."""
+
+    @property
+    def outage_reason(self) -> str:
+        """Why the source cannot fetch, or an empty string."""
+        ...
+
+    def keep_order(self, leases: FetchLeases) -> None:
+        """Fetch only with a lease, and only after the previous process's messages are back. Called before ``open``."""
+        ...
+
+
+class QueueTraits(msgspec.Struct, frozen=True):
+    """What a source has found out about a queue. A source may have a dict ``traits`` with one for each queue.
+
+    Attributes:
+        leased: Whether only the process that has the lease is subscribed.
+        unordered_reason: Why the events of one key can be handled out of order, or an empty string.
+        discards: The ways in which the queue can discard unread messages.
+    """
+
+    leased: bool = False
+    unordered_reason: str = ""
+    discards: Sequence[str] = ()
+
+
+COMPETING: Final = "the consumer has competing=True, so its processes divide each key's events"
 
 
 def warn_about_deleted_history(consumer: str, source: str, deleted: int) -> None:

@@ -10,12 +10,12 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import suppress
 from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar
 
-from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.brokers.consuming import FetchLeases, IncomingMessage, QueueTraits
 from pillarbox.brokers.publishing import BrokerIdentity, Publisher, check_not_forked
 from pillarbox.config import retry
 from pillarbox.db.outages import OutageTracker
@@ -204,6 +204,8 @@ class ThreadedPublisher(Publisher, Generic[S]):
 _consumer_log = get_logger("pillarbox.consumer")
 
 CLOSE_SECONDS: Final = 6.0
+LEASE_CHECK_SECONDS: Final = 0.2
+_FIRST_LEASE_WAIT_SECONDS: Final = 2.0
 
 
 class ThreadedSource(ABC):
@@ -220,6 +222,9 @@ class ThreadedSource(ABC):
     def __init__(self, broker: str, consumer: str, timeout: float) -> None:
         self.consumer = consumer
         self.timeout = timeout
+        self.leases: FetchLeases | None = None  # None for competing consumers
+        self.traits: dict[str, QueueTraits] = {}
+        self.blocked: dict[str, str] = {}  # why a leased queue cannot be read yet
         self._broker = broker
         self._outage = OutageTracker(_consumer_log, f"consumer {consumer}", broker, time.monotonic)
         self._loop = LoopThread(f"pillarbox-{broker.split()[0].lower()}-{consumer}")
@@ -229,6 +234,10 @@ class ThreadedSource(ABC):
         self._first_attempt: Future[None] = Future()
         self._serve_future: Future[None] | None = None
         self._serve_task: asyncio.Task[None] | None = None
+
+    def keep_order(self, leases: FetchLeases) -> None:
+        """Implement `CompetingSource`."""
+        self.leases = leases
 
     def open(self) -> None:
         """Subscribe, and raise the error if the first attempt fails."""
@@ -256,7 +265,7 @@ class ThreadedSource(ABC):
     @property
     def outage_reason(self) -> str:
         """The reason why the source is not subscribed, or an empty string if it is."""
-        return self._outage.reason
+        return self._outage.reason or next(iter(self.blocked.copy().values()), "")
 
     def run_in_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop's thread and return its result. Raise BrokerUnavailableError if it hangs."""
@@ -297,6 +306,16 @@ class ThreadedSource(ABC):
         """End the subscription permanently. Called when the source stops for any reason."""
         await self.disconnect()
 
+    async def request_leases(self, queues: Collection[str]) -> None:
+        """Ask for these leases, release all others, and wait briefly for the answer."""
+        if (leases := self.leases) is None:
+            return
+        leases.request(queues)
+        deadline = time.monotonic() + _FIRST_LEASE_WAIT_SECONDS
+        for queue in queues:
+            while not (leases.is_held(queue) or leases.is_taken(queue)) and time.monotonic() < deadline:
+                await asyncio.sleep(0.005)
+
     def deliver(self, incoming: IncomingMessage) -> None:
         """Buffer a received message for ``poll``."""
         with self._changed:
@@ -333,6 +352,7 @@ class ThreadedSource(ABC):
                         return
                     self._outage.record_failure(error, 0.0)
                 await self.disconnect()
+                await self.request_leases(())  # Another process may still reach the broker.
                 consecutive_failures += 1
                 await asyncio.sleep(retry.OUTAGE_RETRY.delay(consecutive_failures, random.random()))
         finally:

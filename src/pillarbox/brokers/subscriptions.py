@@ -21,6 +21,7 @@ class Subscription(NamedTuple):
         oldest_age: How many seconds the oldest of them has waited at least, or None if the broker cannot tell.
         destinations: The names of the requested destinations whose messages arrive here.
         hosts: The addresses of the connected processes, if known.
+        discards: The ways in which the queue can discard unread messages, or None if that was not checked.
 
     Example:
         Subscription("stock", "orders", members=2, waiting=130, oldest_age=0.4, destinations=["orders"])
@@ -33,6 +34,7 @@ class Subscription(NamedTuple):
     oldest_age: float | None = None
     destinations: Sequence[str] = ()
     hosts: Sequence[str] = ()
+    discards: Sequence[str] | None = None
 
 
 class SubscriptionReport(NamedTuple):

@@ -20,6 +20,7 @@ from typing import Final, Protocol, TypeVar
 
 from sqlalchemy import Connection
 
+from pillarbox.brokers.consuming import QueueTraits
 from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.monitoring import LoopState, MonitoredRuntime, event_age
@@ -53,6 +54,7 @@ class SampledRuntime(MonitoredRuntime, Protocol):
     pause_flag: Flag
     interval: float | None
     hold_watch: HoldWatch
+    queue_traits: dict[str, QueueTraits]
 
     def loop_state(self) -> LoopState: ...
 
@@ -140,6 +142,8 @@ class _Sampler:
         return heartbeats.Report(
             broker=runtime.instruments.broker_scheme,
             sources=runtime.sources,
+            queues=runtime.queue_traits.copy(),
+            competing=runtime.settings.competing,
             event_types=[*runtime.handlers],
             all_atomic=runtime.handlers.all_atomic,
             any_atomic=runtime.handlers.any_atomic,

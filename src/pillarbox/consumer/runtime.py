@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
 import threading
 import time
@@ -17,7 +18,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import SingletonThreadPool
 
-from pillarbox.brokers.consuming import IncomingMessage, PrefetchingSource, Source
+from pillarbox.brokers.consuming import CompetingSource, IncomingMessage, PrefetchingSource, QueueTraits, Source
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.greenlets import check_consumer_under_greenlets
 from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
@@ -29,6 +30,7 @@ from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
 from pillarbox.consumer.heartbeat import send_heartbeats
 from pillarbox.consumer.internal_errors import InternalErrors, is_bug
+from pillarbox.consumer.leased_source import LeasedSource
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.loop import MIN_RECONNECT_SECONDS, POLL_SECONDS, ConsumerLoop
 from pillarbox.consumer.monitoring import Instruments, LoopState, evaluate_health
@@ -103,6 +105,7 @@ class ConsumerRuntime:
         self.application_loop: asyncio.AbstractEventLoop | None = None  # Set while a lifespan runs the consumer.
         self.retention: Mapping[str, Any] = {}  # The application's own [retention] settings.
         self.hold_watch = HoldWatch()
+        self.queue_traits: dict[str, QueueTraits] = {}  # The source updates this whenever it reconnects.
         self._database = database
         self._unchecked_handlers: list[Callable[..., object]] = []  # registered before the database was known
         self._broker = broker
@@ -230,15 +233,31 @@ class ConsumerRuntime:
         source = make_source(broker, self.name, self.sources, options)
         if isinstance(source, PrefetchingSource):
             source.fit_prefetch(prefetch)
+        wrapped = source
         try:
+            if isinstance(source, CompetingSource) and not self.settings.competing:
+                # No other process can use an in-memory database.
+                database = None if is_in_memory(workers.engine.url) else self.database_for_probe()
+                wrapped = LeasedSource(source, self.name, database, self.settings.lease)
             if self._start_at == "latest":
                 open_at_latest(source, self.name, self.sources, workers)
             else:
                 source.open()
         except BaseException:
-            source.close()
+            wrapped.close()
             raise
-        return source
+        self.queue_traits = getattr(source, "traits", {})
+        self._log_queue_traits()
+        return wrapped
+
+    def _log_queue_traits(self) -> None:
+        for queue, traits in self.queue_traits.items():
+            if traits.unordered_reason:
+                level = logging.INFO if self.settings.competing else logging.WARNING
+                _log.log(level, "consumer %s can handle %r out of order: %s", self.name, queue, traits.unordered_reason)
+            if traits.discards:
+                template = "consumer %s: the queue %r can lose events: %s; see `pillarbox runbook queue-discards`"
+                _log.error(template, self.name, queue, "; ".join(traits.discards))
 
     def _share_connections(self, loop: asyncio.AbstractEventLoop | None) -> AbstractContextManager[SharedConnections]:
         self._check_early_handlers()

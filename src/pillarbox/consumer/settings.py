@@ -50,6 +50,10 @@ class ConsumerSettings:
             Defaults to 10.
         lease: The duration in seconds of a process's claim on a parked event. The process renews the claim while the
             handler runs. After a crash, another process takes over when the claim has expired. Defaults to 30.
+            The lease on fetching from RabbitMQ or NATS lasts equally long, but at most 10 seconds.
+        competing: Let all processes fetch from a RabbitMQ queue or NATS subject at the same time, which gives up the
+            order of each key. Also set it to accept a standard SQS queue. Defaults to False: one process fetches, and
+            the others are on standby. Other brokers divide the keys between the processes, and ignore this setting.
         clock: The source of time, for tests. Defaults to the system clock.
 
     Raises:
@@ -73,6 +77,7 @@ class ConsumerSettings:
     handler_timeout: float | None = None
     shutdown_timeout: float = 10.0
     lease: float = 30.0
+    competing: bool = False
     clock: Clock = field(default_factory=SystemClock, repr=False, compare=False)
 
     def __post_init__(self) -> None:

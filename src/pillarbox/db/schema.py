@@ -615,6 +615,19 @@ inbox_pruning = Table(
     **_INNODB,
 )
 
+# The process that fetches from a NATS durable, or from a RabbitMQ queue that has no single active consumer.
+inbox_lease = Table(
+    "inbox_lease",
+    inbox_metadata,
+    Column("consumer", _text(100, indexed=True), primary_key=True),
+    Column("queue", _text(600, indexed=True), primary_key=True),  # The queue or durable, with its location.
+    Column("claim", _ascii(32), nullable=False),  # The random token of the process.
+    Column("leased_until", _TIMESTAMP, nullable=False),  # When another process may take over.
+    Column("lease_ms", Integer, nullable=False),  # The duration of the lease, in milliseconds.
+    sqlite_with_rowid=False,
+    **_INNODB,
+)
+
 # One row for each external effect (a handler's call to another system), identified by its consumer, event and step.
 inbox_effect = Table(
     "inbox_effect",

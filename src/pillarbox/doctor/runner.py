@@ -75,6 +75,8 @@ CHECKS: Final = (
     brokers.database_broker,
     brokers.redis_settings,
     webhooks.webhook_endpoints,
+    brokers.nats_streams,
+    consumers.consumer_order,
 )
 """All checks, in the order in which the documentation lists them."""
 

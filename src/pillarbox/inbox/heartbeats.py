@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
 import msgspec
 from sqlalchemy import Connection, delete, insert, select, update
 
+from pillarbox.brokers.consuming import QueueTraits
 from pillarbox.db import clock
 from pillarbox.db.inspection import has_table
 from pillarbox.db.raw_sql import execute, placeholders
@@ -43,6 +44,8 @@ class Report(msgspec.Struct, frozen=True):
 
     Attributes:
         broker: The scheme of the broker URL.
+        queues: What the process found out about its queues when it connected.
+        competing: Whether the consumer has given up the order of each key.
         event_types: The types that have a handler.
         all_atomic: Whether all handlers run in a transaction. `any_atomic` says whether at least one does.
         may_skip: Whether the failure policy can acknowledge such an event without an inbox record or a dead letter.
@@ -85,6 +88,8 @@ class Report(msgspec.Struct, frozen=True):
     max_parked_bytes: int = 0
     since_applied: float | None = None
     history: Sequence[Minute] = ()
+    queues: Mapping[str, QueueTraits] = {}
+    competing: bool = False
 
 
 class Heartbeat(msgspec.Struct, frozen=True):

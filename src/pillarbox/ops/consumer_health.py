@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Final, Literal, NamedTuple
 
+from pillarbox.brokers.consuming import QueueTraits
 from pillarbox.brokers.subscriptions import Subscription
 from pillarbox.inbox.heartbeats import INTERVAL_SECONDS, Heartbeat
 
@@ -111,12 +112,36 @@ class ConsumerFacts:
         return len(self.running) if self.heartbeats else self.members
 
     @property
+    def _traits(self) -> list[QueueTraits]:
+        return [beat.report.queues.get(self.source, QueueTraits()) for beat in self.running]
+
+    @property
+    def standby(self) -> int:
+        """The number of running instances that are not subscribed, because another instance has the lease."""
+        return max(0, sum(traits.leased for traits in self._traits) - 1)
+
+    @property
+    def unordered_reason(self) -> str:
+        """Why the events of one key can be handled out of order, or an empty string."""
+        return max((traits.unordered_reason for traits in self._traits), default="")
+
+    @property
+    def discards(self) -> Sequence[str]:
+        """The ways in which the queue can discard events. The broker's answer is more recent than an instance's."""
+        if self.subscription and self.subscription.discards is not None:
+            return self.subscription.discards
+        return sorted({text for traits in self._traits for text in traits.discards})
+
+    @property
     def unknown_members(self) -> int:
         """The number of members that send no heartbeat to the database that the consumer's other instances use."""
         accounted_for = sum(
             beat.age < (_STOPPED_MEMBER_SECONDS if beat.report.stopped else _SILENT_MEMBER_SECONDS)
             for beat in self.readers
         )
+        # A frozen instance can still be a member after another one has taken over its lease.
+        if all(beat.age < 2 * INTERVAL_SECONDS for beat in self.running):
+            accounted_for -= self.standby
         return max(0, (self.members or 0) - accounted_for) if self.running else 0
 
     def count_parked(self, *states: str) -> int | None:
@@ -195,7 +220,9 @@ class ConsumerFacts:
     def should_have_all_events(self) -> bool:
         """True if the consumer has no lag on the broker, so that it should have received all but the latest events."""
         running, subscription = self.running, self.subscription
-        if not running or subscription is None or self.may_skip or self.members not in (None, len(running)):
+        if not running or subscription is None or self.may_skip:
+            return False
+        if self.members not in (None, len(running) - self.standby):
             return False
         # The report of an instance that has just started or failed does not show the messages that it has fetched.
         reports = [beat.report for beat in running]

@@ -33,7 +33,7 @@ Read = Callable[[Callable[[Connection], Any]], Any]
 
 def add_missed_events(facts: Facts, read_outbox: Read, inboxes: Mapping[str, Read]) -> Facts:
     """Return the facts with the result of the comparison. The keys of `inboxes` are the databases' names."""
-    consumers = [consumer for consumer in facts.consumers if consumer.should_have_all_events]
+    consumers = [consumer for consumer in facts.consumers if _has_no_lag(consumer, facts)]
     if not (consumers and facts.has_outbox) or not (sample := read_outbox(partial(_read_sample, now=facts.now))):
         return facts
     sent_between = facts.closed_at("consumer-missed-events"), facts.now - timedelta(seconds=GRACE_SECONDS)
@@ -44,6 +44,16 @@ def add_missed_events(facts: Facts, read_outbox: Read, inboxes: Mapping[str, Rea
         for consumer in consumers
     }
     return replace(facts, missed={key: result for key, result in results.items() if result is not None})
+
+
+def _has_no_lag(consumer: ConsumerFacts, facts: Facts) -> bool:
+    """An exchange can divide a destination between several queues of one consumer. An event may wait in any of them."""
+    destinations = set(consumer.subscription.destinations if consumer.subscription else ())
+    return consumer.should_have_all_events and all(
+        other.should_have_all_events
+        for other in facts.consumers
+        if other.name == consumer.name and other.subscription and destinations & {*other.subscription.destinations}
+    )
 
 
 def _read_sample(connection: Connection, now: datetime) -> list[EventRow]:

@@ -25,6 +25,7 @@ _SAFE_OPTIONS: Final = frozenset(
         # RabbitMQ and NATS
         *("ca", "cert", "verify", "tls", "password_file", "heartbeat", "declare", "stream", "deduplicate"),
         "allow_delivery_limit",
+        "allow_discard",
         # Redis
         *("durable", "replicas", "maxmemory_policy"),
         # SQS and SNS

@@ -37,12 +37,11 @@ def test_queue_declared_by_the_relay_has_no_delivery_limit(
 ) -> None:
     with closing(open_publisher(f"{rabbitmq4_url}?declare=quorum", timeout=20)) as publisher:
         assert publisher.publish([message(destination)]) == [Confirmed()]
-    for _ in range(25):
-        method, _, _ = channel.basic_get(queue)
+    deliveries = channel.consume(queue, inactivity_timeout=30)
+    for _ in range(26):
+        method, _, _ = next(deliveries)
         assert method is not None
         channel.basic_nack(method.delivery_tag, requeue=True)
-        channel.queue_declare(queue, passive=True)  # Wait until the message has been requeued.
-    assert channel.basic_get(queue)[0] is not None
 
 
 def start_consumer(url: str, queue: str) -> None:

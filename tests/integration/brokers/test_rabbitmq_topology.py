@@ -85,7 +85,7 @@ def test_declare_option_creates_missing_exchanges_and_queues(broker: RabbitBroke
     shop, tasks = inspect_destinations(broker, Topic("shop"), Exchange("", "tasks"))
     assert [(queue.name, queue.type, queue.durable) for queue in shop.queues] == [("shop", kind, True)]
     assert [(queue.name, queue.type, queue.durable) for queue in tasks.queues] == [("tasks", kind, True)]
-    assert len(broker.bodies("shop")) == 7
+    assert broker.channel.queue_declare("shop", passive=True).method.message_count == 7
 
 
 def test_existing_exchanges_and_queues_are_not_changed(broker: RabbitBroker) -> None:
@@ -100,7 +100,7 @@ def test_existing_exchanges_and_queues_are_not_changed(broker: RabbitBroker) -> 
 
 
 def test_conflicting_queue_is_reported_and_does_not_block_other_exchanges(broker: RabbitBroker) -> None:
-    broker.channel.queue_declare("shop", durable=True)  # a classic one
+    broker.channel.queue_declare("shop", durable=True, arguments={"x-single-active-consumer": True})  # a classic one
     with closing(open_publisher(f"{broker.url}?declare=quorum", timeout=10)) as publisher:
         bad, good = publisher.publish([message(Topic("shop")), message(QUEUE)])
     assert isinstance(bad, Rejected)

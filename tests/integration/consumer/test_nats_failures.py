@@ -196,6 +196,21 @@ def test_messages_of_a_killed_process_are_redelivered_after_the_ack_wait(nats: N
         assert receives_nothing(member, 1.2)
 
 
+def test_later_messages_wait_for_one_that_went_to_another_client(harness: ConsumerHarness, nats: Nats) -> None:
+    """A frozen process's pull request stays open after a takeover, and can still receive messages."""
+    consumer = harness.recording_consumer("stock")
+    with closing(make_source(nats.broker, "stock", [harness.source], {"prefetch": 1, "ack_wait": 0.6})) as other:
+        other.open()
+        with consumer.start() as running:
+            info = f"CONSUMER.INFO.{harness.source}.{durable_name('stock', harness.source)}"
+            running.wait_until(lambda: nats.streams.api(info)["num_waiting"] == 2, WAIT)
+            harness.send(*map(harness.message, range(10)))
+            running.wait_until(lambda: "Another client" in str(consumer.health().problems), WAIT)
+            other.close()
+            running.wait_until(lambda: consumer.stats.applied == 10 and consumer.health().ready, WAIT)
+    assert list(map(int, harness.notes())) == list(range(10))
+
+
 # Sources
 
 

@@ -276,9 +276,10 @@ def test_message_is_no_longer_owned_after_its_ack_deadline() -> None:
     unfinished.add(first, 10.0)
     unfinished.add(second, 10.0)
     now[0] = 6.0
-    unfinished.extend([first], since=5.0)
+    unfinished.extend([first, second], since=5.0)
     now[0] = 11.0
-    assert (unfinished.owns(first), unfinished.owns(second)) == (True, False)
-    assert (unfinished.prune_and_list(), len(unfinished)) == ([first], 1)
-    unfinished.release(first)
-    assert not unfinished.owns(first)
+    assert unfinished.prune_and_list() == [second, first]
+    unfinished.extend([first], since=11.0)
+    now[0] = 16.0
+    assert (unfinished.owns(first), unfinished.owns(second)) == (False, False)  # Sequence 2 must not overtake 1.
+    assert (len(unfinished), unfinished.expirations) == (0, 1)

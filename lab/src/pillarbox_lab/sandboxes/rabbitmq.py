@@ -33,7 +33,12 @@ from pillarbox_lab.sandboxes.reservations import OWNERSHIP_MARKER, Reservation
 
 ROUTING_KEY: Final = "lab.alarm"
 _QUEUE_EXPIRY_MS: Final = 86_400_000  # the broker deletes a killed run's queues after a day without use
-_QUEUE_ARGUMENTS: Final = {"x-queue-type": "quorum", "x-expires": _QUEUE_EXPIRY_MS, MARKER_ARGUMENT: OWNERSHIP_MARKER}
+_QUEUE_ARGUMENTS: Final = {
+    "x-queue-type": "quorum",
+    "x-single-active-consumer": True,
+    "x-expires": _QUEUE_EXPIRY_MS,
+    MARKER_ARGUMENT: OWNERSHIP_MARKER,
+}
 _STREAM_ARGUMENTS: Final = {"x-queue-type": "stream", MARKER_ARGUMENT: OWNERSHIP_MARKER}
 
 _OFFSET_HEADER: Final = "x-stream-offset"
@@ -163,7 +168,7 @@ def sandbox(url: str, reservation: Reservation) -> Iterator[RabbitSandbox]:
     parsed = parse_rabbitmq_url(url, connect_timeout=5.0)
     # The lab declares its own queues without a delivery limit, and must also work without the management API.
     if "allow_delivery_limit=" not in url:
-        url += f"{'&' if '?' in url else '?'}allow_delivery_limit=*"
+        url += f"{'&' if '?' in url else '?'}allow_delivery_limit=*&allow_discard=*"
     sandbox = RabbitSandbox(url, reservation.name, parsed, ManagementClient(parsed))
     connected = False
     try:

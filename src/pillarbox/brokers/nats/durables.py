@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from typing import Any, Final, NamedTuple
 
 from nats.aio.msg import Msg
@@ -40,6 +41,12 @@ class Durable(NamedTuple):
     source: str
     ack_wait: float
     created: str
+
+    def __str__(self) -> str:
+        return f"{self.source} (stream {self.stream})"
+
+    def has_sent(self, delivery: NatsDelivery) -> bool:
+        return (delivery.stream, delivery.durable, delivery.durable_created) == (self.stream, self.name, self.created)
 
 
 class JetStreamApi:
@@ -87,6 +94,14 @@ class JetStreamApi:
         _check_durable(stream, name, source, response["config"])
         ack_wait = response["config"].get("ack_wait", 30 * _NS_PER_SECOND) / _NS_PER_SECOND
         return Durable(stream, name, source, ack_wait, response.get("created", ""))
+
+    async def describe(self, durable: Durable) -> dict[str, Any]:
+        """Return the durable's state. Raise BrokerUnavailableError if it has been deleted or recreated."""
+        response = await self._request(f"CONSUMER.INFO.{durable.stream}.{durable.name}")
+        if response.get("created") != durable.created:
+            reason = response.get("error", "it was recreated")
+            raise BrokerUnavailableError(f"NATS did not describe the consumer {durable.name!r}: {reason}.")
+        return response
 
     async def created_at(self, stream: str, durable: str) -> str | None:
         """Return the durable's creation time, or None if it does not exist. Raise BrokerUnavailableError otherwise."""
@@ -252,19 +267,19 @@ class Puller:
             self._changed.set()
 
 
-def parse_reply_subject(reply: str) -> tuple[int, int, float]:
-    """Return a message's delivery count, its sequence number in the stream, and the Unix time when it was stored.
+def parse_reply_subject(reply: str) -> tuple[int, int, int, float]:
+    """Return a message's delivery count, stream sequence and consumer sequence, and the Unix time when it was stored.
 
     nats-py's ``Msg.metadata`` reads the same fields, but is several times slower.
 
     >>> parse_reply_subject("$JS.ACK.orders.stock.2.41.7.1500000000.0")
-    (2, 41, 1.5)
+    (2, 41, 7, 1.5)
     >>> parse_reply_subject("$JS.ACK.domain.account.orders.stock.2.41.7.1500000000.0.token")
-    (2, 41, 1.5)
+    (2, 41, 7, 1.5)
     """
     tokens = reply.split(".")
-    delivery_count, sequence, _, nanoseconds = tokens[4:8] if len(tokens) == 9 else tokens[6:10]
-    return int(delivery_count), int(sequence), int(nanoseconds) / _NS_PER_SECOND
+    delivery_count, sequence, number, nanoseconds = tokens[4:8] if len(tokens) == 9 else tokens[6:10]
+    return int(delivery_count), int(sequence), int(number), int(nanoseconds) / _NS_PER_SECOND
 
 
 class NatsDelivery(NamedTuple):
@@ -297,10 +312,13 @@ class _UnackedEntry:
 class UnackedMessages:
     """Tracks unacknowledged deliveries and when their ``ack_wait`` expires, after which the server redelivers them.
 
-    The event loop's thread changes this object, and other threads read it.
+    If one delivery expires, all are dropped. Otherwise, later messages of its key would overtake it. ``expirations``
+    counts how often that has happened. This class is thread-safe.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.expirations = 0
+        self._check_at = inf  # No delivery expires before this time.
         self._clock = clock
         self._entries: dict[str, _UnackedEntry] = {}
         self._lock = threading.Lock()
@@ -323,12 +341,15 @@ class UnackedMessages:
     def add(self, delivery: NatsDelivery, ack_wait: float, size: int = 0) -> None:
         """Track a new delivery with a body of ``size`` bytes. The delivery expires in ``ack_wait`` seconds."""
         with self._lock:
-            self._entries[delivery.reply] = _UnackedEntry(delivery, ack_wait, self._clock() + ack_wait, size)
+            self._drop_all_if_expired()
+            entry = self._entries[delivery.reply] = _UnackedEntry(delivery, ack_wait, self._clock() + ack_wait, size)
+            self._check_at = min(self._check_at, entry.expires_at)
 
     def owns(self, delivery: NatsDelivery) -> bool:
         """Return False if the delivery is no longer tracked, or if the server may have redelivered it."""
-        entry = self._entries.get(delivery.reply)
-        return entry is not None and self._clock() < entry.expires_at
+        with self._lock:
+            self._drop_all_if_expired()
+            return delivery.reply in self._entries
 
     def extend(self, deliveries: Iterable[NatsDelivery], since: float) -> None:
         """Restart the deliveries' ``ack_wait`` at ``since``, the time just before their "in progress" ack was sent."""
@@ -343,9 +364,15 @@ class UnackedMessages:
             self._entries.pop(delivery.reply, None)
 
     def prune_and_list(self) -> list[NatsDelivery]:
-        """Drop the expired deliveries, and return the others in stream order."""
-        now = self._clock()
+        """Return the deliveries in stream order, unless they have expired."""
         with self._lock:
-            self._entries = {reply: entry for reply, entry in self._entries.items() if now < entry.expires_at}
+            self._drop_all_if_expired()
             deliveries = [entry.delivery for entry in self._entries.values()]
         return sorted(deliveries, key=lambda delivery: (delivery.stream, delivery.sequence))
+
+    def _drop_all_if_expired(self) -> None:
+        if (now := self._clock()) >= self._check_at:
+            self._check_at = min((entry.expires_at for entry in self._entries.values()), default=inf)
+            if now >= self._check_at:
+                self._entries.clear()
+                self.expirations += 1

@@ -3,7 +3,7 @@
 The source pulls messages from *durables*. A durable is the server-side object that JetStream calls a durable consumer.
 
 The processes that share a durable are its *members*. Until a message is acknowledged, the member keeps reporting it as
-in progress, so that the server does not redeliver it.
+in progress, so that the server does not redeliver it. Unless the members compete, only the one with the lease pulls.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Final
 
 from nats.aio.msg import Msg
 
-from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.loop_thread import ThreadedSource
+from pillarbox.brokers.consuming import COMPETING, FetchLeases, IncomingMessage, QueueTraits
+from pillarbox.brokers.loop_thread import LEASE_CHECK_SECONDS, ThreadedSource
 from pillarbox.brokers.nats.connection import Connection, connect
 from pillarbox.brokers.nats.durables import (
     PREFETCH_BYTES,
@@ -30,6 +30,7 @@ from pillarbox.brokers.nats.durables import (
 )
 from pillarbox.brokers.nats.errors import CLIENT_ERRORS, describe_error
 from pillarbox.brokers.nats.headers import text_properties, unescape_headers
+from pillarbox.brokers.nats.resequencer import MissingMessagesError, Resequencer
 from pillarbox.brokers.nats.url import (
     parse_nats_url,
     subject_syntax_error,
@@ -108,6 +109,7 @@ class NatsSource(ThreadedSource):
         self._durable_created_at: dict[tuple[str, str], str] = {}  # keyed by stream and durable name
         self._durable_checked_at: dict[tuple[str, str], float] = {}
         self._pullers: list[Puller] = []
+        self._resequencers: dict[Durable, Resequencer] = {}
         self._first_server_index = 0  # each reconnect starts with the next server in the URL
         self._closing = False
         self._at_latest = set[str]()
@@ -134,7 +136,8 @@ class NatsSource(ThreadedSource):
     # The following methods run on the loop's thread.
 
     async def _acknowledge(self, deliveries: Sequence[NatsDelivery]) -> None:
-        # The handler's transaction has committed, so acknowledge a message even if another member has received it too.
+        if self.leases:  # Another member may have an expired message, and its resequencer counts it as unacknowledged.
+            deliveries = [*filter(self._unacked.owns, deliveries)]
         for delivery in deliveries:
             self._unacked.release(delivery)
         for puller in self._pullers:
@@ -184,6 +187,9 @@ class NatsSource(ThreadedSource):
             raise
         self._durable_created_at |= {(durable.stream, durable.name): durable.created for durable in self._durables}
         self._connection = connection
+        traits = QueueTraits(leased=True) if self.leases else QueueTraits(unordered_reason=COMPETING)
+        self.traits.update(dict.fromkeys(self._sources, traits))
+        await self.request_leases([str(durable) for durable in self._durables])
 
     async def _ensure_durables(self, api: JetStreamApi) -> list[Durable]:
         durables = []
@@ -198,6 +204,11 @@ class NatsSource(ThreadedSource):
         assert connection is not None
         self._pullers = [self._create_puller(connection, durable) for durable in self._durables]
         tasks: list[asyncio.Task[None]] = [asyncio.ensure_future(puller.run()) for puller in self._pullers]
+        if self.leases:
+            api = JetStreamApi(connection, self._url, self.timeout)
+            for durable, puller in zip(self._durables, self._pullers, strict=True):
+                self._resequencers[durable] = Resequencer(durable, self._unacked, self.deliver)
+                tasks.append(asyncio.ensure_future(self._resequence_while_leased(self.leases, api, durable, puller)))
         tasks.append(asyncio.ensure_future(self._report_progress(connection)))
         lost: asyncio.Task[bool] = asyncio.ensure_future(connection.ended.wait())
         try:
@@ -213,10 +224,35 @@ class NatsSource(ThreadedSource):
             # Give the pullers time to receive the messages that are in transit.
             await asyncio.wait([*tasks, lost], timeout=2.0)
 
+    async def _resequence_while_leased(
+        self, leases: FetchLeases, api: JetStreamApi, durable: Durable, puller: Puller
+    ) -> None:
+        """Wait for the lease, and run the resequencer. The puller pulls nothing before that."""
+        unblock = partial(self.blocked.pop, durable.source, None)
+        while not leases.is_held(str(durable)):
+            unblock()
+            await asyncio.sleep(LEASE_CHECK_SECONDS)
+        task = asyncio.ensure_future(self._resequencers[durable].run(api, puller.wake, unblock))
+        try:
+            while not task.done():
+                if leases.is_taken(str(durable)):
+                    raise BrokerUnavailableError(
+                        f"Another process has taken over {durable}.", fix="No action is needed."
+                    )
+                await asyncio.wait([task], timeout=LEASE_CHECK_SECONDS)
+            task.result()
+        except MissingMessagesError as error:
+            self.blocked[durable.source] = f"{error.message} {error.how_to_fix}"
+            raise
+        finally:
+            task.cancel()
+
     def _create_puller(self, connection: Connection, durable: Durable) -> Puller:
         prefetch_per_source = max(1, (self._prefetch or DEFAULT_PREFETCH) // len(self._sources))
 
         def free_slots() -> int:
+            if (resequencer := self._resequencers.get(durable)) and resequencer.pull_limit is not None:
+                return resequencer.pull_limit
             if self._closing or self._unacked.size >= PREFETCH_BYTES:
                 return 0
             return max(0, prefetch_per_source - self._unacked.count(durable.stream, durable.name))
@@ -228,7 +264,7 @@ class NatsSource(ThreadedSource):
 
     async def _on_message(self, durable: Durable, message: Msg) -> None:
         headers = unescape_headers(message.headers)
-        delivery_count, sequence, stored_at = parse_reply_subject(message.reply)
+        delivery_count, sequence, number, stored_at = parse_reply_subject(message.reply)
         created = self._durable_created_at[durable.stream, durable.name]
         delivery = NatsDelivery(durable.stream, durable.name, sequence, message.reply, created, stored_at)
         redelivered, origin = delivery_count > 1, delivery.position
@@ -238,7 +274,10 @@ class NatsSource(ThreadedSource):
         if not is_native(headers):
             incoming = incoming._replace(properties=text_properties(message.headers, stored_at))
         self._unacked.add(delivery, durable.ack_wait, len(message.data))
-        self.deliver(incoming)
+        if self.leases:
+            self._resequencers[durable].add(incoming, number)
+        else:
+            self.deliver(incoming)
 
     async def _report_progress(self, connection: Connection) -> None:
         """Report all unacknowledged messages as in progress, three times per ``ack_wait``."""
@@ -293,6 +332,8 @@ class NatsSource(ThreadedSource):
         connection, self._connection = self._connection, None
         if connection is not None:
             await connection.shut_down()
+        while self._resequencers:
+            self._resequencers.popitem()[1].drop_waiting()
 
     def translate_error(self, error: Exception) -> PillarboxError:
         return BrokerUnavailableError(f"NATS at {self._url.redacted}: {describe_error(error)}.")

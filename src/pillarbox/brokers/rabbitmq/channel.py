@@ -29,7 +29,7 @@ from pillarbox.brokers.rabbitmq.errors import (
     unencodable,
     unroutable,
 )
-from pillarbox.brokers.rabbitmq.inspection import with_unlimited_deliveries
+from pillarbox.brokers.rabbitmq.inspection import SINGLE_ACTIVE_ARGUMENT, with_unlimited_deliveries
 from pillarbox.brokers.rabbitmq.private_pika import CorkedConnection
 from pillarbox.text.logs import get_logger
 
@@ -410,7 +410,7 @@ class Topology:
     def _make_declare_request(self, target: tuple[str, str]) -> Callable[[Any, Callable[[object], None]], None]:
         exchange, queue = target
         version = str((self._connection.server_properties or {}).get("version", ""))
-        arguments = with_unlimited_deliveries({"x-queue-type": self._declare}, version)
+        arguments = with_unlimited_deliveries({"x-queue-type": self._declare, SINGLE_ACTIVE_ARGUMENT: True}, version)
 
         # Send the three AMQP methods together, so that another relay is unlikely to see the exchange without its
         # binding. For methods without a callback, pika does not wait for a reply. An error still closes the channel.

@@ -21,6 +21,12 @@ from pillarbox.brokers.rabbitmq.url import ALL_QUEUES, RabbitUrl, parse_rabbitmq
 from pillarbox.brokers.url import format_host, open_url
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, DeliveryLimitError, PillarboxError
 from pillarbox.events.destination import Destination
+from pillarbox.events.message import KEY
+from pillarbox.text.logs import get_logger
+
+_log = get_logger("pillarbox.brokers.rabbitmq")
+
+SINGLE_ACTIVE_ARGUMENT: Final = "x-single-active-consumer"
 
 # Delivery limits
 #
@@ -97,6 +103,7 @@ class QueueInfo(NamedTuple):
     members: int
     warnings: tuple[str, ...]
     policy_known: bool = True
+    discards: tuple[str, ...] = ()  # the warnings about losses that happen without any failure
 
 
 class DestinationInfo(NamedTuple):
@@ -134,7 +141,7 @@ def find_queues(api: ManagementApi, destination: Destination) -> set[str]:
     if not destination.name:  # the default exchange routes to the queue that the routing key names
         return {destination.routing_key} if destination.routing_key else set()
     exchange = api.get("exchanges", destination.name)
-    return set(_reachable_queues(api, exchange, destination.routing_key, set())) if exchange else set()
+    return set(_reachable_queues(api, exchange, destination.routing_key, {})) if exchange else set()
 
 
 def _inspect_destination(api: ManagementApi, destination: Destination) -> DestinationInfo:
@@ -146,16 +153,28 @@ def _inspect_destination(api: ManagementApi, destination: Destination) -> Destin
     exchange = api.get("exchanges", destination.name)
     if exchange is None:
         return DestinationInfo(destination, False, (), ("there is no such exchange",))
-    names = dict.fromkeys(_reachable_queues(api, exchange, destination.routing_key, set()))
+    exchanges: dict[str, Mapping[str, Any]] = {}
+    names = dict.fromkeys(_reachable_queues(api, exchange, destination.routing_key, exchanges))
     queues = tuple(queue for queue in (_inspect_queue(api, name) for name in names) if queue is not None)
-    return DestinationInfo(destination, True, queues, tuple(_exchange_warnings(exchange, queues)))
+    warnings = (*_exchange_warnings(exchange, queues), *_order_warnings(exchanges.values()))
+    return DestinationInfo(destination, True, queues, warnings)
+
+
+def _order_warnings(exchanges: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+    for exchange in exchanges:
+        divides_messages = exchange["type"] in ("x-consistent-hash", "x-modulus-hash", "x-random")
+        if divides_messages and exchange["arguments"].get("hash-header") != KEY:
+            yield (
+                f"the exchange {exchange['name']!r} can send one key's events to different queues"
+                f" (use x-consistent-hash with hash-header={KEY})"
+            )
 
 
 def _reachable_queues(
-    api: ManagementApi, exchange: Mapping[str, Any], key: str | None, seen: set[str]
+    api: ManagementApi, exchange: Mapping[str, Any], key: str | None, seen: dict[str, Mapping[str, Any]]
 ) -> Iterator[str]:
     """Yield the names of the queues that the exchange routes to, following exchange-to-exchange bindings."""
-    seen.add(exchange["name"])
+    seen[exchange["name"]] = exchange
     for binding in api.get("exchanges", exchange["name"], "bindings/source") or ():
         if not binding_matches(exchange["type"], binding["routing_key"], key):
             continue
@@ -182,8 +201,9 @@ def _inspect_queue(api: ManagementApi, name: str) -> QueueInfo | None:
         return None
     kind = queue.get("type") or queue["arguments"].get("x-queue-type", "classic")
     members = len(queue.get("members", ())) or 1
-    warnings = tuple(_queue_warnings(queue, kind, members))
-    return QueueInfo(name, kind, bool(queue["durable"]), members, warnings, _has_policy_information(queue))
+    discards = tuple(find_discards(api.url, name, queue))
+    warnings = (*_queue_warnings(queue, kind, members), *discards)
+    return QueueInfo(name, kind, bool(queue["durable"]), members, warnings, _has_policy_information(queue), discards)
 
 
 def _has_policy_information(queue: Mapping[str, Any]) -> bool:
@@ -192,8 +212,7 @@ def _has_policy_information(queue: Mapping[str, Any]) -> bool:
 
 
 def _queue_warnings(queue: Mapping[str, Any], kind: str, members: int) -> Iterator[str]:
-    policy = queue.get("effective_policy_definition") or {}
-    settings = {name.removeprefix("x-"): value for name, value in {**policy, **queue["arguments"]}.items()}
+    settings = _merge_settings(queue)
     if not queue["durable"]:
         yield "it is not durable: the queue and its events are lost when the broker restarts"
     if queue["auto_delete"] or queue.get("exclusive"):
@@ -205,11 +224,29 @@ def _queue_warnings(queue: Mapping[str, Any], kind: str, members: int) -> Iterat
     max_deliveries = delivery_limit(queue, None) if kind == "quorum" else None
     if max_deliveries is not None and "dead-letter-exchange" not in settings:
         yield f"it drops events that are returned more than {max_deliveries} times, which consumer restarts can cause"
-    limited = "max-length" in settings or "max-length-bytes" in settings
-    if limited and settings.get("overflow", "drop-head") == "drop-head":
+
+
+def _merge_settings(queue: Mapping[str, Any]) -> dict[str, Any]:
+    policy = queue.get("effective_policy_definition") or {}
+    return {name.removeprefix("x-"): value for name, value in {**policy, **queue.get("arguments", {})}.items()}
+
+
+def find_discards(url: RabbitUrl, name: str, queue: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the ways in which a queue's arguments and policy discard unread messages, unless the URL allows that.
+
+    A dead-letter exchange makes no difference, because the consumer still does not get those messages in order.
+    """
+    if url.allow_discard & {name, ALL_QUEUES}:
+        return
+    settings = _merge_settings(queue)
+    # A quorum queue does not support reject-publish-dlx, and uses drop-head instead.
+    rejecting = ("reject-publish",) if queue.get("type") == "quorum" else ("reject-publish", "reject-publish-dlx")
+    if settings.keys() & {"max-length", "max-length-bytes"} and settings.get("overflow") not in rejecting:
         yield "when it is full it drops its oldest events, even confirmed ones (set overflow to reject-publish)"
     if "message-ttl" in settings:
         yield f"events are dropped from it after {settings['message-ttl']} ms"
+    if "expires" in settings:
+        yield f"it is deleted with its events after {settings['expires']} ms without a consumer"
 
 
 def binding_matches(exchange_type: str, pattern: str, key: str | None) -> bool:
@@ -245,6 +282,7 @@ class ManagementApi:
     """Reads from the management API of one virtual host. Its default host is ``node``, or else the first node."""
 
     def __init__(self, url: RabbitUrl, deadline: float, node: Any = None) -> None:
+        self.url = url
         node = node or url.nodes[0]
         address = urlsplit(url.management or _default_address(node))
         credentials = f"{node.credentials.username}:{node.credentials.password}"
@@ -319,6 +357,7 @@ def _default_address(node: Any) -> str:
 # Checking a consumer's queues
 
 _API_TIMEOUT_SECONDS: Final = 10.0
+_OPTIONAL_API_TIMEOUT_SECONDS: Final = 2.0
 _STATISTICS_TIMEOUT_SECONDS: Final = 20.0
 _STATISTICS_POLL_SECONDS: Final = 0.5
 _LIMIT_RISK: Final = "RabbitMQ counts a delivery each time a consumer stops, and drops messages that exceed the limit."
@@ -334,40 +373,43 @@ _MISMATCH: Final = re.compile(r"PRECONDITION_FAILED - inequivalent arg '([\w-]{1
 _CURRENT_VALUE: Final = re.compile(r"none|'(.{0,255})'|the value '(.{0,255})' of type '(\w{1,20})'")
 
 
-async def refuse_delivery_limits(connection: Connection, url: RabbitUrl, queues: Iterable[str]) -> None:
-    """Refuse to read from queues that have a delivery limit. Call this before fetching any message.
+async def check_queue(connection: Connection, url: RabbitUrl, name: str) -> Mapping[str, Any]:
+    """Describe a queue as far as possible, and refuse it if it has a delivery limit. Call this before fetching.
 
     A quorum queue counts a delivery whenever a connection closes with unacknowledged messages, and drops a message once
     the count exceeds the limit. A consumer cannot reliably prevent that by moving its unacknowledged messages to
     another queue. It never sees the messages that are still in the socket buffer, and moving messages reorders them.
 
     Args:
-        connection: An open connection to the queues' virtual host.
-        url: The broker URL. Queues named in its option ``allow_delivery_limit`` are not checked.
-        queues: The names of existing queues.
+        connection: An open connection to the queue's virtual host.
+        url: The broker URL. Queues named in its option ``allow_delivery_limit`` are not refused.
+        name: The name of an existing queue.
 
     Raises:
         DeliveryLimitError: A queue has a limit, or its limit cannot be checked (PB-140).
     """
-    for name in queues:
-        if url.allow_delivery_limit & {name, ALL_QUEUES}:
-            continue
-        queue = await _probe_queue(connection, name)
-        if queue.get("type") == "classic":
-            continue
-        # Only the management API knows the policies, which can both set and remove a limit.
-        subject = f"The queue {name!r} at {url.redacted}"
+    queue = await _probe_queue(connection, name)
+    if queue.get("type") == "classic" or url.allow_delivery_limit & {name, ALL_QUEUES}:
+        api = ManagementApi(url, time.monotonic() + _OPTIONAL_API_TIMEOUT_SECONDS, connection.raw.params)
         try:
-            queue = await _read_queue_with_policy(connection, url, name)
+            return await asyncio.to_thread(api.queue, name) or queue
         except PillarboxError as error:
-            limit = _describe_limit(queue, connection.version)
-            raise DeliveryLimitError(
-                f"{subject} {limit or 'may get a delivery limit from a policy'}. {_LIMIT_RISK} Policies could not be"
-                f" checked: {error.message}",
-                fix=None if limit and "error" not in queue else f"{error.how_to_fix} {_SKIP_CHECK_FIX}",
-            ) from error
-        if limit := _describe_limit(queue, connection.version):
-            raise DeliveryLimitError(f"{subject} {limit}. {_LIMIT_RISK}")
+            _log.info("the policy of the queue %r was not checked: %s", name, error.message)
+            return queue
+    # Only the management API knows the policies, which can both set and remove a limit.
+    subject = f"The queue {name!r} at {url.redacted}"
+    try:
+        queue = await _read_queue_with_policy(connection, url, name)
+    except PillarboxError as error:
+        limit = _describe_limit(queue, connection.version)
+        raise DeliveryLimitError(
+            f"{subject} {limit or 'may get a delivery limit from a policy'}. {_LIMIT_RISK} Policies could not be"
+            f" checked: {error.message}",
+            fix=None if limit and "error" not in queue else f"{error.how_to_fix} {_SKIP_CHECK_FIX}",
+        ) from error
+    if limit := _describe_limit(queue, connection.version):
+        raise DeliveryLimitError(f"{subject} {limit}. {_LIMIT_RISK}")
+    return queue
 
 
 async def _read_queue_with_policy(connection: Connection, url: RabbitUrl, name: str) -> Any:
@@ -398,25 +440,26 @@ def _describe_limit(queue: Mapping[str, Any], version: str) -> str:
 
 
 async def _probe_queue(connection: Connection, name: str) -> dict[str, Any]:
-    """Find the queue's type and delivery limit, in the management API's format. On failure, return ``{"error": …}``.
+    """Find the queue's type and arguments, in the management API's format. On failure, return ``{"error": …}``.
 
     AMQP cannot read a queue's arguments. But when a queue is declared again with other arguments, RabbitMQ's error
     names the first argument that differs and its current value. The probe copies that value and declares the queue
     again, until the error names the delivery limit.
     """
-    arguments: dict[str, Any] = dict(_PROBE_ARGUMENTS)
+    arguments: dict[str, Any] = {}
     reply = ""
     for _ in range(_MAX_PROBE_ROUNDS):
-        reply = await _redeclare_queue(connection, name, arguments)
+        reply = await _redeclare_queue(connection, name, _PROBE_ARGUMENTS | arguments)
         mismatch = _MISMATCH.match(reply)
         if not reply or (mismatch and mismatch[1] in ("x-queue-type", "durable", "auto_delete")):
-            return {"type": "classic"}  # streams are also reported as classic; neither has a delivery limit
+            return {"type": "classic", "arguments": arguments}  # or a stream; neither has a delivery limit
         current = _CURRENT_VALUE.fullmatch(reply.rpartition(" but current is ")[2])
         if mismatch is None or current is None:
             break
         value, kind = current[1] or current[2], current[3]
         if mismatch[1] == DELIVERY_LIMIT_ARGUMENT:
-            return {"type": "quorum", "arguments": {} if value is None else {DELIVERY_LIMIT_ARGUMENT: int(value)}}
+            limit = {} if value is None else {DELIVERY_LIMIT_ARGUMENT: int(value)}
+            return {"type": "quorum", "arguments": arguments | limit}
         if kind in ("longstr", "bool"):
             arguments[mismatch[1]] = value == "true" if kind == "bool" else value
         elif kind and value.lstrip("-").isdecimal():

@@ -1,4 +1,7 @@
-"""Receives a consumer's messages from RabbitMQ. Each message is acknowledged on the channel that delivered it."""
+"""Receives a consumer's messages from RabbitMQ. Each message is acknowledged on the channel that delivered it.
+
+A queue keeps the order only while it has one active consumer. If RabbitMQ does not ensure that, a lease does.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +13,12 @@ from typing import Any, NamedTuple
 
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
-from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.loop_thread import ThreadedSource
+from pillarbox.brokers.consuming import COMPETING, IncomingMessage, QueueTraits
+from pillarbox.brokers.loop_thread import LEASE_CHECK_SECONDS, ThreadedSource
 from pillarbox.brokers.rabbitmq.connection import Channel, Connection, connect, make_resolver
 from pillarbox.brokers.rabbitmq.encoding import text_headers, text_properties
 from pillarbox.brokers.rabbitmq.errors import ACCESS_REFUSED, NOT_FOUND, describe_error, translate_connect_error
-from pillarbox.brokers.rabbitmq.inspection import refuse_delivery_limits
+from pillarbox.brokers.rabbitmq.inspection import SINGLE_ACTIVE_ARGUMENT, check_queue, find_discards
 from pillarbox.brokers.rabbitmq.private_pika import consume_nowait, pause_reading_while_full, read_in_larger_chunks
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.errors import (
@@ -28,6 +31,9 @@ from pillarbox.errors import (
 from pillarbox.events.foreign import is_native
 from pillarbox.events.message import KEY
 from pillarbox.process.memory_limit import cap_to_memory_limit
+from pillarbox.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
 
 DEFAULT_PREFETCH = 100
 MAX_PREFETCH = 65_535
@@ -97,6 +103,8 @@ class RabbitSource(ThreadedSource):
         self._prefetch = prefetch
         self._prefetch_bytes = cap_to_memory_limit(prefetch_bytes)
         self._queues = list(dict.fromkeys(sources))
+        self._lease_names: dict[str, str] = {}  # for the queues that need a lease
+        self._subscribed: set[str] = set()
         self._generation = 0  # incremented for each channel, because delivery tags are only valid on their own channel
         self._tags = DeliveryTags()
         self._connection: Connection | None = None
@@ -131,23 +139,67 @@ class RabbitSource(ThreadedSource):
         if self._generation == 0:  # the first connection
             await self._connect_and_check_queues()
         self._connection = self._connection or await self._connect()
-        await refuse_delivery_limits(self._connection, self._url, self._queues)
+        await self._inspect_queues(self._connection)
+        await self.request_leases(self._lease_names.values())
         self._channel = channel = await self._connection.channel()
         self._generation += 1
         self._tags = DeliveryTags()
         self._cancel_reason = asyncio.get_running_loop().create_future()
         channel.raw.add_on_cancel_callback(self._on_cancel)
         await channel.call(channel.raw.basic_qos, prefetch_count=self._prefetch or DEFAULT_PREFETCH)
-        await self._consume(channel)
+        await self._consume_available(channel)
 
-    async def _consume(self, channel: Channel) -> None:
+    async def _inspect_queues(self, connection: Connection) -> None:
+        descriptions = await asyncio.gather(*(check_queue(connection, self._url, queue) for queue in self._queues))
+        for queue, description in zip(self._queues, descriptions, strict=True):
+            is_shared = description.get("arguments", {}).get(SINGLE_ACTIVE_ARGUMENT) is not True
+            if self.leases is None and not is_shared:
+                template = "consumer %s: competing=True has no effect on %r; use a queue without %s"
+                _log.warning(template, self.consumer, queue, SINGLE_ACTIVE_ARGUMENT)
+            self.traits[queue] = QueueTraits(
+                leased=is_shared and self.leases is not None,
+                unordered_reason=COMPETING if is_shared and self.leases is None else "",
+                discards=tuple(find_discards(self._url, queue, description)),
+            )
+        location = f"virtual host {self._url.nodes.virtual_host}"
+        self._lease_names = {queue: f"{queue} ({location})" for queue in self._queues if self.traits[queue].leased}
+
+    async def _consume_available(self, channel: Channel) -> None:
+        waiting = [queue for queue in self._queues if queue not in self._subscribed]
+        if queues := [queue for queue in waiting if await self._may_consume(channel, queue)]:
+            self._subscribed.update(queues)
+            await self._consume(channel, queues)
+
+    async def _may_consume(self, channel: Channel, queue: str) -> bool:
+        """A lease is not enough: a frozen process keeps its messages until RabbitMQ closes its connection."""
+        if self.leases is None or queue not in self._lease_names:
+            return True
+        if self.leases.is_held(self._lease_names[queue]):
+            reply = await channel.call(channel.raw.queue_declare, queue, passive=True)
+            if reply.method.consumer_count:
+                self._report_other_client(queue)
+                return False
+            self.blocked.pop(queue, None)
+            return self.leases.is_held(self._lease_names[queue])
+        self.blocked.pop(queue, None)
+        return False
+
+    def _report_other_client(self, queue: str) -> None:
+        if queue not in self.blocked:
+            self.blocked[queue] = (
+                f"waiting until another client stops reading the queue {queue!r}; give each consumer its own queue,"
+                " or set ConsumerSettings(competing=True) if order does not matter"
+            )
+            _log.warning("consumer %s: %s", self.consumer, self.blocked[queue])
+
+    async def _consume(self, channel: Channel, queues: Sequence[str]) -> None:
         """Start consuming all queues at once, and wait only for the last Basic.ConsumeOk.
 
         Messages can fill the buffer before that reply arrives. Reading from the socket then pauses, so the reply would
         never be read. In that case `deliver` ends the wait, because the messages show that consuming has started.
         """
-        *other_queues, last_queue = self._queues
-        callbacks = {queue: partial(self._on_message, self._generation, queue) for queue in self._queues}
+        *other_queues, last_queue = queues
+        callbacks = {queue: partial(self._on_message, self._generation, queue) for queue in queues}
         for queue in other_queues:
             consume_nowait(channel.raw, queue, callbacks[queue])
         self._consume_ok = consume_ok = asyncio.get_running_loop().create_future()
@@ -186,7 +238,14 @@ class RabbitSource(ThreadedSource):
         assert self._channel is not None
         assert self._cancel_reason is not None
         futures: list[asyncio.Future[Any]] = [self._channel.closed, self._cancel_reason]
-        await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+        timeout = LEASE_CHECK_SECONDS if self._lease_names else None
+        while not any(future.done() for future in futures):
+            for queue in self._subscribed & self._lease_names.keys():
+                if self.leases and self.leases.is_taken(self._lease_names[queue]):
+                    return f"another process has taken over {queue!r}"
+            if not self._is_full():  # Otherwise reading is paused, and no reply would arrive.
+                await self._consume_available(self._channel)
+            await asyncio.wait(futures, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         return (
             describe_error(self._channel.closed.result())
             if self._channel.closed.done()
@@ -196,6 +255,7 @@ class RabbitSource(ThreadedSource):
     async def disconnect(self) -> None:
         connection, self._connection, self._channel = self._connection, None, None
         self._generation += 1
+        self._subscribed.clear()
         self.drop_buffered()
         if connection is not None:
             await connection.close()

@@ -15,7 +15,7 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.brokers.rabbitmq.connection import connect
 from pillarbox.brokers.rabbitmq.errors import NOT_FOUND, describe_error, translate_connect_error
-from pillarbox.brokers.rabbitmq.inspection import ManagementApi, find_queues
+from pillarbox.brokers.rabbitmq.inspection import ManagementApi, find_discards, find_queues
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, Subscription, SubscriptionReport
 from pillarbox.errors import BrokerUnavailableError, PillarboxError
@@ -54,7 +54,9 @@ def read_subscriptions(
         if history.get("type") != "stream":  # a stream keeps the messages that were read
             unacknowledged = history.get("messages_unacknowledged", 0) if members else 0
             age = estimate_oldest_age(history) if ready else None if unacknowledged else 0.0
-            subscriptions.append(Subscription("", queue, members, ready + unacknowledged, age, sorted(routes[queue])))
+            waiting, names = ready + unacknowledged, sorted(routes[queue])
+            discards = [*find_discards(parsed, queue, history)] if history else None
+            subscriptions.append(Subscription("", queue, members, waiting, age, names, discards=discards))
     # No destination is "searched": RabbitMQ rejects a message that reaches no queue, and the relay reports that.
     return SubscriptionReport(subscriptions, problem=denied or problem)
 

@@ -23,9 +23,17 @@ from pillarbox.brokers.url import (
 from pillarbox.errors import InvalidUrlError
 
 EXAMPLE: Final = "amqp://user:password@host:5672/vhost"
-OPTIONS: Final = ("heartbeat", "declare", "management", "allow_delivery_limit", PASSWORD_FILE, *TLS_OPTIONS)
+OPTIONS: Final = (
+    "heartbeat",
+    "declare",
+    "management",
+    "allow_delivery_limit",
+    "allow_discard",
+    PASSWORD_FILE,
+    *TLS_OPTIONS,
+)
 QUEUE_TYPES: Final = ("quorum", "classic")
-ALL_QUEUES: Final = "*"  # a value of allow_delivery_limit
+ALL_QUEUES: Final = "*"  # a value of allow_delivery_limit and allow_discard
 DEFAULT_HEARTBEAT: Final = 15
 """In seconds. An idle connection detects a dead peer after about two heartbeats. Publishing has its own timeout."""
 
@@ -75,6 +83,7 @@ class RabbitUrl(NamedTuple):
         management: The address of the management API, or None for the default address.
         allow_delivery_limit: The queues that a consumer reads without checking their delivery limit, or ``*`` for all.
             RabbitMQ drops a message that it has redelivered more often than that limit.
+        allow_discard: The queues that may discard messages because of their age or the queue's length, or ``*``.
     """
 
     nodes: Nodes
@@ -82,6 +91,7 @@ class RabbitUrl(NamedTuple):
     declare: str | None = None
     management: str | None = None
     allow_delivery_limit: frozenset[str] = frozenset()
+    allow_discard: frozenset[str] = frozenset()
 
     def __repr__(self) -> str:
         return f"<RabbitUrl {self.redacted}>"
@@ -99,8 +109,8 @@ def parse_rabbitmq_url(url: str, *, connect_timeout: float, total_connect_timeou
     if not secure:
         refuse_tls_options(parts, fix="Write amqps:// (usually port 5671), or remove the option.")
     nodes = Nodes(parts, secure=secure, connect_timeout=min(connect_timeout, total_connect_timeout / len(parts.hosts)))
-    allowed = frozenset(parts.options.get("allow_delivery_limit", "").split(","))
-    return RabbitUrl(nodes, parts.redacted, _parse_declare(parts), _parse_management(parts), allowed)
+    allowed = (frozenset(parts.options.get(name, "").split(",")) for name in ("allow_delivery_limit", "allow_discard"))
+    return RabbitUrl(nodes, parts.redacted, _parse_declare(parts), _parse_management(parts), *allowed)
 
 
 def _parse_heartbeat(parts: BrokerUrl) -> int:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.brokers.consuming import IncomingMessage, QueueTraits
 from pillarbox.brokers.sqs.client import MAX_ENTRIES, Client, RequestError, call_within, parse_aws_url
 from pillarbox.brokers.sqs.encoding import decode, group_id
 from pillarbox.brokers.sqs.queues import (
@@ -66,6 +66,7 @@ class SqsSource:
         if timeout <= 0:
             raise InvalidConsumerError(f"timeout is {timeout:g} s.", fix="Use a positive number of seconds.")
         self._client = Client(parse_aws_url(url), "sqs", timeout + IDLE_LONG_POLL_SECONDS)
+        self.traits: dict[str, QueueTraits] = {}
         self._consumer = consumer
         self._sources = tuple(sources)
         self._visibility_timeout = visibility_timeout
@@ -96,6 +97,8 @@ class SqsSource:
         for source in self._sources:
             call_within(3 * self._timeout, partial(self._look_up_queue, source))
             self._refuse_unsafe_queue(source)
+            if not self._queues[source].is_fifo:
+                self.traits[source] = QueueTraits(unordered_reason="it is a standard SQS queue, not a FIFO queue")
         self._held = HeldMessages(self._client, self._visibility_timeout, self._timeout)
         for source in self._queues:
             name = f"pillarbox-sqs-{source}"

@@ -246,6 +246,8 @@ def _consumer_to_json(consumer: ConsumerFacts) -> dict[str, Any]:
         "consumer": consumer.name,
         "source": consumer.source,
         "instances": consumer.instances,
+        "standby": consumer.standby,
+        "unordered_reason": consumer.unordered_reason or None,
         "members": consumer.members,
         "lag_events": consumer.waiting,
         "lag_seconds": consumer.lag,
@@ -286,6 +288,7 @@ def _render_consumer(consumer: ConsumerFacts) -> Iterator[str]:
     parked, dead_letters = consumer.count_parked("RETRY", "HELD"), consumer.count_parked("DEAD")
     parts = [
         consumer.instances is not None and counted(consumer.instances, "instance"),
+        consumer.standby and f"{consumer.standby} of them on standby",
         consumer.waiting is not None and f"{counted(consumer.waiting, 'event')} waiting",
         parked and f"{parked:,} of them parked",
         consumer.lag and f"lag {age(consumer.lag)}",
@@ -294,6 +297,8 @@ def _render_consumer(consumer: ConsumerFacts) -> Iterator[str]:
         dead_letters is not None and counted(dead_letters, "dead letter"),
     ]
     yield f" consumer {consumer.name} on {consumer.source}: {', '.join(map(str, filter(None, parts)))}"
+    if consumer.unordered_reason:
+        yield f"   not in order: {consumer.unordered_reason}"
     if beat := consumer.busiest:
         yield f"   handling {beat.report.handling} for {age(beat.report.handling_seconds)} on {beat.instance}"
 

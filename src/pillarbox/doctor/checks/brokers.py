@@ -120,7 +120,7 @@ def quorum_queues(context: CheckContext) -> Iterator[Evidence]:
     for queue in dict.fromkeys(queue for route in routes for queue in route.queues):
         if queue.warnings:
             text = f"queue {queue.name}: {'; '.join(queue.warnings)}"
-            yield (warned if queue.durable else failed)(text, _queue_fix(queue))
+            yield (warned if queue.durable and not queue.discards else failed)(text, _queue_fix(queue))
         elif not queue.policy_known:
             yield unknown(f"queue {queue.name}: RabbitMQ has not reported its policy", "Run the doctor again.")
         else:
@@ -129,6 +129,8 @@ def quorum_queues(context: CheckContext) -> Iterator[Evidence]:
 
 
 def _queue_fix(queue: QueueInfo) -> str:
+    if queue.discards:
+        return "pillarbox runbook queue-discards"
     if queue.type == "classic":
         return f"{_declare_queue_command(f'{queue.name}.quorum')}  # then move the bindings and consumers"
     if queue.members == 1:
@@ -138,6 +140,27 @@ def _queue_fix(queue: QueueInfo) -> str:
 
 def _declare_queue_command(queue: str) -> str:
     return f"rabbitmqadmin declare queue name={queue} durable=true queue_type=quorum"
+
+
+@check(
+    title=gettext("NATS streams are durable"),
+    why=gettext("A stream's storage and limits can lose events after the server has acknowledged them."),
+)
+def nats_streams(context: CheckContext) -> Iterator[Evidence]:
+    """Read each stream's storage, replicas, limits and retention policy."""
+    if context.broker_scheme != "nats":
+        raise NotApplicableError("applies only to NATS")
+    from pillarbox.brokers.nats.inspection import inspect_streams
+
+    streams = context.query_broker(partial(inspect_streams, timeout=REQUEST_TIMEOUT))
+    if not streams:
+        yield failed("no stream stores the outbox's destinations", "nats stream add")
+    for name, risks in streams.items():
+        if risks:
+            yield warned(f"stream {name}: {'; '.join(risks)}", f"nats stream edit {name}  # see docs/guides/nats.md")
+        else:
+            yield passed(f"stream {name} is replicated, on disk, and discards no events")
+    yield from context.report_unchecked_destinations()
 
 
 @check(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from pillarbox.doctor.checks import built_in, check, failed, list_findings, passed, warned
-from pillarbox.doctor.context import CheckContext
+from pillarbox.doctor.checks import built_in, check, failed, list_findings, passed, unknown, warned
+from pillarbox.doctor.context import CheckContext, NotApplicableError
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import tables
 from pillarbox.text.i18n import gettext
@@ -92,3 +92,25 @@ def external_effects(context: CheckContext) -> Iterator[Evidence]:
         yield warned(finding.title, "pillarbox effects list")
     if not findings:
         yield passed("no call has an unknown outcome")
+
+
+@check(
+    title=gettext("Consumers receive each key's events in order"),
+    why=gettext("Competing consumers and some queue settings reorder or discard events without any error."),
+)
+def consumer_order(context: CheckContext) -> Iterator[Evidence]:
+    """Report what the running consumers found out about their queues when they connected."""
+    consumers = [consumer for consumer in context.read_inbox_status().facts.consumers if consumer.running]
+    if not consumers:
+        raise NotApplicableError("no consumer is running")
+    for consumer in consumers:
+        subject = f"{consumer.name} on {consumer.source}"
+        for text in consumer.discards:
+            yield failed(f"{subject}: {text}", "pillarbox runbook queue-discards  # then restart the consumer")
+        if consumer.unordered_reason:
+            fix = "If order matters, remove competing=True. On SQS, use a FIFO queue."
+            yield warned(f"{subject} is not in order: {consumer.unordered_reason}", fix)
+        elif all(beat.report.problem for beat in consumer.running):
+            yield unknown(f"{subject} is starting or has a problem", "pillarbox status")
+        else:
+            yield passed(f"{subject}: one process at a time receives each key")

@@ -168,6 +168,7 @@ REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
         "inbox_event": _APPEND | {"DELETE"},
         "inbox_effect": _WRITE,
         "inbox_consumer": _WRITE,
+        "inbox_lease": _WRITE,
         "inbox_hold": _WRITE,
         "inbox_parked": _WRITE,
         "inbox_repair": _APPEND | {"DELETE"},

@@ -13,7 +13,7 @@ from importlib.resources import files
 from typing import Final, get_args
 
 from pillarbox.errors import ConfigError
-from pillarbox.ops.diagnose import cdc, consumers, database, events, parked, relays, retention
+from pillarbox.ops.diagnose import cdc, consumers, database, events, parked, queues, relays, retention
 from pillarbox.ops.facts import Facts, Finding, Severity
 from pillarbox.ops.failures.reading import reason_id
 
@@ -39,6 +39,7 @@ RULES: Final = (
     events.check_retries,
     database.check_handler_locks,
     consumers.check_consumer_health,
+    queues.check_queue_settings,
     consumers.check_missed_events,
     consumers.check_unconsumed,
     parked.check_parked_events,
@@ -55,6 +56,7 @@ CAUSES: Final = (
     *("destination-missing", "too-few-replicas", "destination-rejects", "schema-registry", "orphans"),
     *("consumer-down", "consumer-shared", "handler-stuck", "consumer-behind", "destination-unconsumed"),
     *("consumer-missed-events", "consumer-failing", "consumer-held-keys", "consumer-parked-limit", "consumer-retries"),
+    *("queue-discards", "queue-unordered"),
     *("dead-letters", "held-keys", "retries", "consumer-dead-letters", "effects-in-doubt", "table-growth"),
 )
 

@@ -261,6 +261,8 @@ def _check_behind(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
     evidence = [f"the oldest event has waited for at least {age(lag)}"]
     if rate is not None:
         evidence.append(f"{counted(len(reports), 'instance')}, {rate:,.1f} events/s, {consumer.retried:,} retries")
+    if consumer.standby:
+        evidence.append(f"{counted(consumer.standby, 'instance')} on standby: one process fetches, to keep the order")
     if killed := sum(not beat.report.stopped for beat in consumer.heartbeats) - len(reports):
         evidence.append(f"{counted(killed, 'instance')} crashed or stopped responding recently")
     evidence += [f"{beat.instance} is paused" for beat in consumer.running if beat.report.paused][:3]

@@ -1,0 +1,107 @@
+"""Restores the order of a durable's messages after a takeover or a lost connection.
+
+JetStream delivers new messages while earlier ones still wait for their ``ack_wait`` to expire. The order is safe only
+if this process has *all* of the durable's unacknowledged messages. The server's count of those messages proves that
+once. From then on, consecutive delivery numbers prove that no message went to another process or was lost in transit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.brokers.nats.durables import Durable, JetStreamApi, UnackedMessages
+from pillarbox.errors import BrokerUnavailableError
+
+_CHECK_SECONDS: Final = 0.05
+_PULLS_PER_ACK_WAIT: Final = 10
+_MAX_ACK_WAITS: Final = 3
+_MIN_REDELIVERY_BATCH: Final = 100
+
+
+class MissingMessagesError(BrokerUnavailableError):
+    """Another client keeps earlier messages of the durable."""
+
+
+class Resequencer:
+    """Passes messages to ``deliver`` in stream order. It runs on the event loop's thread.
+
+    Attributes:
+        pull_limit: How many messages to pull while earlier ones are missing. None if none are missing.
+    """
+
+    def __init__(self, durable: Durable, unacked: UnackedMessages, deliver: Callable[[IncomingMessage], None]) -> None:
+        self.pull_limit: int | None = 0
+        self._durable = durable
+        self._unacked = unacked
+        self._deliver = deliver
+        self._waiting: list[IncomingMessage] = []
+        self._last_number = 0
+        self._expirations = 0
+        self._has_gap = asyncio.Event()
+
+    def add(self, incoming: IncomingMessage, number: int) -> None:
+        """Accept a message and its delivery number, which JetStream calls the consumer sequence."""
+        is_next = number == self._last_number + 1 and self._expirations == self._unacked.expirations
+        if self.pull_limit is None and is_next:
+            self._last_number = number
+            self._deliver(incoming)
+            return
+        self.pull_limit = 0
+        self._waiting.append(incoming)
+        self._has_gap.set()
+
+    def drop_waiting(self) -> None:
+        """Stop reporting the waiting messages as in progress, so that the server redelivers them."""
+        while self._waiting:
+            self._unacked.release(self._waiting.pop().position)
+
+    async def run(self, api: JetStreamApi, wake_puller: Callable[[], None], on_complete: Callable[[], object]) -> None:
+        """Fill each gap until cancelled. Raise MissingMessagesError if the earlier messages do not arrive."""
+        while True:
+            await self._wait_for_missing(api, wake_puller)
+            waiting, self._waiting, self.pull_limit = self._waiting, [], None
+            for incoming in sorted(waiting, key=lambda incoming: incoming.position.sequence):
+                self._deliver(incoming)
+            wake_puller()
+            on_complete()
+            self._has_gap.clear()
+            await self._has_gap.wait()
+
+    async def _wait_for_missing(self, api: JetStreamApi, wake_puller: Callable[[], None]) -> None:
+        durable = self._durable
+        pull_at = progress_at = time.monotonic()
+        fewest_missing = None
+        while missing := await self._count_missing(api):
+            now = time.monotonic()
+            if fewest_missing is None or missing < fewest_missing:
+                fewest_missing, progress_at = missing, now
+            if now - progress_at > _MAX_ACK_WAITS * durable.ack_wait:
+                raise MissingMessagesError(
+                    f"Another client of the durable {durable.name!r} keeps {missing} earlier messages.",
+                    fix="Stop that client. If order does not matter, set ConsumerSettings(competing=True).",
+                )
+            # A pull cannot ask only for redeliveries. To buffer few new messages, pull slowly until redeliveries begin.
+            if self._waiting and self._waiting[-1].redelivered:
+                self.pull_limit = min(missing, max(_MIN_REDELIVERY_BATCH, missing // 4))
+            elif now >= pull_at:
+                self.pull_limit, pull_at = 1, now + durable.ack_wait / _PULLS_PER_ACK_WAIT
+            wake_puller()
+            await asyncio.sleep(_CHECK_SECONDS)
+
+    async def _count_missing(self, api: JetStreamApi) -> int:
+        """Return how many unacknowledged messages this process lacks. The result may be too high, but not too low."""
+        earlier = set(self._unacked.prune_and_list())
+        self._expirations, received = self._unacked.expirations, len(self._waiting)
+        info = await api.describe(self._durable)
+        # The server's count may not include a message that arrived or was acknowledged during the request.
+        sequences = {
+            delivery.sequence
+            for delivery in earlier.intersection(self._unacked.prune_and_list())
+            if self._durable.has_sent(delivery) and delivery.sequence > info["ack_floor"]["stream_seq"]
+        }
+        self._last_number = info["delivered"]["consumer_seq"]
+        return max(int(info["num_ack_pending"]) - len(sequences), len(self._waiting) - received)

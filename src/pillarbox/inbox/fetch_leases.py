@@ -1,0 +1,54 @@
+"""Read and write ``inbox_lease``, which chooses the one process that fetches from a queue.
+
+Each statement is atomic and can be repeated, so these functions need no transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from sqlalchemy import Connection
+
+from pillarbox.db import clock
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.raw_sql import execute, placeholders
+from pillarbox.db.schema import NEVER
+
+
+class LeaseOwner(NamedTuple):
+    """A consumer's process, with a random token that identifies it and the duration of its leases in seconds."""
+
+    consumer: str
+    token: str
+    seconds: float
+
+    def find_taken(self, connection: Connection) -> set[str]:
+        """Return the queues that other processes have leased."""
+        is_leased = clock.is_leased(connection, "leased_until")
+        sql = f"SELECT queue FROM inbox_lease WHERE consumer = ? AND claim <> ? AND {is_leased}"
+        return set(execute(connection, sql, self.consumer, self.token).scalars())
+
+    def acquire(self, connection: Connection, queues: Collection[str]) -> set[str]:
+        """Take or renew the leases that no other process holds, and return their queues."""
+        if self._update(connection, queues) == len(queues):
+            return set(queues)
+        columns, ignore = "consumer, queue, claim, leased_until, lease_ms", dialect_of(connection).on_conflict_ignore
+        insert = f"INSERT INTO inbox_lease ({columns}) VALUES (?, ?, '', '{NEVER}', 0){ignore('queue')}"
+        for queue in queues:
+            execute(connection, insert, self.consumer, queue)
+        return {queue for queue in sorted(queues) if self._update(connection, [queue])}
+
+    def release(self, connection: Connection, queues: Collection[str]) -> None:
+        sql = f"DELETE FROM inbox_lease WHERE consumer = ? AND claim = ? AND queue IN ({placeholders(queues)})"
+        execute(connection, sql, self.consumer, self.token, *queues)
+
+    def _update(self, connection: Connection, queues: Collection[str]) -> int:
+        until = clock.after(connection, str(self.seconds))
+        sql = (
+            f"UPDATE inbox_lease SET claim = ?, lease_ms = ?, leased_until = {until}"
+            f" WHERE consumer = ? AND queue IN ({placeholders(queues)})"
+            f" AND (claim = ? OR NOT {clock.is_leased(connection, 'leased_until')})"
+        )
+        milliseconds = round(self.seconds * 1000)
+        return int(execute(connection, sql, self.token, milliseconds, self.consumer, *queues, self.token).rowcount)
