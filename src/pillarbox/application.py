@@ -304,6 +304,7 @@ class Pillarbox:
             broker_options=broker_options,
             schema_registry=schema_registry or self._schema_registry,
         )
+        runtime_of(self.consumers[name]).table_prefix = self._table_prefix
         if self._retention is not ...:
             retention = {"by_consumer": False} if self._retention is None else {"keep": self._retention}
             runtime_of(self.consumers[name]).retention = retention

@@ -532,7 +532,10 @@ class HandlerEndedTransactionError(ConsumerError, code="PB-043"):
 class UnknownEventTypeError(ConsumerError, code="PB-048"):
     """The consumer has no handler for the event's type and is not configured to skip such events."""
 
-    fix = "Register a handler for this type, or skip such events with FailurePolicy(on_unknown_type='skip')."
+    fix = (
+        "Deploy a handler for this type. If the consumer does not need it, import the type's @event_type class in the"
+        " consumer's process, or set FailurePolicy(on_unknown_type='skip')."
+    )
 
 
 class HandlerTimeoutError(ConsumerError, code="PB-049"):

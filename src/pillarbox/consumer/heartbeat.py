@@ -22,6 +22,7 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import QueueTraits
 from pillarbox.consumer.handling.handlers import HandlerRegistry
+from pillarbox.consumer.handling.unknown_types import UnknownTypes
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.monitoring import LoopState, MonitoredRuntime, event_age
 from pillarbox.consumer.parking.claiming import WATCH_SECONDS, HoldWatch
@@ -54,6 +55,7 @@ class SampledRuntime(MonitoredRuntime, Protocol):
     pause_flag: Flag
     interval: float | None
     hold_watch: HoldWatch
+    unknown_types: UnknownTypes
     queue_traits: dict[str, QueueTraits]
 
     def loop_state(self) -> LoopState: ...
@@ -144,6 +146,7 @@ class _Sampler:
             sources=runtime.sources,
             queues=runtime.queue_traits.copy(),
             competing=runtime.settings.competing,
+            skipped_types=runtime.unknown_types.count_skipped(),
             event_types=[*runtime.handlers],
             all_atomic=runtime.handlers.all_atomic,
             any_atomic=runtime.handlers.any_atomic,

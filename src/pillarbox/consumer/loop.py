@@ -33,6 +33,7 @@ from pillarbox.consumer.database_outage import DatabaseOutage
 from pillarbox.consumer.handling.handler_timeout import HandlerWatchdog, ShutdownInterrupted
 from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.unknown_types import UnknownTypes
 from pillarbox.consumer.internal_errors import InternalErrors, is_bug
 from pillarbox.consumer.jobs import Job
 from pillarbox.consumer.lifecycle import Flag
@@ -96,6 +97,7 @@ class LoopRuntime(Protocol):
     outage: OutageTracker
     internal_errors: InternalErrors
     hold_watch: HoldWatch
+    unknown_types: UnknownTypes
 
 
 class ConsumerLoop:
@@ -141,6 +143,7 @@ class ConsumerLoop:
             policy,
             self._stats,
             runtime.instruments,
+            runtime.unknown_types,
             outage,
             monotonic,
             settings.lease,
@@ -149,7 +152,7 @@ class ConsumerLoop:
         self._poison_detector = PoisonDetector(
             name, processor.process, monotonic, crash_loop=crash_loop, holds_key=policy.on_failure == "hold"
         )
-        parked = ParkedCapacity(name, policy, processor.unknown_types.first_seen_at)
+        parked = ParkedCapacity(name, policy, runtime.unknown_types.awaited)
         self._queue = queue = WorkQueue(
             Scheduler(capacity, cap_to_memory_limit(settings.prefetch_bytes)),
             limits,

@@ -44,9 +44,6 @@ from pillarbox.consumer.outcomes import (
 )
 from pillarbox.consumer.settings import FailurePolicy
 from pillarbox.consumer.stats import ConsumerStats
-from pillarbox.errors import (
-    UnknownEventTypeError,
-)
 from pillarbox.inbox.parking import hash_event_id, hash_key
 from pillarbox.text.logs import get_logger
 
@@ -72,12 +69,13 @@ class Processor:
         policy: FailurePolicy,
         stats: ConsumerStats,
         instruments: Instruments,
+        unknown_types: UnknownTypes,
         outage: DatabaseOutage,
         monotonic: Callable[[], float],
         lease: float,
         is_closed: Callable[[], bool],
     ) -> None:
-        self.unknown_types = UnknownTypes(name, handlers, policy, stats, monotonic)
+        self._unknown_types = unknown_types
         self._name = name
         self._handlers = handlers
         self._failures = FailureHandler(name, policy, stats, outage, monotonic)
@@ -94,7 +92,7 @@ class Processor:
         decoded: list[DecodedJob] = []
         blocked_queues: set[int] = set()  # Later events must not overtake one that could not be decoded.
         for job in jobs:
-            event_or_step = NotAttempted() if blocked_queues and id(job.queue) in blocked_queues else self._decode(job)
+            event_or_step = NotAttempted() if id(job.queue) in blocked_queues else self._decode(job, inbox)
             if isinstance(event_or_step, DecodedEvent):
                 if job.parked:
                     job.succeeded_handlers.update(job.parked.succeeded_handlers)
@@ -109,7 +107,7 @@ class Processor:
 
     # Decode
 
-    def _decode(self, job: Job) -> DecodedEvent | NextStep:
+    def _decode(self, job: Job, inbox: InboxConnection) -> DecodedEvent | NextStep:
         """Return the decoded event, or the next step for a message that is not passed to a handler."""
         if job.parked and job.parked.is_recorded:
             self._stats.increment("duplicates")
@@ -123,8 +121,7 @@ class Processor:
         except Exception as error:  # noqa: BLE001 - decoding runs the user's validators and upcasters
             return self._failures.after_decoding_failure(job, error)
         if isinstance(event, Unhandled):
-            unknown = UnknownEventTypeError(f"The consumer {self._name!r} has no handler for {event.event_type!r}.")
-            return self.unknown_types.choose_step(job, event.event_type, unknown)
+            return self._unknown_types.choose_step(job, event, inbox)
         if job.claim is None:
             if job.atomic:  # The parking worker has already checked the holds of any other job.
                 own_hash, ordering_key = hash_event_id(event.event_id), job.queue.ordering_key
@@ -141,7 +138,10 @@ class Processor:
         if isinstance(results, DatabaseFailure) and results.cause is FailureCause.OUTAGE:
             # No event caused this outage. The first job waits for the database, and the other jobs are not tried.
             (first_job, _), *others = decoded
-            return [(first_job, self._next_step(first_job, results)), *((job, NotAttempted()) for job, _ in others)]
+            return [
+                (first_job, self._next_step(first_job, results, inbox)),
+                *((job, NotAttempted()) for job, _ in others),
+            ]
         if isinstance(results, Failed | DatabaseFailure):
             template = "consumer %s: a batch of %d events failed, retrying each event separately: %s"
             _log.warning(template, self._name, len(decoded), format_reason(results.error))
@@ -150,7 +150,7 @@ class Processor:
         if len(results) == len(decoded) and all(isinstance(result, Applied) for result in results.values()):
             return self._after_applying([job for job, _ in decoded])
         return [
-            (job, self._next_step(job, results[index]) if index in results else NotAttempted())
+            (job, self._next_step(job, results[index], inbox) if index in results else NotAttempted())
             for index, (job, _) in enumerate(decoded)
         ]
 
@@ -165,7 +165,7 @@ class Processor:
                 outcomes.append((job, NotAttempted()))
                 continue
             results = self._instruments.apply_events(inbox, (event,))
-            step = self._next_step(job, results[0] if isinstance(results, dict) else results)
+            step = self._next_step(job, results[0] if isinstance(results, dict) else results, inbox)
             outcomes.append((job, step))
             if not isinstance(step, Finished | Succeeded):
                 database_is_down = isinstance(step, WaitForDatabase)
@@ -181,7 +181,7 @@ class Processor:
             faultpoints.reach("consumer.after-commit")
         return [(job, _FINISHED) for job in jobs]
 
-    def _next_step(self, job: Job, result: Result) -> NextStep:
+    def _next_step(self, job: Job, result: Result, inbox: InboxConnection) -> NextStep:
         if job.atomic and not isinstance(result, DatabaseFailure):
             self._outage.record_success()
         match result:
@@ -195,7 +195,7 @@ class Processor:
             case Held():
                 return Park()
             case Failed(UnknownTaskError() as unknown):
-                return self.unknown_types.choose_step(job, unknown.name, unknown)
+                return self._unknown_types.choose_step(job, unknown, inbox)
             case Failed(error, final):  # final: the handler committed part of its work, so it must not be retried
                 return self._failures.after_handler_failure(job, error, final=final)
             case DatabaseFailure():

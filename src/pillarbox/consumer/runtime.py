@@ -25,9 +25,16 @@ from pillarbox.brokers.registry import Broker, load_component, make_source, may_
 from pillarbox.config import Config, load_in_application
 from pillarbox.consumer.database_outage import describe_database_error
 from pillarbox.consumer.event_loops import get_default_loop
-from pillarbox.consumer.handling.handlers import HandlerRegistry, Unhandled, decode_message, is_async_function
+from pillarbox.consumer.handling.handlers import (
+    HandlerRegistry,
+    Unhandled,
+    UnknownTaskError,
+    decode_message,
+    is_async_function,
+)
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
+from pillarbox.consumer.handling.unknown_types import UnknownTypes
 from pillarbox.consumer.heartbeat import send_heartbeats
 from pillarbox.consumer.internal_errors import InternalErrors, is_bug
 from pillarbox.consumer.leased_source import LeasedSource
@@ -105,6 +112,8 @@ class ConsumerRuntime:
         self.application_loop: asyncio.AbstractEventLoop | None = None  # Set while a lifespan runs the consumer.
         self.retention: Mapping[str, Any] = {}  # The application's own [retention] settings.
         self.hold_watch = HoldWatch()
+        self.unknown_types = UnknownTypes(name, self.handlers, failures, self.stats, settings.clock.monotonic)
+        self.table_prefix: str | None = broker_options.get("table_prefix")  # That of the application's own outbox.
         self.queue_traits: dict[str, QueueTraits] = {}  # The source updates this whenever it reconnects.
         self._database = database
         self._unchecked_handlers: list[Callable[..., object]] = []  # registered before the database was known
@@ -123,6 +132,8 @@ class ConsumerRuntime:
         """Merge the consumer's arguments with the environment and the configuration file."""
         registry = {"schema_registry": self._schema_registry_url} if self._schema_registry_url else {}
         application = {"database": self._database, "broker": self._broker, "retention": self.retention, **registry}
+        if self.table_prefix is not None:
+            application["table_prefix"] = self.table_prefix
         return load_in_application(application, self.config_file)
 
     @background_work()
@@ -139,6 +150,7 @@ class ConsumerRuntime:
             )
         config = self.load_config()
         self.handlers.use_schema_registry(config.schema_registry)
+        self.unknown_types.use_outbox(config)
         if not self._run_lock.acquire(blocking=False):
             raise InvalidConsumerError(
                 f"The consumer {self.name!r} is already running.", fix="Start a second process to consume faster."
@@ -213,6 +225,7 @@ class ConsumerRuntime:
                 fix="Use a SQLite file. In a test, you can also call events.deliver_to(consumer).",
             )
         try:
+            self.unknown_types.record_handlers(inbox)
             skip_locked = inbox.read(detect_capabilities).skip_locked
             started_at = inbox.read(read_clock) if self.until_empty else None
         except DBAPIError as error:
@@ -361,9 +374,11 @@ class ConsumerRuntime:
 
         Raises:
             DeserializationError: A payload does not match the handler's type (PB-016).
+            UnknownEventTypeError: An event has no handler, and a running consumer would not skip it (PB-048).
             TablesMissingError: The inbox is not installed (PB-006).
         """
         stats = ConsumerStats()
+        self.unknown_types.use_outbox(self.load_config())
 
         def deliver_all(inbox: InboxConnection) -> None:
             inbox.check()
@@ -381,6 +396,7 @@ class ConsumerRuntime:
         stats.received += 1
         event = decode_message(incoming, self.handlers)
         if isinstance(event, Unhandled):
+            self.unknown_types.raise_unless_skipped(event, incoming.source, inbox)
             stats.unhandled += 1
             return
         ids = [event.event_id]
@@ -395,5 +411,8 @@ class ConsumerRuntime:
                 stats.applied += 1
             case Duplicate():
                 stats.duplicates += 1
+            case Failed(UnknownTaskError() as unknown):
+                self.unknown_types.raise_unless_skipped(unknown, incoming.source, inbox)
+                stats.unhandled += 1
             case Failed(error) | DatabaseFailure(error):
                 raise error

@@ -18,6 +18,9 @@ ErrorAction = Literal["retry", "dead_letter", "drop"]
 MessageAction = Literal["dead_letter", "skip", "raise"]
 """The action to take for a message that cannot be passed to a handler."""
 
+UnknownTypeAction = Literal["auto", "dead_letter", "skip", "raise"]
+"""The action to take for an event whose type has no handler."""
+
 KeyAction = Literal["hold", "skip"]
 """Whether a failed event blocks the later events of its key."""
 
@@ -114,9 +117,10 @@ class FailurePolicy:
     A failed event is *parked*: the consumer stores it in its database, acknowledges it to the broker, and retries it
     from there. After its last attempt, it stays in the database as a dead letter until you replay or discard it.
 
-    ``on_malformed``, ``on_unknown_type`` and ``on_newer_version`` take one of three actions. With ``"dead_letter"``
-    (the default), the message ends as a dead letter. ``"skip"`` acknowledges the message and counts it in the
+    ``on_malformed``, ``on_unknown_type`` and ``on_newer_version`` accept three actions. With ``"dead_letter"``,
+    the message ends as a dead letter. ``"skip"`` acknowledges the message and counts it in the
     consumer's statistics. ``"raise"`` stops the consumer with an error and does not acknowledge the message.
+    ``on_malformed`` and ``on_newer_version`` default to ``"dead_letter"``.
 
     Args:
         retry: The backoff and the number of attempts before an event is dead-lettered. Defaults to 90 attempts, with
@@ -128,8 +132,9 @@ class FailurePolicy:
             (acknowledge and log). The most specific class wins. By default, exceptions are retried.
         on_malformed: The action for a message that cannot be parsed: it has no ID or type, an unexpected
             content type, or invalid JSON. Such a dead letter is created immediately, and holds no key.
-        on_unknown_type: The action for an event whose type has no handler. Use ``"skip"`` if the consumer
-            needs only some of the event types in its topics or queues.
+        on_unknown_type: The action for an event whose type has no handler. The default, ``"auto"``, skips other
+            services' types that the consumer has never handled, and types that the imported code declares. It treats
+            all others like ``"dead_letter"``, because a rolling deployment may add their handler.
         unknown_type_wait: The number of seconds that events of an unknown type or task wait for a process that has a
             handler, as in a rolling deployment. They then become dead letters that hold no key. Defaults to 900.
         on_newer_version: The action for an event with a higher schema version than the handler's payload class has.
@@ -149,7 +154,7 @@ class FailurePolicy:
         ...     database="postgresql://db/stock",
         ...     broker="kafka://kafka:9092",
         ...     sources=["orders"],
-        ...     failures=FailurePolicy(on_error={LookupError: "dead_letter"}, on_unknown_type="skip"),
+        ...     failures=FailurePolicy(on_error={LookupError: "dead_letter"}),
         ... )
     """
 
@@ -157,7 +162,7 @@ class FailurePolicy:
     on_failure: KeyAction = "hold"
     on_error: Mapping[type[Exception], ErrorAction] = field(default_factory=dict)
     on_malformed: MessageAction = "dead_letter"
-    on_unknown_type: MessageAction = "dead_letter"
+    on_unknown_type: UnknownTypeAction = "auto"
     unknown_type_wait: float = 900.0
     on_newer_version: MessageAction = "dead_letter"
     max_parked: int = 100_000
@@ -171,7 +176,8 @@ class FailurePolicy:
                 raise InvalidConsumerError(
                     f"{name} must be at least {minimum}, got {value}.", fix="Pass a larger number, or omit the setting."
                 )
-        for name in ("on_malformed", "on_unknown_type", "on_newer_version"):
+        _check_choice("on_unknown_type", self.on_unknown_type, UnknownTypeAction)
+        for name in ("on_malformed", "on_newer_version"):
             _check_choice(name, getattr(self, name), MessageAction)
         for error_class, action in self.on_error.items():
             _check_error_action(error_class, action)

@@ -615,6 +615,18 @@ inbox_pruning = Table(
     **_INNODB,
 )
 
+# The event types that a consumer has had a handler for, and the types and tasks whose events wait for a handler.
+inbox_event_type = Table(
+    "inbox_event_type",
+    inbox_metadata,
+    Column("consumer", _text(100, indexed=True), primary_key=True),
+    Column("event_type", _text(255, indexed=True), primary_key=True),  # The name of the type or task.
+    Column("had_handler", Boolean, nullable=False),  # Whether a process with a handler has ever started.
+    Column("missing_since", _TIMESTAMP, nullable=True),  # When the wait for a deployment began, or NULL.
+    sqlite_with_rowid=False,
+    **_INNODB,
+)
+
 # The process that fetches from a NATS durable, or from a RabbitMQ queue that has no single active consumer.
 inbox_lease = Table(
     "inbox_lease",

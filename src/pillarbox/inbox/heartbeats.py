@@ -13,7 +13,7 @@ from pillarbox.brokers.consuming import QueueTraits
 from pillarbox.db import clock
 from pillarbox.db.inspection import has_table
 from pillarbox.db.raw_sql import execute, placeholders
-from pillarbox.db.schema import inbox_consumer, inbox_pruning, inbox_subscription
+from pillarbox.db.schema import inbox_consumer, inbox_event_type, inbox_pruning, inbox_subscription
 from pillarbox.errors import SchemaMismatchError
 
 INTERVAL_SECONDS: Final = 5.0
@@ -47,6 +47,7 @@ class Report(msgspec.Struct, frozen=True):
         queues: What the process found out about its queues when it connected.
         competing: Whether the consumer has given up the order of each key.
         event_types: The types that have a handler.
+        skipped_types: The number of events of each other type that the process has skipped.
         all_atomic: Whether all handlers run in a transaction. `any_atomic` says whether at least one does.
         may_skip: Whether the failure policy can acknowledge such an event without an inbox record or a dead letter.
         uptime: The time since the process started to consume.
@@ -90,6 +91,7 @@ class Report(msgspec.Struct, frozen=True):
     history: Sequence[Minute] = ()
     queues: Mapping[str, QueueTraits] = {}
     competing: bool = False
+    skipped_types: Mapping[str, int] = {}
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
@@ -128,11 +130,12 @@ def update_all(connection: Connection, rows: Sequence[tuple[str, str, Report]]) 
     return bool(execute(connection, sql, *reports, *consumers, *instances).rowcount == len(rows))
 
 
-def read(connection: Connection, database: str = "") -> list[Heartbeat]:
-    """Return the heartbeats, newest first. The list is empty if the database has no inbox."""
+def read(connection: Connection, database: str = "", *, consumer: str | None = None) -> list[Heartbeat]:
+    """Return the heartbeats of one consumer or all, newest first. The list is empty if the database has no inbox."""
     if not has_table(connection, inbox_consumer.name):
         return []
-    rows = connection.execute(select(inbox_consumer).order_by(_columns.seen_at.desc()).limit(_MAX_ROWS)).all()
+    query = select(inbox_consumer).order_by(_columns.seen_at.desc()).limit(_MAX_ROWS)
+    rows = connection.execute(query.where(_columns.consumer == consumer) if consumer else query).all()
     now = clock.read(connection)
     try:
         return [
@@ -154,4 +157,5 @@ def remove(connection: Connection, consumer: str) -> None:
     if has_table(connection, inbox_consumer.name):
         connection.execute(delete(inbox_consumer).where(_columns.consumer == consumer))
         connection.execute(delete(inbox_pruning).where(inbox_pruning.c.consumer == consumer))
+        connection.execute(delete(inbox_event_type).where(inbox_event_type.c.consumer == consumer))
         connection.execute(delete(inbox_subscription).where(inbox_subscription.c.consumer == consumer))

@@ -6,7 +6,7 @@ Each running consumer process (an *instance*) writes a heartbeat to the consumer
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -198,6 +198,11 @@ class ConsumerFacts:
     def retried(self) -> int | None:
         """The failed attempts of the running instances, for all sources. None without heartbeats."""
         return sum(beat.report.retried for beat in self.running) if self.heartbeats else None
+
+    @property
+    def skipped_types(self) -> Counter[str]:
+        """The events without a handler that current and recent instances have skipped, for all sources."""
+        return sum((Counter(beat.report.skipped_types) for beat in self.heartbeats), Counter[str]())
 
     @property
     def busiest(self) -> Heartbeat | None:

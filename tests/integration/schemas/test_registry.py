@@ -93,7 +93,9 @@ def create_consumer(shop: Shop, broker: Any, url: str, topic: str = "orders") ->
         sources=[topic],
         broker=broker,
         settings=ConsumerSettings(batch=10),
-        failures=FailurePolicy(retry=ONE_ATTEMPT, on_malformed="skip", unknown_type_wait=0),
+        failures=FailurePolicy(
+            retry=ONE_ATTEMPT, on_malformed="skip", on_unknown_type="dead_letter", unknown_type_wait=0
+        ),
     )
     consumer.on_batch(OrderCreatedV2, atomic=True)(lambda events: received.extend(events))
     consumer.on(OrderShipped, atomic=True)(lambda event: received.append(event))

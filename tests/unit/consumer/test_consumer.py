@@ -9,11 +9,10 @@ from pathlib import Path
 import pytest
 from sqlalchemy.orm import Session
 
-from pillarbox import FailurePolicy, Received, RetryPolicy
-from pillarbox.consumer.handling.handlers import HandlerRegistry
+from pillarbox import Received, RetryPolicy
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, MissingDependencyError
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, MissingDependencyError, UnknownEventTypeError
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER
@@ -134,7 +133,7 @@ def test_similar_failures_are_logged_with_their_error_but_only_one_traceback(
 
 
 def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: pytest.LogCaptureFixture) -> None:
-    consumer = harness.recording_consumer(unknown_type_wait=0)
+    consumer = harness.recording_consumer(on_unknown_type="dead_letter", unknown_type_wait=0)
     harness.send(*[harness.message(event_type="something.else") for _ in range(5)])
     with caplog.at_level(logging.INFO, "pillarbox.consumer"), consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 5, WAIT)
@@ -233,10 +232,11 @@ def test_missing_client_library_is_reported_with_its_install_command(
 
 
 def test_unknown_type_log_line_matches_the_raise_policy(
-    caplog: pytest.LogCaptureFixture,
+    harness: ConsumerHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with caplog.at_level(logging.INFO, "pillarbox.consumer"):
-        HandlerRegistry().log_unknown_type("order.moved", "stock", FailurePolicy(on_unknown_type="raise"))
+    harness.send(harness.message(event_type="order.moved"))
+    with pytest.raises(UnknownEventTypeError):
+        harness.recording_consumer(on_unknown_type="raise").run()
     assert "dead-lettered" not in caplog.text
     assert "the consumer stops" in caplog.text
 

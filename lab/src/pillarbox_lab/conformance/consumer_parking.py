@@ -185,7 +185,7 @@ class ParkingConformance(HoldConformance):
         assert "SystemExit" in harness.dead_letters(consumer)[0].error
 
     def test_unknown_type_waits_in_order_for_a_process_that_handles_it(self, harness: ConsumerHarness) -> None:
-        old = harness.recording_consumer()
+        old = harness.recording_consumer(on_unknown_type="dead_letter")
         harness.send(harness.message(1, event_type="thing.renamed"), harness.message(2))
         with old.start() as running:
             running.wait_until(lambda: old.stats.acknowledged == 2, WAIT)
@@ -201,7 +201,7 @@ class ParkingConformance(HoldConformance):
         assert harness.notes() == ["1", "2"]
 
     def test_unknown_type_releases_its_key_after_the_waiting_period(self, harness: ConsumerHarness) -> None:
-        consumer = harness.recording_consumer(unknown_type_wait=0.2)
+        consumer = harness.recording_consumer(on_unknown_type="dead_letter", unknown_type_wait=0.2)
         harness.send(harness.message(1, event_type="thing.renamed"), harness.message(2))
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.applied == 1, WAIT)

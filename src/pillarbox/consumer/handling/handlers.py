@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import inspect
 import json
-import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from types import SimpleNamespace
@@ -25,7 +24,6 @@ from pillarbox.consumer.handling.middleware import HandlerCall, Middleware, run_
 from pillarbox.consumer.handling.parsing import MessageParser
 from pillarbox.consumer.handling.succeeded_handlers import identify_handlers
 from pillarbox.consumer.jobs import Mode
-from pillarbox.consumer.settings import FailurePolicy, MessageAction
 from pillarbox.errors import (
     DeserializationError,
     DuplicateEventTypeError,
@@ -37,15 +35,12 @@ from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.codec import find_decoding_problem, is_json
 from pillarbox.events.limits import MAX_NAME_LENGTH, check_name
 from pillarbox.events.message import ID, TYPE, VERSION, Message, from_wire
-from pillarbox.events.types import EventType, declared_type, find_codec, find_declared_type
+from pillarbox.events.types import DECLARED_NAMES, EventType, declared_type, find_codec, find_declared_type
 from pillarbox.introspection import signature_of
 from pillarbox.schemas.avro import AvroCodec
 from pillarbox.schemas.payloads import find_record_name, read_record_name
 from pillarbox.schemas.registry import SchemaRegistry
 from pillarbox.schemas.stored import has_schema_id
-from pillarbox.text.logs import get_logger
-
-_log = get_logger("pillarbox.consumer")
 
 Role = Literal["event", "events", "session", "connection"]
 """Which value the consumer passes to a handler's parameter. ``"events"`` is the list that a batch handler takes."""
@@ -53,16 +48,6 @@ Role = Literal["event", "events", "session", "connection"]
 HandlerArgument = Received[Any] | FailedEvent
 
 _ATOMIC: Final = Mode()
-_MAX_UNKNOWN_TYPES_LOGGED: Final = 1_000
-_UNKNOWN_TYPE_LOG: Final[Mapping[MessageAction, tuple[int, str]]] = {
-    "skip": (logging.INFO, "these events are skipped"),
-    "dead_letter": (
-        logging.WARNING,
-        "these events wait up to {wait:g} s for a process that has one, and are then "
-        "dead-lettered; to ignore them, set on_unknown_type='skip'",
-    ),
-    "raise": (logging.ERROR, "the consumer stops"),
-}
 
 
 class HandlerKind(NamedTuple):
@@ -171,7 +156,6 @@ class HandlerRegistry:
         self._by_type: dict[str, tuple[Handler, ...]] = {}
         self._payload_classes: dict[EventType, type] = {}
         self._session_class: type[Any] | None = None
-        self._logged_unknown_types: set[str] = set()
         self._types_by_record_name: dict[str, set[EventType]] = {}
         self.schemas: SchemaRegistry | None = None
 
@@ -194,6 +178,7 @@ class HandlerRegistry:
             if record_name := find_record_name(handler.payload_type):
                 self._types_by_record_name.setdefault(record_name, set()).add(declared)
         self._update_session_class(handler)
+        DECLARED_NAMES.add(handler.event_type)
         handlers = (*self.for_type(handler.event_type), handler._replace(middleware=self.middleware))
         ids = identify_handlers([each.function for each in handlers])
         self._by_type[handler.event_type] = tuple(each._replace(id=ids[index]) for index, each in enumerate(handlers))
@@ -267,15 +252,6 @@ class HandlerRegistry:
     def can_handle(self, name: str) -> bool:
         """Return whether this process has a handler for the event type or task."""
         return name in self._by_type or self.has_task(name)
-
-    def log_unknown_type(self, event_type: str, consumer: str, policy: FailurePolicy) -> None:
-        """Log that an event type has no handler, once for each type."""
-        logged = self._logged_unknown_types
-        if event_type not in logged and len(logged) < _MAX_UNKNOWN_TYPES_LOGGED:
-            logged.add(event_type)
-            level, consequence = _UNKNOWN_TYPE_LOG[policy.on_unknown_type]
-            consequence = consequence.format(wait=policy.unknown_type_wait)
-            _log.log(level, "consumer %s has no handler for %r: %s", consumer, event_type, consequence)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._by_type)

@@ -168,6 +168,8 @@ REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
         "inbox_event": _APPEND | {"DELETE"},
         "inbox_effect": _WRITE,
         "inbox_consumer": _WRITE,
+        "inbox_event_type": _WRITE,
+        "outbox_event": READ,  # to recognize the application's own events
         "inbox_lease": _WRITE,
         "inbox_hold": _WRITE,
         "inbox_parked": _WRITE,

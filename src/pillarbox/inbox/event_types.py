@@ -1,0 +1,68 @@
+"""Read and write ``inbox_event_type``: the types that a consumer has had a handler for, and those that wait for one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection
+
+from pillarbox.db import clock
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.raw_sql import execute
+
+MAX_TYPES: Final = 1_000
+"""Names come from untrusted messages, so all unknown types beyond this number are treated as one."""
+
+OTHER_TYPES: Final = "(other types)"
+
+
+class TypeRecord(NamedTuple):
+    """Whether a process has ever had a handler for a type, and for how many seconds a handler has been missing."""
+
+    had_handler: bool
+    missing_seconds: float | None
+
+
+def read(connection: Connection, consumer: str, name: str) -> TypeRecord | None:
+    columns = f"had_handler, {clock.age(connection, 'missing_since')}"
+    sql = f"SELECT {columns} FROM inbox_event_type WHERE consumer = ? AND event_type = ?"
+    row = execute(connection, sql, consumer, name).first()
+    return None if row is None else TypeRecord(bool(row[0]), None if row[1] is None else max(0.0, float(row[1])))
+
+
+def find_unrecorded(
+    connection: Connection, consumer: str, types: Iterable[str], can_handle: Callable[[str], bool]
+) -> set[str]:
+    """Return the types and tasks of this process that have no row, or whose row says that the handler is missing."""
+    sql = "SELECT event_type, missing_since FROM inbox_event_type WHERE consumer = ?"
+    missing_since = dict(execute(connection, sql, consumer).all())
+    awaited = {name for name, since in missing_since.items() if since is not None and can_handle(name)}
+    return awaited | (set(types) - missing_since.keys())
+
+
+def record_handlers(connection: Connection, consumer: str, names: Iterable[str]) -> None:
+    sql = "UPDATE inbox_event_type SET had_handler = ?, missing_since = NULL WHERE consumer = ? AND event_type = ?"
+    for name in sorted(names):  # Processes that start together must lock the rows in the same order.
+        _ensure_row(connection, consumer, name)
+        execute(connection, sql, True, consumer, name)
+
+
+def record_missing(connection: Connection, consumer: str, name: str) -> float:
+    """Begin the wait for a handler unless it has begun, and return the seconds since its beginning."""
+    count = "SELECT COUNT(missing_since) FROM inbox_event_type WHERE consumer = ?"
+    if execute(connection, count, consumer).scalar_one() >= MAX_TYPES:
+        name = OTHER_TYPES
+    _ensure_row(connection, consumer, name)
+    sql = (
+        f"UPDATE inbox_event_type SET missing_since = {clock.now(connection)}"
+        " WHERE consumer = ? AND event_type = ? AND missing_since IS NULL"
+    )
+    execute(connection, sql, consumer, name)
+    record = read(connection, consumer, name)
+    return (record.missing_seconds or 0.0) if record else 0.0
+
+
+def _ensure_row(connection: Connection, consumer: str, name: str) -> None:
+    sql = "INSERT INTO inbox_event_type (consumer, event_type, had_handler) VALUES (?, ?, ?)"
+    execute(connection, sql + dialect_of(connection).on_conflict_ignore("event_type"), consumer, name, False)

@@ -1,0 +1,174 @@
+"""A consumer skips the event types that it does not need, and waits for those that a deployment may add."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import make_dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import update
+from sqlalchemy.orm import Session
+
+from pillarbox import Consumer, Event, Outbox, Pillarbox, Received, event_type
+from pillarbox.db.connections.consumer_engine import consumer_engine
+from pillarbox.db.migrations.install import install
+from pillarbox.db.schema import inbox_consumer, inbox_event_type
+from pillarbox.errors import UnknownEventTypeError
+from pillarbox.events.message import Message
+from pillarbox.events.types import DECLARED_NAMES
+from pillarbox.inbox import heartbeats
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
+from tests.conformance.test_database_broker import DatabaseUnderTest
+from tests.integration.consumer.commands import run_command
+from tests.servers import unique
+from tests.waiting import wait_until
+
+YESTERDAY = datetime.now(UTC) - timedelta(days=1)
+
+
+@pytest.fixture
+def harness(database_url: str, tmp_path: Path) -> Iterator[ConsumerHarness]:
+    install(database_url, ["inbox"])
+    engine = consumer_engine(database_url)
+    with closing(DatabaseUnderTest(f"sqlite:///{tmp_path / 'broker.db'}")) as broker:
+        yield ConsumerHarness(broker, engine)
+    engine.dispose()
+
+
+@pytest.fixture
+def paid() -> str:
+    """A type that no other test has declared."""
+    return unique("paid")
+
+
+def add_to_outbox(harness: ConsumerHarness, n: int, name: str) -> Message:
+    install(harness.database, ["outbox"])
+    event = Event({"n": n}, type=name)
+    with harness.database.begin() as connection:
+        Outbox().add(connection, event, to=harness.source)
+    return harness.message(n, event_type=name, event_id=str(event.id))
+
+
+def record(event: Received[Thing], session: Session) -> None:
+    write_effect(session, event.id, str(event.payload.n))
+
+
+def make_release_that_handles(harness: ConsumerHarness, name: str) -> Consumer:
+    consumer = harness.recording_consumer("stock")
+    consumer.on(name)(record)
+    DECLARED_NAMES.discard(name)  # In production, another release runs in another process.
+    return consumer
+
+
+def consume(harness: ConsumerHarness, *messages: Message) -> list[str]:
+    """Run a release without the handler until it has acknowledged the messages. Return the parked events' states."""
+    consumer = harness.recording_consumer("stock")
+    harness.send(*messages)
+    with consumer.start():
+        wait_until(lambda: consumer.stats.acknowledged == len(messages), 30, lambda: str(consumer.health()))
+    return sorted(row.state for row in harness.parked(consumer))
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_a_service_without_an_outbox_skips_a_type_and_can_handle_it_later(harness: ConsumerHarness, paid: str) -> None:
+    skipped = harness.message(1, event_type=paid)
+    assert consume(harness, skipped, harness.message(2)) == []
+    harness.send(skipped)
+    with make_release_that_handles(harness, paid).start():
+        wait_until(lambda: harness.notes() == ["2", "1"])
+
+
+def test_another_services_type_is_counted_logged_once_and_shown(
+    harness: ConsumerHarness, paid: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(heartbeats, "INTERVAL_SECONDS", 0.2)
+    install(harness.database, ["outbox"])
+    consumer = harness.recording_consumer(max_parked=1)
+    harness.send(*(harness.message(n, event_type=paid) for n in range(300)), harness.message())
+    with caplog.at_level(logging.INFO, "pillarbox.consumer"), consumer.start():
+        wait_until(lambda: consumer.stats.applied == 1)
+        wait_until(lambda: f"skipped without a handler: {paid} (300)" in run_command(harness, "status"))
+    assert caplog.text.count(paid) == 1
+    assert not harness.parked(consumer)
+
+
+@pytest.mark.parametrize("declared_by", ["class", "another consumer"])
+def test_a_type_that_this_release_declares_is_skipped(harness: ConsumerHarness, paid: str, declared_by: str) -> None:
+    if declared_by == "class":
+        event_type(paid)(make_dataclass("Paid", ["n"]))
+    else:
+        harness.consumer("billing").on(paid)(record)
+    assert consume(harness, add_to_outbox(harness, 1, paid), harness.message(2)) == []
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_an_event_from_a_newer_release_waits_in_order(harness: ConsumerHarness, paid: str) -> None:
+    assert consume(harness, add_to_outbox(harness, 1, paid), harness.message(2)) == ["HELD", "RETRY"]
+    with make_release_that_handles(harness, paid).start():
+        wait_until(lambda: harness.notes() == ["1", "2"])
+
+
+def test_an_event_waits_if_the_outbox_may_have_pruned_it(
+    harness: ConsumerHarness, paid: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "pillarbox.toml").write_text("[retention]\nkeep = 0\n")
+    monkeypatch.chdir(tmp_path)
+    install(harness.database, ["outbox"])
+    assert consume(harness, harness.message(1, event_type=paid)) == ["RETRY"]
+
+
+def test_a_restart_does_not_begin_the_wait_again(harness: ConsumerHarness, paid: str) -> None:
+    assert consume(harness, add_to_outbox(harness, 1, paid)._replace(key="other")) == ["RETRY"]
+    with harness.database.begin() as connection:
+        is_missing = inbox_event_type.c.missing_since.is_not(None)
+        connection.execute(update(inbox_event_type).where(is_missing).values(missing_since=YESTERDAY))
+    assert consume(harness, add_to_outbox(harness, 2, paid), harness.message(3)) == ["DEAD", "RETRY"]
+    assert harness.notes() == ["3"]
+
+
+@pytest.mark.parametrize(
+    ("is_declared", "is_recent", "states"),
+    [(True, True, ["HELD", "RETRY"]), (False, False, ["HELD", "RETRY"]), (True, False, [])],
+    ids=["the other process restarts", "rollback", "the handler was removed"],
+)
+def test_a_type_that_another_process_has_handled_waits_unless_its_handler_was_removed(
+    harness: ConsumerHarness, paid: str, is_declared: bool, is_recent: bool, states: list[str]
+) -> None:
+    make_release_that_handles(harness, paid).start().stop()
+    if is_declared:
+        event_type(paid)(make_dataclass("Paid", ["n"]))
+    if not is_recent:
+        with harness.database.begin() as connection:
+            connection.execute(update(inbox_consumer).values(seen_at=YESTERDAY))
+    assert consume(harness, harness.message(1, event_type=paid), harness.message(2)) == states
+
+
+def test_a_running_process_stops_skipping_once_a_handler_is_deployed(harness: ConsumerHarness, paid: str) -> None:
+    old = harness.recording_consumer("stock")
+    with old.start():
+        harness.send(harness.message(1, event_type=paid))
+        wait_until(lambda: old.stats.acknowledged == 1)
+        make_release_that_handles(harness, paid).start().stop()
+        harness.send(harness.message(2, event_type=paid))
+        wait_until(lambda: old.stats.acknowledged == 2)
+    assert [row.state for row in harness.parked(old)] == ["RETRY"]
+
+
+def test_deliver_to_raises_for_an_event_that_would_wait(sqlite_url: str, paid: str, pillarbox_outbox: Any) -> None:
+    engine = consumer_engine(sqlite_url)
+    pillarbox = Pillarbox(engine, broker="kafka://kafka", table_prefix="shop_")
+    pillarbox.install()
+    stock = pillarbox.consumer("stock", sources=["orders"])
+    stock.on("thing.happened")(record)
+    with engine.begin() as connection:
+        pillarbox.add(connection, Event({}, type=paid), to="orders")
+    with pytest.raises(UnknownEventTypeError, match="@event_type"):
+        pillarbox_outbox.deliver_to(stock)
+    event_type(paid)(make_dataclass("Paid", []))
+    assert pillarbox_outbox.deliver_to(stock).unhandled == 1
+    engine.dispose()
