@@ -9,7 +9,7 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.db import add_procedure, clock, modes
-from pillarbox.db.inspection import check_id_allocation, is_multi_primary, read_sequence
+from pillarbox.db.inspection import check_id_allocation, has_table, is_multi_primary, read_sequence
 from pillarbox.db.naming import naming_of
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.doctor.checks import built_in, check, failed, passed, unknown, warned
@@ -212,6 +212,8 @@ def privileges(context: CheckContext) -> Iterator[Evidence]:
         roles = [role for role, name in user_by_role.items() if name == user]
         if outbox_roles := [role for role in roles if role != "consumer" or context.config.broker == "database"]:
             yield from _check_table_privileges(outbox, user, outbox_roles, [*outbox_metadata.tables])
+        elif inbox.url == outbox.url and outbox.query(has_table, "outbox_event"):
+            yield from _check_table_privileges(outbox, user, ["consumer"], ["outbox_event"])
         if "consumer" in roles and inbox.dialect != "sqlite":
             inbox.query_tables(tables.newest_inbox_record_ages)  # Called only to raise if this database has no inbox.
             yield from _check_table_privileges(inbox, user, ["consumer"], [*inbox_metadata.tables])

@@ -55,9 +55,12 @@ from pillarbox.relay.sql.statements import (
 )
 from pillarbox.relay.store import Delivery, DeliveryKey, Hold, Lease, Parked, Progress, Span
 from pillarbox.relay.watermark import ON_OTHER_NODES
+from pillarbox.text.logs import get_logger
 
 KEYS_PER_STATEMENT: Final = 2_000
 """2,000 keys use 1.4 MB of `range_optimizer_max_mem_size` (8 MiB). If that memory runs out, MySQL scans the table."""
+
+_log = get_logger("pillarbox.relay")
 
 _MAX_STATEMENT_BYTES: Final = 900_000  # Fits into a max_allowed_packet of 1 MiB.
 _ROW_OVERHEAD_BYTES: Final = 200  # The maximum SQL size of a parked row or a hold, without its text columns.
@@ -86,6 +89,7 @@ class MysqlStatements(Statements):
         super().__init__()
         self._transaction_names = TransactionNames()
         self._transactions: frozenset[str] | None = None
+        self._has_warned_about_privilege = False
         self._listed_at = -_TRANSACTION_LIST_INTERVAL
 
     def ready_from_clause(
@@ -129,6 +133,14 @@ class MysqlStatements(Statements):
             return ON_OTHER_NODES
         marker = secrets.token_hex(8)
         session, rows = database.write(lambda connection: _query_transactions(connection, marker))
+        if rows is None:
+            if not self._has_warned_about_privilege:
+                self._has_warned_about_privilege = True
+                _log.warning(
+                    "the relay's database user lacks the PROCESS privilege, so a transaction that stays open for longer"
+                    " than relay.late_commit can be published out of order; run GRANT PROCESS ON *.* TO the user"
+                )
+            return None
         # The server caches the list while clients keep reading it. It is fresh only if it shows this very query, which
         # the random marker identifies.
         own_thread = next(
@@ -235,8 +247,8 @@ class MysqlStatements(Statements):
             connection.exec_driver_sql(sql, tuple(values))
 
 
-def _query_transactions(connection: Connection, marker: str) -> tuple[Hashable, Sequence[tuple[Any, ...]]]:
-    """Return the driver's connection and the rows of `innodb_trx`.
+def _query_transactions(connection: Connection, marker: str) -> tuple[Hashable, Sequence[tuple[Any, ...]] | None]:
+    """Return the driver's connection and the rows of `innodb_trx`, which are None without the PROCESS privilege.
 
     A server restart ends all connections, so the caller treats a change of connection as a possible restart.
     """
@@ -247,7 +259,7 @@ def _query_transactions(connection: Connection, marker: str) -> tuple[Hashable, 
         return session, fetch(connection, _LIST_TRANSACTIONS.format(marker=marker))
     except exc.DBAPIError as error:
         if classify_error(error) is ErrorKind.ACCESS_DENIED:
-            return session, []
+            return session, None
         raise
 
 
