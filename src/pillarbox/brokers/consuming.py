@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
-
-import msgspec
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.destination import Destination
@@ -183,23 +181,6 @@ class CompetingSource(Source, Protocol):
     def keep_order(self, leases: FetchLeases) -> None:
         """Fetch only with a lease, and only after the previous process's messages are back. Called before ``open``."""
         ...
-
-
-class QueueTraits(msgspec.Struct, frozen=True):
-    """What a source has found out about a queue. A source may have a dict ``traits`` with one for each queue.
-
-    Attributes:
-        leased: Whether only the process that has the lease is subscribed.
-        unordered_reason: Why the events of one key can be handled out of order, or an empty string.
-        discards: The ways in which the queue can discard unread messages.
-    """
-
-    leased: bool = False
-    unordered_reason: str = ""
-    discards: Sequence[str] = ()
-
-
-COMPETING: Final = "the consumer has competing=True, so its processes divide each key's events"
 
 
 def warn_about_deleted_history(consumer: str, source: str, deleted: int) -> None:

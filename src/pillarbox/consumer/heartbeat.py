@@ -20,7 +20,6 @@ from typing import Final, Protocol, TypeVar
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers.consuming import QueueTraits
 from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.handling.unknown_types import UnknownTypes
 from pillarbox.consumer.lifecycle import Flag
@@ -31,6 +30,7 @@ from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.sharing import Registry, SharedPool, database_key, shared_pool
 from pillarbox.db.schema import sanitize_error
 from pillarbox.errors import DatabaseBusyError, InvalidUrlError, PillarboxError
+from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.inbox import heartbeats
 from pillarbox.inbox.claims import have_scheduled_holds
 from pillarbox.process.background_work import create_thread
@@ -229,6 +229,8 @@ class _Sender:
         try:
             has_rows = all(entry.started.is_set() for entry in entries)
             if not (has_rows and self._run_sql(partial(heartbeats.update_all, rows=rows))):
+                for entry in entries:
+                    self._run_sql(entry.runtime.unknown_types.record_handlers)
                 for name, instance, report in rows:
                     self._run_sql(partial(heartbeats.write, consumer=name, instance=instance, report=report))
             for entry in entries:

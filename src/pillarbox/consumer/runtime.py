@@ -18,7 +18,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import SingletonThreadPool
 
-from pillarbox.brokers.consuming import CompetingSource, IncomingMessage, PrefetchingSource, QueueTraits, Source
+from pillarbox.brokers.consuming import CompetingSource, IncomingMessage, PrefetchingSource, Source
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.greenlets import check_consumer_under_greenlets
 from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
@@ -64,6 +64,7 @@ from pillarbox.errors import (
     PillarboxError,
 )
 from pillarbox.events.message import Message, to_headers
+from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.inbox.claims import Claimant, read_clock
 from pillarbox.inbox.deduplication_sql import find_records, insert_records
 from pillarbox.process.background_work import background_work
@@ -225,7 +226,6 @@ class ConsumerRuntime:
                 fix="Use a SQLite file. In a test, you can also call events.deliver_to(consumer).",
             )
         try:
-            self.unknown_types.record_handlers(inbox)
             skip_locked = inbox.read(detect_capabilities).skip_locked
             started_at = inbox.read(read_clock) if self.until_empty else None
         except DBAPIError as error:

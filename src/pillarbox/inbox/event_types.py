@@ -31,21 +31,17 @@ def read(connection: Connection, consumer: str, name: str) -> TypeRecord | None:
     return None if row is None else TypeRecord(bool(row[0]), None if row[1] is None else max(0.0, float(row[1])))
 
 
-def find_unrecorded(
+def record_handlers(
     connection: Connection, consumer: str, types: Iterable[str], can_handle: Callable[[str], bool]
-) -> set[str]:
-    """Return the types and tasks of this process that have no row, or whose row says that the handler is missing."""
-    sql = "SELECT event_type, missing_since FROM inbox_event_type WHERE consumer = ?"
-    missing_since = dict(execute(connection, sql, consumer).all())
-    awaited = {name for name, since in missing_since.items() if since is not None and can_handle(name)}
-    return awaited | (set(types) - missing_since.keys())
-
-
-def record_handlers(connection: Connection, consumer: str, names: Iterable[str]) -> None:
+) -> None:
+    """Record a process's types, and end the wait for the types and tasks that it can handle."""
+    sql = "SELECT event_type, had_handler AND missing_since IS NULL FROM inbox_event_type WHERE consumer = ?"
+    is_recorded = dict(execute(connection, sql, consumer).all())
     sql = "UPDATE inbox_event_type SET had_handler = ?, missing_since = NULL WHERE consumer = ? AND event_type = ?"
-    for name in sorted(names):  # Processes that start together must lock the rows in the same order.
-        _ensure_row(connection, consumer, name)
-        execute(connection, sql, True, consumer, name)
+    for name in sorted({*types, *is_recorded}):
+        if not is_recorded.get(name) and can_handle(name):
+            _ensure_row(connection, consumer, name)
+            execute(connection, sql, True, consumer, name)
 
 
 def record_missing(connection: Connection, consumer: str, name: str) -> float:

@@ -9,12 +9,12 @@ from typing import Final
 import msgspec
 from sqlalchemy import Connection, delete, insert, select, update
 
-from pillarbox.brokers.consuming import QueueTraits
 from pillarbox.db import clock
 from pillarbox.db.inspection import has_table
 from pillarbox.db.raw_sql import execute, placeholders
 from pillarbox.db.schema import inbox_consumer, inbox_event_type, inbox_pruning, inbox_subscription
 from pillarbox.errors import SchemaMismatchError
+from pillarbox.events.queue_traits import QueueTraits
 
 INTERVAL_SECONDS: Final = 5.0
 HISTORY_MINUTES: Final = 60

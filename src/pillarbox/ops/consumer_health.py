@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Final, Literal, NamedTuple
 
-from pillarbox.brokers.consuming import QueueTraits
 from pillarbox.brokers.subscriptions import Subscription
+from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.inbox.heartbeats import INTERVAL_SECONDS, Heartbeat
 
 GRACE_SECONDS: Final = 20.0
@@ -117,8 +117,8 @@ class ConsumerFacts:
 
     @property
     def standby(self) -> int:
-        """The number of running instances that are not subscribed, because another instance has the lease."""
-        return max(0, sum(traits.leased for traits in self._traits) - 1)
+        """The number of running instances that receive nothing, because only one instance at a time fetches."""
+        return max(0, sum(traits.leased or traits.single_active for traits in self._traits) - 1)
 
     @property
     def unordered_reason(self) -> str:
@@ -140,7 +140,8 @@ class ConsumerFacts:
             for beat in self.readers
         )
         # A frozen instance can still be a member after another one has taken over its lease.
-        if all(beat.age < 2 * INTERVAL_SECONDS for beat in self.running):
+        all_respond = all(beat.age < 2 * INTERVAL_SECONDS for beat in self.running)
+        if all_respond and all(traits.leased for traits in self._traits):
             accounted_for -= self.standby
         return max(0, (self.members or 0) - accounted_for) if self.running else 0
 
@@ -227,7 +228,7 @@ class ConsumerFacts:
         running, subscription = self.running, self.subscription
         if not running or subscription is None or self.may_skip:
             return False
-        if self.members not in (None, len(running) - self.standby):
+        if self.members not in (None, len(running), len(running) - self.standby):
             return False
         # The report of an instance that has just started or failed does not show the messages that it has fetched.
         reports = [beat.report for beat in running]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import re
 import threading
@@ -77,7 +78,7 @@ def test_replicas_on_a_declared_queue_need_no_lease(rabbit: Rabbit, engine: Engi
     with first.start(), second.start():
         harness.send(*(harness.message(n, destination="orders") for n in range(1, 20)))
         wait_until(lambda: len(harness.notes()) == 20)
-        assert rabbit.channel.queue_declare("orders", passive=True).method.consumer_count == 2
+        wait_until(lambda: json.loads(run_command(harness, "status", "--json"))["consumers"][0]["members"] == 2)
     assert (first.stats.applied, second.stats.applied) == (20, 0)
 
 

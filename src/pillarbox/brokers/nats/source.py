@@ -16,7 +16,7 @@ from typing import Final
 
 from nats.aio.msg import Msg
 
-from pillarbox.brokers.consuming import COMPETING, FetchLeases, IncomingMessage, QueueTraits
+from pillarbox.brokers.consuming import FetchLeases, IncomingMessage
 from pillarbox.brokers.loop_thread import LEASE_CHECK_SECONDS, ThreadedSource
 from pillarbox.brokers.nats.connection import Connection, connect
 from pillarbox.brokers.nats.durables import (
@@ -38,6 +38,7 @@ from pillarbox.brokers.nats.url import (
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, PillarboxError
 from pillarbox.events.foreign import is_native
 from pillarbox.events.message import KEY
+from pillarbox.events.queue_traits import COMPETING, QueueTraits
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")

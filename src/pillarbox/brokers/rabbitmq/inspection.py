@@ -388,7 +388,7 @@ async def check_queue(connection: Connection, url: RabbitUrl, name: str) -> Mapp
     Raises:
         DeliveryLimitError: A queue has a limit, or its limit cannot be checked (PB-140).
     """
-    queue = await _probe_queue(connection, name)
+    queue: Mapping[str, Any] = await _probe_queue(connection, name)
     if queue.get("type") == "classic" or url.allow_delivery_limit & {name, ALL_QUEUES}:
         api = ManagementApi(url, time.monotonic() + _OPTIONAL_API_TIMEOUT_SECONDS, connection.raw.params)
         try:
@@ -412,7 +412,7 @@ async def check_queue(connection: Connection, url: RabbitUrl, name: str) -> Mapp
     return queue
 
 
-async def _read_queue_with_policy(connection: Connection, url: RabbitUrl, name: str) -> Any:
+async def _read_queue_with_policy(connection: Connection, url: RabbitUrl, name: str) -> Mapping[str, Any]:
     """Describe an existing queue. This asks the connection's node, because the cluster's other nodes may be down."""
     give_up_at = time.monotonic() + _STATISTICS_TIMEOUT_SECONDS
     while time.monotonic() < give_up_at:
@@ -423,7 +423,7 @@ async def _read_queue_with_policy(connection: Connection, url: RabbitUrl, name: 
                 fix="Add the address of this broker's API to the broker URL, as in ?management=http://host:15672.",
             )
         if _has_policy_information(queue):
-            return queue
+            return dict(queue)
         await asyncio.sleep(_STATISTICS_POLL_SECONDS)
     raise BrokerUnavailableError(
         f"The management API did not report the queue's policy within {_STATISTICS_TIMEOUT_SECONDS:g} s.",

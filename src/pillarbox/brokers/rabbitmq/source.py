@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
-from pillarbox.brokers.consuming import COMPETING, IncomingMessage, QueueTraits
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.loop_thread import LEASE_CHECK_SECONDS, ThreadedSource
 from pillarbox.brokers.rabbitmq.connection import Channel, Connection, connect, make_resolver
 from pillarbox.brokers.rabbitmq.encoding import text_headers, text_properties
@@ -30,6 +30,7 @@ from pillarbox.errors import (
 )
 from pillarbox.events.foreign import is_native
 from pillarbox.events.message import KEY
+from pillarbox.events.queue_traits import COMPETING, QueueTraits
 from pillarbox.process.memory_limit import cap_to_memory_limit
 from pillarbox.text.logs import get_logger
 
@@ -157,6 +158,7 @@ class RabbitSource(ThreadedSource):
                 template = "consumer %s: competing=True has no effect on %r; use a queue without %s"
                 _log.warning(template, self.consumer, queue, SINGLE_ACTIVE_ARGUMENT)
             self.traits[queue] = QueueTraits(
+                single_active=not is_shared,
                 leased=is_shared and self.leases is not None,
                 unordered_reason=COMPETING if is_shared and self.leases is None else "",
                 discards=tuple(find_discards(self._url, queue, description)),

@@ -54,9 +54,11 @@ def read_subscriptions(
         if history.get("type") != "stream":  # a stream keeps the messages that were read
             unacknowledged = history.get("messages_unacknowledged", 0) if members else 0
             age = estimate_oldest_age(history) if ready else None if unacknowledged else 0.0
+            # Over AMQP, a quorum queue does not count the consumers that wait to become the single active one.
+            subscribed = members and max(members, len(history.get("consumer_details", ())))
             waiting, names = ready + unacknowledged, sorted(routes[queue])
             discards = [*find_discards(parsed, queue, history)] if history else None
-            subscriptions.append(Subscription("", queue, members, waiting, age, names, discards=discards))
+            subscriptions.append(Subscription("", queue, subscribed, waiting, age, names, discards=discards))
     # No destination is "searched": RabbitMQ rejects a message that reaches no queue, and the relay reports that.
     return SubscriptionReport(subscriptions, problem=denied or problem)
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from pillarbox.brokers.consuming import IncomingMessage, QueueTraits
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.sqs.client import MAX_ENTRIES, Client, RequestError, call_within, parse_aws_url
 from pillarbox.brokers.sqs.encoding import decode, group_id
 from pillarbox.brokers.sqs.queues import (
@@ -27,6 +27,7 @@ from pillarbox.brokers.sqs.queues import (
 from pillarbox.config import retry
 from pillarbox.errors import DeliveryLimitError, InvalidConsumerError
 from pillarbox.events.message import ID, KEY
+from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 

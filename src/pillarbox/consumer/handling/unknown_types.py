@@ -99,12 +99,9 @@ class UnknownTypes:
         self._has_outbox = None
         self._may_lack_own_events = bool(config.outboxes) or config.retention.keep < self._policy.unknown_type_wait
 
-    def record_handlers(self, inbox: InboxConnection) -> None:
+    def record_handlers(self, connection: Connection) -> None:
         """Tell the consumer's other processes and releases which types this process handles."""
-        handlers, consumer = self._handlers, self._name
-        find = partial(event_types.find_unrecorded, consumer=consumer, types=handlers, can_handle=handlers.can_handle)
-        if names := inbox.read(find):
-            inbox.write(partial(event_types.record_handlers, consumer=consumer, names=names))
+        event_types.record_handlers(connection, self._name, self._handlers, self._handlers.can_handle)
 
     def count_skipped(self) -> dict[str, int]:
         """Return the number of skipped events of each type."""
