@@ -50,8 +50,8 @@ def add_to_outbox(harness: ConsumerHarness, n: int, name: str) -> Message:
     install(harness.database, ["outbox"])
     event = Event({"n": n}, type=name)
     with harness.database.begin() as connection:
-        Outbox().add(connection, event, to=harness.source)
-    return harness.message(n, event_type=name, event_id=str(event.id))
+        queued = Outbox().add(connection, event, to=harness.source)
+    return harness.message(n, event_type=name, event_id=str(queued.id))
 
 
 def record(event: Received[Thing], session: Session) -> None:
@@ -161,7 +161,7 @@ def test_a_running_process_stops_skipping_once_a_handler_is_deployed(harness: Co
 
 def test_deliver_to_raises_for_an_event_that_would_wait(sqlite_url: str, paid: str, pillarbox_outbox: Any) -> None:
     engine = consumer_engine(sqlite_url)
-    pillarbox = Pillarbox(engine, broker="kafka://kafka", table_prefix="shop_")
+    pillarbox = Pillarbox(engine, broker="kafka://kafka")
     pillarbox.install()
     stock = pillarbox.consumer("stock", sources=["orders"])
     stock.on("thing.happened")(record)
@@ -172,3 +172,16 @@ def test_deliver_to_raises_for_an_event_that_would_wait(sqlite_url: str, paid: s
     event_type(paid)(make_dataclass("Paid", []))
     assert pillarbox_outbox.deliver_to(stock).unhandled == 1
     engine.dispose()
+
+
+def test_an_application_recognizes_the_outbox_with_its_table_prefix(harness: ConsumerHarness, paid: str) -> None:
+    pillarbox = Pillarbox(harness.database, broker=str(harness.under_test.broker), table_prefix="shop_")
+    pillarbox.install()
+    stock = pillarbox.consumer("stock", sources=[harness.source])
+    stock.on("thing.happened")(record)
+    with harness.database.begin() as connection:
+        own = pillarbox.add(connection, Event({}, type=paid), to=harness.source)
+    harness.send(add_to_outbox(harness, 1, unique("foreign")), harness.message(event_type=paid, event_id=str(own.id)))
+    with stock.start():
+        wait_until(lambda: stock.stats.acknowledged == 2)
+    assert [row.event_type for row in harness.parked(stock)] == [paid]

@@ -258,6 +258,13 @@ def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(doctor: D
 
 
 @on_servers
+def test_a_consumer_must_be_able_to_read_the_outbox_in_its_database(doctor: DoctorHarness) -> None:
+    with doctor.user() as (name, _):
+        result = doctor.assert_verdict("privileges", "fail", roles={"consumer": name})
+    assert any("outbox_event" in evidence.fix for evidence in result.evidence)
+
+
+@on_servers
 def test_locked_table_affects_only_the_checks_that_read_it(doctor: DoctorHarness) -> None:
     with doctor.engine.connect() as connection:
         connection.execute(text(f"LOCK TABLE outbox_relay {'' if doctor.postgres else 'WRITE'}"))
