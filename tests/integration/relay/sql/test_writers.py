@@ -2,15 +2,18 @@
 
 import time
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
 import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.exc import DBAPIError
 
+from pillarbox.db.connections.engines import relay_engine
 from pillarbox.outbox.sql import insert
+from pillarbox.relay.sql.store import PollingStore
 from pillarbox_lab.conformance.store_harness import event
-from tests.servers import DATABASES
+from tests.servers import DATABASES, unique
 from tests.sql_outbox import SqlOutbox
 
 pytestmark = [pytest.mark.services, pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)]
@@ -91,3 +94,19 @@ def test_stale_list_of_transactions_is_not_trusted(outbox: SqlOutbox) -> None:
         transactions = store.open_transactions()
         assert transactions is None or transactions
         writer.rollback()
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_a_relay_that_cannot_list_transactions_warns(outbox: SqlOutbox, caplog: pytest.LogCaptureFixture) -> None:
+    if outbox.dialect not in ("mysql", "mariadb"):
+        pytest.skip("only MySQL and MariaDB require a privilege")
+    user = unique("u")
+    outbox.run(f"CREATE USER {user} IDENTIFIED BY 'relay'", f"GRANT SELECT ON outbox_meta TO {user}")
+    engine = relay_engine(outbox.engine.url.set(username=user, password="relay"))
+    try:
+        with closing(PollingStore(engine, relay_id="a", lease=60.0, host="here", version="1.2.3")) as store:
+            assert store.open_transactions() is None
+    finally:
+        engine.dispose()
+        outbox.run(f"DROP USER {user}")
+    assert "lacks the PROCESS privilege" in caplog.text
