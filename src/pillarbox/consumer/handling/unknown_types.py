@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
@@ -25,8 +25,8 @@ from pillarbox.consumer.database_outage import describe_database_error
 from pillarbox.consumer.error_text import format_reason
 from pillarbox.consumer.handling.handlers import HandlerRegistry, Unhandled, UnknownTaskError
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.consumer.outcomes import Finished, NextStep, Park, Postpone
 from pillarbox.consumer.jobs import Job
+from pillarbox.consumer.outcomes import Finished, NextStep, Park, Postpone
 from pillarbox.consumer.settings import FailurePolicy
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.db.errors import translate_error
@@ -78,7 +78,14 @@ class UnknownTypes:
         awaited: The types and tasks for which events have waited for a deployment.
     """
 
-    def __init__(self, name: str, handlers: HandlerRegistry, policy: FailurePolicy, stats: ConsumerStats, monotonic: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        name: str,
+        handlers: HandlerRegistry,
+        policy: FailurePolicy,
+        stats: ConsumerStats,
+        monotonic: Callable[[], float],
+    ) -> None:
         self.awaited: set[str] = set()
         self._name = name
         self._handlers = handlers
