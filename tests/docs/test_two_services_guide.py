@@ -14,6 +14,7 @@ from sqlalchemy import NullPool, create_engine
 
 from tests.acceptance.processes import Cli, Started, environment
 from tests.docs.guides import GUIDES, write_files
+from tests.rabbitmq_management import with_api
 from tests.servers import fresh_database
 
 
@@ -21,7 +22,7 @@ from tests.servers import fresh_database
 def test_orders_reach_two_stock_replicas(postgres_url: str, rabbitmq4_url: str, tmp_path: Path) -> None:
     write_files("two-services", tmp_path)
     commands = re.findall(r"^\$ (?!export)(.+)", (GUIDES / "two-services.md").read_text(encoding="utf-8"), re.M)
-    broker = f"{rabbitmq4_url}{'&' if '?' in rabbitmq4_url else '?'}declare=quorum"
+    broker = f"{with_api(rabbitmq4_url)}&declare=quorum"
     env = {"STOCK_DATABASE": postgres_url, "BROKER": broker, "PATH": str(Path(sys.executable).parent)}
     stock = create_engine(postgres_url, poolclass=NullPool)
 
