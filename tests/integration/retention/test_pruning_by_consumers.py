@@ -19,6 +19,7 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.queries import incidents
 from pillarbox.db.queries.audit_log import Action
 from pillarbox.db.schema import inbox_effect, inbox_event, inbox_pruning, outbox_audit, outbox_event, outbox_incident
+from pillarbox.doctor.sql.server import REQUIRED_PRIVILEGES
 from pillarbox.errors import ConfigError
 from pillarbox.inbox import Effects, parking
 from pillarbox.ops.sql.retention import describe_unpruned_consumers
@@ -27,7 +28,7 @@ from pillarbox.retention.inbox_schedule import claim_scan
 from tests.acceptance.processes import Cli
 from tests.any_broker import open_broker
 from tests.paths import ROOT
-from tests.servers import bootstrap_of
+from tests.servers import bootstrap_of, unique
 from tests.waiting import wait_until
 
 
@@ -170,6 +171,23 @@ def test_waiting_messages_of_an_unknown_age_prevent_pruning(
     assert not read(sqlite)
 
 
+def test_a_user_who_cannot_read_the_outbox_prunes_by_age(postgres_url: str) -> None:
+    install(engine := relay_engine(postgres_url))
+    add_records(engine, {"old": 31, "recent": 29})
+    role = unique("consumer").replace("-", "_")
+    with engine.begin() as connection:
+        connection.exec_driver_sql(f"CREATE ROLE {role} LOGIN PASSWORD 'secret'")
+        for table, privileges in REQUIRED_PRIVILEGES["consumer"].items():
+            connection.exec_driver_sql(f"GRANT {', '.join(privileges)} ON {table} TO {role}")
+    try:
+        prune(create_engine(engine.url.set(username=role, password="secret")))
+        assert (read(engine), read(engine, inbox_pruning.c.problem)) == ({"recent"}, {""})
+    finally:
+        with engine.begin() as connection:
+            connection.exec_driver_sql(f"DROP OWNED BY {role}; DROP ROLE {role}")
+        engine.dispose()
+
+
 def test_an_unavailable_broker_prevents_pruning_and_is_reported(sqlite: Engine) -> None:
     add_records(sqlite, {"e-1": 90})
     prune(sqlite, "redis://127.0.0.1:1")
@@ -268,6 +286,8 @@ def test_history_is_deleted_after_400_days_unless_it_is_still_needed(engine: Eng
             connection.execute(incident.values(reported_at=days_ago(days)))
         for days in (401, 399):
             connection.execute(insert(schema.inbox_erasure).values(event_id=str(days), erased_at=days_ago(days)))
+            repair = {"destination_no": 0, "action": "replay", "acted_by": "", "reason": "", "attempts": 1, "error": ""}
+            connection.execute(insert(schema.outbox_repair).values(id=days, acted_at=days_ago(days), **repair))
         prune_journal(connection)
     prune(engine)
 
@@ -278,6 +298,7 @@ def test_history_is_deleted_after_400_days_unless_it_is_still_needed(engine: Eng
     )
     assert read(engine, outbox_incident.c.incident_id) == {"401"}
     assert read(engine, schema.inbox_erasure.c.event_id) == {"399"}
+    assert read(engine, schema.outbox_repair.c.id) == {399}
 
 
 def test_the_retention_of_every_table_is_documented() -> None:

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Table, delete, func, insert, select, text, up
 from pillarbox.db import clock
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.db.queries.backlog import combine_selects
-from pillarbox.db.schema import inbox_audit, outbox_audit, outbox_incident, sanitize_text
+from pillarbox.db.schema import inbox_audit, outbox_audit, outbox_incident, outbox_repair, sanitize_text
 
 HISTORY_SECONDS: Final = 400 * 86_400.0
 """How long audit entries and incidents are kept. This is long enough for a yearly audit."""
@@ -76,6 +76,17 @@ def delete_old_entries(connection: Connection, table: Table) -> None:
     expired = select(entry.action_id).where(entry.acted_at < cutoff, entry.action.not_in(_PERMANENT_ACTIONS))
     if ids := connection.scalars(expired.limit(1_000)).all():
         connection.execute(delete(table).where(entry.action_id.in_(ids)))
+
+
+def delete_old_repairs(connection: Connection) -> None:
+    """Delete expired rows of ``outbox_repair`` that have outlived their events, as after dropping a table partition."""
+    sql = (
+        "SELECT r.seq FROM (SELECT seq, id, acted_at FROM outbox_repair ORDER BY seq LIMIT 5000) r"
+        f" WHERE r.acted_at < {clock.after(connection, str(-HISTORY_SECONDS))}"
+        " AND NOT EXISTS (SELECT 1 FROM outbox_event e WHERE e.id = r.id)"
+    )
+    if numbers := connection.scalars(text(sql)).all():
+        connection.execute(delete(outbox_repair).where(outbox_repair.c.seq.in_(numbers)))
 
 
 def delete_old_incidents(connection: Connection) -> None:

@@ -181,6 +181,7 @@ def prune_journal(connection: Connection) -> None:
     """
     backlog.delete_old_stats(connection)
     audit_log.delete_old_entries(connection, outbox_audit)
+    audit_log.delete_old_repairs(connection)
     audit_log.delete_old_incidents(connection)
     orphans.remove_resolved_incidents(connection)
     sql = (
