@@ -48,6 +48,8 @@ RUNS = (
     Run("throughput-sqs", "throughput sqs --events 2000 --consumed 300 --rounds 3", 33),
     Run("throughput-webhooks", "throughput webhooks --events 4000 --rounds 3", 20),
     Run("shards", "shards --rounds 3", 40),
+    Run("sizing-postgres", "sizing --database postgres", 95),
+    Run("sizing-mysql", "sizing --database mysql", 95),
     Run("idle-postgres", f"idle --database postgres {_IDLE}", 24),
     Run("idle-mysql", f"idle --database mysql {_IDLE}", 24),
 )

@@ -15,7 +15,7 @@ from bench.bulk import BulkSpec, bulk, insert_hold, make_ready
 from bench.chart import Bar, bar_chart
 from bench.commands import peers, sources
 from bench.commands.drain import Task, alternate_sides, format_table, summarize, verify
-from bench.commands.figures import render_charts, render_files, render_sections, replace_figures
+from bench.commands.figures import render_charts, render_files, render_sections, render_sizing_sections, replace_figures
 from bench.commands.latency import latency_percentiles
 from bench.commands.record import RESULTS, load_results
 from bench.commands.scenarios import SCENARIOS
@@ -170,6 +170,17 @@ class TestEachCommand:
         assert len({benchmark.name for benchmark in RUNS}) == len(RUNS)
 
 
+@pytest.mark.long
+@pytest.mark.services
+def test_sizing_counts_at_least_the_rows_and_bytes_that_an_event_must_write(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["sizing", "--events", "10", "--stored", "500", "--json"]) == 0
+    summary = json.loads(capsys.readouterr().out)
+
+    # The event, its ready row, its receipt, its message and three inbox records are each inserted and deleted.
+    assert min(summary[case]["rows"] for case in ("session", "no_session")) >= 14
+    assert min(summary["disk"]["outbox"], summary["disk"]["broker"], summary["session"]["log_bytes"]) > 300
+
+
 class TestBulk:
     def test_generated_rows_match_those_of_add_and_the_relay(self, engine: Engine) -> None:
         url = engine.url.render_as_string(hide_password=False)
@@ -252,10 +263,12 @@ class TestFigures:
     def test_every_recorded_result_is_shown(self) -> None:
         results = load_results()
         assert {path.stem for path in RESULTS.iterdir()} == set(results)
-        shown = render_sections(results) | {"machine": ""}
+        shown = render_sections(results) | render_sizing_sections(results) | {"machine": ""}
         for name in results:
             others = {other: summary for other, summary in results.items() if other != name}
-            assert render_sections(others) | {"machine": ""} != shown, f"No page uses {name}."
+            assert render_sections(others) | render_sizing_sections(others) | {"machine": ""} != shown, (
+                f"No page uses {name}."
+            )
 
     def test_documentation_shows_the_recorded_results(self) -> None:
         """If this fails, run ``python -m bench figures``."""

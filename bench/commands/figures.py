@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from bench.chart import Bar, bar_chart
+from bench.commands import sizing
 from bench.commands.record import load_results
 from bench.handlers import report as handlers_report
 from bench.peers import report
@@ -87,6 +88,7 @@ def render_files(results: Results) -> dict[Path, str]:
     """Return the new content of every chart, and of every page that has generated sections."""
     pages = {
         PAGE: render_sections(results),
+        CHECKOUT / "docs/operations/sizing.md": render_sizing_sections(results),
         CHECKOUT / "README.md": _readme_sections(results, "en"),
         CHECKOUT / "README.zh-CN.md": _readme_sections(results, "zh"),
     }
@@ -169,6 +171,18 @@ def render_sections(results: Results) -> dict[str, str]:
     for section, kind in KINDS_WITH_ROUNDS.items():
         if counts := sorted({_count_rounds(summary) for summary in _of_kind(results, kind)}):
             sections[section] += f"\n\nEach figure is the median of {' or '.join(map(str, counts))} rounds."
+    return sections
+
+
+def render_sizing_sections(results: Results) -> dict[str, str]:
+    """Return the tables of the sizing page by section name."""
+    summaries = _of_kind(results, "sizing")
+    headings = ("", *(f"{SERVERS[name]} {version}" for run in summaries for name, version in run["versions"].items()))
+    sections = {}
+    for section, describe in (("event", sizing.describe_event), ("day", sizing.describe_day)):
+        columns = [*map(describe, summaries)]
+        labels = columns[0] if columns else ()
+        sections[section] = _table(headings, ((label, *(column[label] for column in columns)) for label in labels))
     return sections
 
 
@@ -272,6 +286,7 @@ def _comparison(label: str, pillarbox: float, hand_written: float) -> Row:
 
 
 def _machine(results: Results) -> str:
+    results = {name: summary for name, summary in results.items() if summary["bench"] != "sizing"}  # It times nothing.
     machines = [summary["machine"] for summary in results.values()]
     processors = " or ".join(sorted({machine["processor"] for machine in machines}))
     days, facts = sorted(machine["at"][:10] for machine in machines), machines[0]
