@@ -22,6 +22,7 @@ from pillarbox.db.connections.sharing import SharedPool, shared_pool
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import DatabaseBusyError, PillarboxError
 from pillarbox.inbox.fetch_leases import LeaseOwner
+from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -48,7 +49,7 @@ class LeasedSource:
         self._held_until = -inf
         self._is_closed = False
         self._wakeup = threading.Event()
-        self._thread = threading.Thread(target=self._run, name=f"pillarbox-lease-{consumer}", daemon=True)
+        self._thread = create_thread(target=self._run, name=f"pillarbox-lease-{consumer}", daemon=True)
         self._thread.start()
         source.keep_order(self)
 
