@@ -111,6 +111,7 @@ class ModeSwitchingStore(_SharedOperations):
         self.journal = self._polling_store.journal
         self.broker_registry = self._polling_store.broker_registry
         self.crash_detector = self._polling_store.crash_detector
+        self.election = self._polling_store.election
         self._source = source
         self._log_store = LogStore(engine, self._polling_store)
         self._current: Store = self._polling_store

@@ -24,6 +24,7 @@ class RelaySettings(Section):
             events wait this long. A crash is usually detected within 2 seconds. Defaults to 15.
         broker_timeout: How long to wait for the broker's acknowledgment. Defaults to 20.
         batch: The number of events to read at once. Defaults to 2,000 with polling, and up to 8,000 with CDC.
+            In an embedded relay, it defaults to 200, and larger batches delay requests.
         max_bytes: The total payload size that may be in flight. A larger event is published alone. Defaults to 32 MiB,
             and is lowered automatically in a process with a small memory limit.
         poll_max: The longest pause between polls. It limits the delay of an event that does not wake the relay.

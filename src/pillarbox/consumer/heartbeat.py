@@ -154,6 +154,7 @@ class _Sampler:
             uptime=now - self._started_at,
             stopped=stopped and self._stop_flag.is_set(),  # Otherwise an exception ended the run, which is a crash.
             interval=runtime.interval,
+            workers=runtime.settings.workers,
             paused=runtime.pause_flag.is_set(),
             problem=sanitize_error(problem),
             problem_seconds=now - self._healthy_at,

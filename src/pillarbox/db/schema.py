@@ -232,6 +232,9 @@ outbox_relay = Table(
     Column("lease_ms", Integer, nullable=False),  # The duration of that extension in milliseconds.
     # The advisory lock that the relay holds while it is connected. NULL if other relays cannot detect its crash.
     Column("session_lock", BigInteger, nullable=True),
+    # "standalone" in its own process. Inside an application, "embedded" while it is active, and otherwise "standby".
+    Column("role", _ascii(16), nullable=False, server_default="standalone"),
+    Column("has_published", Boolean, nullable=True),  # True once an embedded relay has published an event.
     Column("wants_partitions", Boolean, nullable=False),  # Whether this relay should get a share of the partitions.
     Column("version", _ascii(64), nullable=False),  # The version of Pillarbox.
     Column("host", _text(255), nullable=False),  # The relay's host name.

@@ -85,6 +85,7 @@ class Report(msgspec.Struct, frozen=True):
     handling_seconds: float = 0.0
     time_limited: RunningHandler | None = None
     handler_timeout: float | None = None
+    workers: int | None = None
     max_parked: int = 0
     max_parked_bytes: int = 0
     since_applied: float | None = None

@@ -64,6 +64,7 @@ class RelayFacts(NamedTuple):
         last_active_at: When the relay last recorded a batch's outcome or renewed a lease. None if it does not own a
             partition.
         cause: The kind of that error, such as "access-denied", if it is known.
+        role: "standalone", or for a relay inside an application, "embedded" or "standby".
     """
 
     relay_id: str
@@ -77,6 +78,7 @@ class RelayFacts(NamedTuple):
     partitions: Sequence[int]
     last_active_at: datetime | None
     cause: str | None = None
+    role: str = "standalone"
 
 
 class PartitionFacts(NamedTuple):
@@ -286,8 +288,9 @@ class Facts:
         return sum(parked.count(*states) for parked in self.parked)
 
     def active_relays(self) -> list[RelayFacts]:
-        """Return the relays whose registration has not expired."""
-        return [relay for relay in self.relays if relay.alive_until > self.now]
+        """Return the relays whose registration has not expired. Standbys count only while one is about to take over."""
+        running = [relay for relay in self.relays if relay.alive_until > self.now]
+        return [relay for relay in running if relay.role != "standby"] or running
 
     def only_consumes(self) -> bool:
         """Return True if no relay is needed: there is no outbox, or there are consumers and it was never used."""

@@ -33,7 +33,7 @@ class RelayState(NamedTuple):
     ``refused`` means that the database denied access. ``name`` is stored in a column of 16 characters.
     """
 
-    name: Literal["working", "broker-outage", "database-outage", "refused", "stalled", "wrong-broker"]
+    name: Literal["working", "standby", "broker-outage", "database-outage", "refused", "stalled", "wrong-broker"]
     reason: str = ""
     cause: str | None = None  # See `OutageTracker.cause`.
 

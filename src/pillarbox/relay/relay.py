@@ -14,7 +14,10 @@ from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.process.background_work import background_work, create_thread
 from pillarbox.process.clock import Clock, SystemClock
+from pillarbox.process.cpu_budget import EMBEDDED_RELAYS, UNLIMITED, CpuBudget
 from pillarbox.process.health import Health
+from pillarbox.relay.broker_outage import BrokerOutage
+from pillarbox.relay.election import Election
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.journal import Journal, JournalBuffer
 from pillarbox.relay.loop import RelayLoop
@@ -28,7 +31,10 @@ log = get_logger("pillarbox.relay")
 _STABLE_AFTER: Final = 60.0
 """If the loop has run for this many seconds before it fails, the backoff between restarts is reset."""
 
-RunPruner = Callable[[Callable[[], bool], RelayStats], AbstractContextManager[None]]
+_EMBEDDED_BATCH: Final = 200
+"""The default batch size of an embedded relay. A request may have to wait while the relay handles one batch."""
+
+RunPruner = Callable[[Callable[[], bool], RelayStats, CpuBudget], AbstractContextManager[None]]
 """Prunes old events during a ``with`` block. Its first argument tells whether this relay is the one that prunes."""
 
 
@@ -50,6 +56,7 @@ class Relay:
         crash_detector: Revokes the leases of crashed relays. Without it, their partitions wait until the leases expire.
         schema_registry: Provides the schema IDs for Avro and Protobuf events. Without it, events that need one wait.
         run_pruner: Deletes old events while the relay runs. By default, the relay deletes nothing.
+        election: Makes `started` run an embedded relay. Without it, `started` publishes like `run`.
 
     Attributes:
         settings: The relay's settings.
@@ -77,20 +84,23 @@ class Relay:
         crash_detector: CrashDetector | None = None,
         schema_registry: SchemaRegistry | None = None,
         run_pruner: RunPruner | None = None,
+        election: Election | None = None,
     ) -> None:
         self.settings = settings or RelaySettings()
         self._run_state = RunState(self.settings, clock or SystemClock())
         self.stats = self._run_state.stats
         self._store = store
         self._run_pruner = run_pruner
+        self._election = election
+        self._budget = UNLIMITED
         self._restart_backoff = self._new_restart_backoff()
         transaction_log = transaction_log or NoTransactionLog()
         self._create_loop = partial(
             RelayLoop,
             store,
             publisher,
-            self.settings,
-            self._run_state,
+            settings=self.settings,
+            run_state=self._run_state,
             transaction_log=transaction_log,
             journal=JournalBuffer(journal, lambda: self._loop.state(), self._is_leader),
             broker_registry=broker_registry,
@@ -105,6 +115,8 @@ class Relay:
         self, *, until_empty: bool = False, broker_timeout: float | None = None, restart_on_any_error: bool = False
     ) -> None:
         """Publish events on the calling thread until `stop` is called.
+
+        This runs a standalone relay, at full speed. In a process that serves requests, use `started` instead.
 
         The relay waits if the broker or the database is unavailable, if access is denied, or if the outbox tables do
         not exist yet. Meanwhile the relay logs what is missing, and `health` reports that it is not ready. After an
@@ -141,13 +153,15 @@ class Relay:
         with (
             background_work(),
             state.liveness.running(),
-            run_pruner(self._is_leader, self.stats) if run_pruner else nullcontext(),
+            run_pruner(self._is_leader, self.stats, self._budget) if run_pruner else nullcontext(),
         ):
             while True:
                 started_at = state.clock.monotonic()
                 try:
                     self._loop.run()
-                    return
+                    if state.stopping or not self._loop.is_stepping_down:
+                        return
+                    self._prepare_standby()
                 except Exception as error:
                     if not (may_restart and (restart_on_any_error or is_transient(error))):
                         raise
@@ -158,6 +172,9 @@ class Relay:
     @contextmanager
     def started(self) -> Iterator[Self]:
         """Run the relay on a background thread for the duration of a ``with`` block.
+
+        This runs an embedded relay, which uses at most a quarter of a core so that it does not slow down requests. It
+        waits on standby while an older embedded relay or a standalone relay publishes.
 
         Leaving the block stops the relay and waits for the batches in flight, unless a server is unavailable.
 
@@ -172,6 +189,13 @@ class Relay:
                 serve_requests()
         """
         self._run_state.check_not_forked()
+        if self._election is not None:
+            self._budget = EMBEDDED_RELAYS
+            settings = self.settings.model_copy(update={"batch": self.settings.batch or _EMBEDDED_BATCH})
+            self._create_loop = partial(
+                self._create_loop, settings=settings, election=self._election, budget=self._budget
+            )
+            self._loop = self._create_loop()
         thread = create_thread(target=self.run, name="pillarbox-relay", daemon=True)
         thread.start()
         try:
@@ -232,6 +256,12 @@ class Relay:
 
     def _is_leader(self) -> bool:
         return self._loop.is_leader()
+
+    def _prepare_standby(self) -> None:
+        """Replace the loop that has stepped down. A standby does not use the broker, so it forgets any outage."""
+        self.stats.partitions = 0
+        self._run_state.broker_outage = BrokerOutage(self.settings, self.stats, self._run_state.clock.monotonic)
+        self._loop = self._create_loop()
 
     def _prepare_restart(self, error: Exception, uptime: float) -> None:
         """Sleep for the backoff delay, and replace the failed loop. Leases that it did not release expire."""

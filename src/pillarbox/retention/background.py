@@ -22,6 +22,7 @@ from pillarbox.errors import (
     PillarboxError,
 )
 from pillarbox.process.background_work import create_thread
+from pillarbox.process.cpu_budget import UNLIMITED, CpuBudget
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.sql.journal import prune_journal
 from pillarbox.retention.pruner import PruneBroker, Pruner, PruneSettings, prune_messages, record_retention
@@ -58,11 +59,15 @@ class BackgroundPruner:
         self._create_engine = create_engine
         self._settings = settings
         self._relay_id = relay_id
+        self._budget = UNLIMITED
         self._recorded_error: str | None = None  # None until this relay has recorded its settings as the leader.
 
     @contextmanager
-    def running(self, is_leader: Callable[[], bool], stats: RelayStats) -> Iterator[None]:
-        """Prune until the `with` block ends."""
+    def running(
+        self, is_leader: Callable[[], bool], stats: RelayStats, budget: CpuBudget = UNLIMITED
+    ) -> Iterator[None]:
+        """Prune until the `with` block ends. Reading and archiving events is charged to ``budget``."""
+        self._budget = budget
         log.info("pruning is enabled: published events are deleted after %s", age(self._settings.keep.sent))
         stopping = threading.Event()
         thread = create_thread(
@@ -124,9 +129,10 @@ class BackgroundPruner:
         )
         with closing(Pruner(engine, self._settings, exclusive=False, action=action)) as pruner:
             while is_leader():
-                step = pruner.step()
+                with self._budget.charging():
+                    step = pruner.step()
                 stats.pruned += step.removed
-                if step.finished or stopping.wait(step.pause):
+                if step.finished or stopping.wait(max(step.pause, self._budget.pause_seconds())):
                     return
 
     def _has_old_event(self, connection: Connection) -> bool:

@@ -67,7 +67,7 @@ def relay_for(
 ) -> Relay:
     """Create a relay that runs inside your application.
 
-    The relay has its own threads and its own connection pool, so requests never wait for it. Nothing connects until it
+    The relay has its own threads and its own connection pool, separate from your requests'. Nothing connects until it
     runs, and an unavailable database or broker does not keep your application from starting.
 
     A setting that you do not pass comes from the ``PILLARBOX_*`` variables or ``pillarbox.toml``, as for
@@ -153,6 +153,7 @@ def _create_relay(config: Config, engine: Engine, publisher: Publisher, relay_id
         crash_detector=store.crash_detector,
         schema_registry=SchemaRegistry(config.schema_registry) if config.schema_registry else None,
         run_pruner=pruner.running if pruner else None,
+        election=store.election,
     )
 
 

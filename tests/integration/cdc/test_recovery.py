@@ -13,6 +13,7 @@ from pillarbox.cdc.postgres.source import PostgresSource
 from pillarbox.cdc.switching import use_polling
 from tests.integration.cdc.harness import CdcHarness, findings
 from tests.integration.cdc.test_mysql import add_with_session_setting
+from tests.integration.relay.helpers import running
 from tests.waiting import wait_until
 
 on_postgres = pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
@@ -27,7 +28,7 @@ def lose_position(harness: CdcHarness) -> None:
 
 
 def test_running_relays_recover_without_init_and_report_it(harness: CdcHarness) -> None:
-    with harness.relay().started() as first, harness.relay().started() as second:
+    with running(harness.relay(), "a") as first, running(harness.relay(), "b") as second:
         wait_until(lambda: first.stats.partitions + second.stats.partitions == 16)
         lose_position(harness)
         harness.add(3)

@@ -13,6 +13,7 @@ from pillarbox.db import modes
 from pillarbox.errors import MigrationLockedError
 from pillarbox.ops.status import Monitor
 from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
+from tests.integration.relay.helpers import running
 from tests.waiting import wait_until
 
 
@@ -122,7 +123,7 @@ def test_status_counts_events_waiting_in_the_log_as_pending_and_not_as_orphans(h
 @pytest.mark.matrix("each_case")
 def test_relay_configured_for_the_other_source_owns_no_partitions_until_the_source_matches(harness: CdcHarness) -> None:
     only_log, only_polling = harness.relay(source="log"), harness.relay(source="polling", lease=3, broker_timeout=1)
-    with only_log.started(), only_polling.started():
+    with running(only_log, "log"), running(only_polling, "polling"):
         wait_until(lambda: only_log.stats.partitions == 16 and "PB-103" in str(only_polling.health().details))
 
         use_polling(harness.engine)

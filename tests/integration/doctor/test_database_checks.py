@@ -10,9 +10,11 @@ from pillarbox import Consumer, Event, Received, relay_for
 from pillarbox.config import Config
 from pillarbox.config.models import RetentionConfig
 from pillarbox.doctor import Options, Verdict, examine
-from pillarbox.inbox import parking
+from pillarbox.inbox import heartbeats, parking
 from pillarbox.inbox.deduplication_sql import insert_record
+from pillarbox.relay.sql.leases import Registration
 from tests.acceptance.shop import Shop
+from tests.deadlines import FOREVER
 from tests.integration.doctor.harness import OTHERS, DoctorHarness, evidence_text, on, on_servers
 
 LONG_AGO = "'2020-01-01 00:00:00'"
@@ -272,3 +274,19 @@ def test_locked_table_affects_only_the_checks_that_read_it(doctor: DoctorHarness
         connection.invalidate()
     assert [result.verdict for result in report.results] == ["pass", "unknown"]
     assert [error.code for error in report.errors] == ["PB-031"]
+
+
+@on("postgres", "mysql")
+def test_the_connections_that_a_deployment_needs_are_compared_with_the_limit(doctor: DoctorHarness) -> None:
+    with doctor.engine.begin() as connection:
+        for worker in range(8):
+            Registration(f"web-{worker}", role="standby" if worker else "embedded").register(connection, FOREVER)
+            for name in ("billing", "search", "stock"):
+                heartbeats.write(connection, name, f"web-{worker}-{name}", heartbeats.Report())
+    assert "need up to 76 of" in evidence_text(
+        examine(Config(**doctor.settings), Options(only=["connections"])).results[0]
+    )
+
+    with doctor.engine.begin() as connection:
+        heartbeats.write(connection, "stock", "web-0-stock", heartbeats.Report(workers=100_000))
+    doctor.assert_verdict("connections", "warn", "need up to 100,0")

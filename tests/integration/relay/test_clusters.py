@@ -21,6 +21,7 @@ from pillarbox.relay import housekeeping
 from pillarbox.relay.sql import crash_detector
 from pillarbox.relay.sql.store import PollingStore
 from tests.integration.cdc.harness import CdcHarness, open_cdc_harness
+from tests.integration.relay.helpers import running
 from tests.mysql_clusters import galera, group_replication
 from tests.own_mysql import OwnMySQL
 from tests.waiting import wait_until
@@ -100,7 +101,7 @@ def test_relays_on_different_nodes_do_not_revoke_each_others_leases(
     monkeypatch.setattr(crash_detector, "CHECK_INTERVAL", 0.01)
     renewals = count_calls(monkeypatch, PollingStore, "renew")
     with ExitStack() as stack:
-        relays = [stack.enter_context(node.relay(lease=6.0).started()) for node in nodes]
+        relays = [stack.enter_context(running(node.relay(lease=6.0), "node")) for node in nodes]
         wait_until(lambda: [relay.stats.partitions for relay in relays] == [8, 8])
         renewals.clear()
         wait_until(lambda: len(renewals) > 4)
@@ -128,7 +129,7 @@ def test_a_write_conflict_is_raised_as_the_drivers_error_and_a_retry_keeps_the_o
             stopping.set()
 
     first, second = nodes
-    with first.relay().started(), second.relay().started(), ThreadPoolExecutor(2) as pool:
+    with running(first.relay(), "a"), running(second.relay(), "b"), ThreadPoolExecutor(2) as pool:
         list(pool.map(write, nodes))
         first.added = 3 * max(node.sql("SELECT version FROM orders")[0][0] for node in nodes)
         wait_until(lambda: len(set(first.arrived)) == first.added)

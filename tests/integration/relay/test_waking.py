@@ -20,6 +20,7 @@ from pillarbox.relay.store import Span
 from pillarbox.relay.wakeup.detectors import create_detector
 from tests.deadlines import FOREVER
 from tests.integration.doctor.harness import DoctorHarness
+from tests.integration.relay.helpers import running
 from tests.own_pgbouncer import own_pgbouncer
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until
@@ -67,7 +68,7 @@ def started(url: str, broker: MemoryPublisher, count: int = 1, **options: Any) -
     """Run relays, and wait until they have divided the partitions. Afterwards, check that their watchers end."""
     threads_before = set(threading.enumerate())
     with ExitStack() as stack:
-        relays = [stack.enter_context(relay_for(url, broker, **options).started()) for _ in range(count)]
+        relays = [stack.enter_context(running(relay_for(url, broker, **options), str(n))) for n in range(count)]
         wait_until(lambda: all(relay.stats.partitions == 16 // count for relay in relays))
         yield relays
     wait_until(lambda: "pillarbox-watcher" not in {t.name for t in set(threading.enumerate()) - threads_before})

@@ -23,6 +23,7 @@ from pillarbox.ops.status import Monitor, acknowledge
 from pillarbox.relay import Relay
 from pillarbox_lab.proxy import FaultProxy
 from tests.integration.cdc.harness import FAST_SETTINGS, CdcHarness, findings, open_cdc_harness
+from tests.integration.relay.helpers import running
 from tests.nats_server import Streams, own_nats
 from tests.servers import bootstrap_of
 from tests.waiting import wait_until
@@ -65,9 +66,9 @@ def proxy_for(url: str) -> Iterator[FaultProxy]:
 def check_refusal_and_switch(harness: CdcHarness, folder: Path) -> None:
     """A second relay with another broker gets no events until the outbox is switched, and then gets all of them."""
     old_path, new_path = folder / "old.db", folder / "new.db"
-    with make_relay(harness, f"database+sqlite:///{old_path}").started() as old:
+    with running(make_relay(harness, f"database+sqlite:///{old_path}"), "old") as old:
         wait_until(lambda: old.stats.partitions == 16)
-        with make_relay(harness, f"database+sqlite:///{new_path}").started() as new:
+        with running(make_relay(harness, f"database+sqlite:///{new_path}"), "new") as new:
             wait_until(lambda: "wrong-broker" in findings(harness))
             (finding,) = (item for item in Monitor(harness.engine).status().findings if item.cause == "wrong-broker")
             assert not finding.commands  # `switch-broker` would stop the relay that works

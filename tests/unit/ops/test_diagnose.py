@@ -106,3 +106,11 @@ def test_acknowledgement_from_before_a_finding_began_does_not_apply_to_it(age: i
 def test_hostile_name_is_escaped_for_the_shell_and_the_terminal() -> None:
     (finding,) = diagnose(refusing("no", "$(reboot)\x1b[2J"))
     assert printable(finding.commands[0]) == "pillarbox failures list --destination '$(reboot)\\x1b[2J'"
+
+
+@pytest.mark.parametrize(("write_rate", "severity"), [(10, "notice"), (500, "warning")])
+def test_an_embedded_relay_that_is_behind_asks_for_a_separate_one(write_rate: float, severity: str) -> None:
+    relays = relay()._replace(role="embedded"), relay("b")._replace(role="standby")
+    (finding,) = diagnose(facts(*relays, stats=SENT, write_rate=write_rate))
+    assert (finding.severity, finding.commands) == (severity, ["pillarbox relay"])
+    assert "start a separate relay" in finding.advice

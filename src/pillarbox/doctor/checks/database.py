@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 from sqlalchemy import Connection
@@ -13,6 +14,7 @@ from pillarbox.db.inspection import check_id_allocation, has_table, is_multi_pri
 from pillarbox.db.naming import naming_of
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.doctor.checks import built_in, check, failed, passed, unknown, warned
+from pillarbox.doctor.connection_estimate import estimate_for_consumers, estimate_for_relays
 from pillarbox.doctor.context import CannotCheckError, CheckContext, Database, NotApplicableError
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import server, tables
@@ -30,18 +32,34 @@ _MAX_CLOCK_SKEW: Final = 1.0  # seconds
     why=gettext("When the server runs out of connections, requests fail and no new relay can take over."),
 )
 def connections(context: CheckContext) -> Iterator[Evidence]:
-    """Warn if 80% of `max_connections` are in use. The check cannot see a connection pooler's limits."""
-    outbox = context.outbox
+    """Warn if 80% of `max_connections` are in use, or if the running relays and consumers need that many under load.
+
+    The check cannot see a connection pooler, or the size of your application's own pools.
+    """
     yield built_in("a relay has its own threads and its own small connection pool")  # true by design, so not checked
-    if outbox.dialect == "sqlite":
-        return
-    used, limit = outbox.query(server.count_connections)
-    text = f"{used:,} of {limit:,} connections are in use"
-    if used < limit * _MAX_CONNECTION_USAGE:
-        yield passed(text)
+    outbox, inbox = context.outbox, context.inbox
+    for_relays, for_consumers = partial(outbox.query, estimate_for_relays), partial(inbox.query, estimate_for_consumers)
+    if (outbox.dialect, outbox.url.host, outbox.url.port) == (inbox.dialect, inbox.url.host, inbox.url.port):
+        yield from _check_connection_limit(outbox, "relays and consumers", lambda: for_relays() + for_consumers())
     else:
-        restart = " -- and restart the server" if outbox.dialect == "postgresql" else ""
-        yield warned(text, outbox.setting_statement("max_connections", 2 * limit) + restart)
+        yield from _check_connection_limit(outbox, "relays", for_relays)
+        yield from _check_connection_limit(inbox, "consumers", for_consumers)
+
+
+def _check_connection_limit(database: Database, users: str, estimate: Callable[[], int]) -> Iterator[Evidence]:
+    if database.dialect == "sqlite":
+        return
+    used, limit = database.query(server.count_connections)
+
+    def compare(count: int, text: str) -> Evidence:
+        if count < limit * _MAX_CONNECTION_USAGE:
+            return passed(text)
+        restart = " -- and restart the server" if database.dialect == "postgresql" else ""
+        return warned(text, database.setting_statement("max_connections", 2 * max(limit, count)) + restart)
+
+    yield compare(used, f"{used:,} of {limit:,} connections are in use")
+    if needed := estimate():
+        yield compare(needed, f"under load, the running {users} need up to {needed:,} of {limit:,} connections")
 
 
 @check(

@@ -212,7 +212,15 @@ def check_backlog(facts: Facts) -> Iterator[Finding]:
     publish_rate = sum(stats.sent for stats in recent_stats) / window_seconds
     # If a relay started or recovered during this window, the measured rate is lower than the real throughput.
     ran_throughout = max((facts.age(relay.state_since) for relay in relays), default=1.0) >= window_seconds
-    if facts.write_rate > publish_rate > 0 and ran_throughout:
+    is_growing = facts.write_rate > publish_rate > 0 and ran_throughout
+    if relays and all(relay.role == "embedded" for relay in relays):
+        title = gettext("The embedded relay is behind")
+        advice = gettext(
+            "A relay inside an application limits its speed to protect requests."
+            " If the backlog does not shrink, start a separate relay, which takes over automatically."
+        )
+        finding = Finding("backlog", "warning" if is_growing else "notice", title, advice, ["pillarbox relay"])
+    elif is_growing:
         advice = gettext("Add relays, unless the database or the broker is at its limit.")
         if facts.log is not None:  # The relays read the database's transaction log instead of polling.
             advice = gettext(

@@ -120,11 +120,12 @@ def read_mode(connection: Connection) -> str:
 
 
 def read_relays(connection: Connection) -> list[RelayFacts]:
-    """Return the active relays, followed by those that stopped without deregistering."""
+    """Return the active relays, followed by those that stopped without deregistering, and then the standbys."""
     renewals: dict[str, dict[int, datetime]] = defaultdict(dict)
     for row in connection.execute(select(outbox_partition)):
         renewals[row.owner][row.partition_no] = aware(row.leased_until) - timedelta(milliseconds=row.lease_ms)
-    rows = connection.execute(select(outbox_relay).order_by(outbox_relay.c.alive_until.desc()).limit(200)).all()
+    order = outbox_relay.c.role == "standby", outbox_relay.c.alive_until.desc()
+    rows = connection.execute(select(outbox_relay).order_by(*order).limit(200)).all()
     now = clock.read(connection)
     relays = [
         RelayFacts(
@@ -139,10 +140,11 @@ def read_relays(connection: Connection) -> list[RelayFacts]:
             partitions=sorted(renewals[row.relay_id]),
             last_active_at=max(renewals[row.relay_id].values(), default=None),
             cause=row.cause,
+            role=row.role,
         )
         for row in rows
     ]
-    return sorted(relays, key=lambda relay: relay.alive_until, reverse=True)
+    return sorted(relays, key=lambda relay: (relay.role != "standby", relay.alive_until), reverse=True)
 
 
 def _lease_end(until: datetime, lease_ms: int, now: datetime) -> datetime:

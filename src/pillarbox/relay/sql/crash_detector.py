@@ -93,6 +93,7 @@ class LockObserver:
         self._relay_id = relay_id
         self._ignored_locks: set[int | None] | None = None if after_interruption else set()
         self._free_counts: dict[tuple[int | None, datetime | None], int] = {}
+        self.free_checks_by_relay: dict[str, int] = {}
 
     def find_crashed(self, rows: Sequence[RelayRow]) -> list[RelayRow]:
         """Record one check, and return the relays whose leases should be revoked."""
@@ -106,6 +107,7 @@ class LockObserver:
             if row.is_registered and row.lock not in self._ignored_locks
         }
         self._free_counts = {key: self._free_counts.get(key, 0) + 1 for key in candidates}
+        self.free_checks_by_relay = {row.relay_id: self._free_counts[key] for key, row in candidates.items()}
         return [row for key, row in candidates.items() if self._free_counts[key] >= CHECKS_BEFORE_REVOKING]
 
 
@@ -122,13 +124,19 @@ class SessionLockDetector:
         self._relay_id = relay_id
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
+        self._session: LockSession | None = None
 
     def start(self, on_relays_changed: Callable[[], None], renew_now: Callable[[], None]) -> None:
-        if not dialect_of(self._engine).has_server:
+        if self._session is not None:
+            self._session.on_relays_changed, self._session.renew_now = on_relays_changed, renew_now
             return
         session = LockSession(self._engine, self._relay_id, on_relays_changed, renew_now)
         session.check()  # Take the lock before the relay publishes, because the first event may crash the process.
-        self._stopping = threading.Event()
+        self.adopt(session)
+
+    def adopt(self, session: LockSession) -> None:
+        """Continue the checks of a session on a thread. A later call of `start` only replaces its callbacks."""
+        self._session, self._stopping = session, threading.Event()
         self._thread = create_thread(
             target=session.run, args=(self._stopping,), name="pillarbox-crash-detector", daemon=True
         )
@@ -136,8 +144,9 @@ class SessionLockDetector:
 
     def stop(self) -> None:
         self._stopping.set()
-        if self._thread is not None:
-            self._thread.join(_STOP_TIMEOUT)
+        thread, self._thread, self._session = self._thread, None, None
+        if thread is not None:
+            thread.join(_STOP_TIMEOUT)
 
 
 class LockSession:
@@ -152,21 +161,22 @@ class LockSession:
     ) -> None:
         self._engine = engine
         self._relay_id = relay_id
-        self._on_relays_changed = on_relays_changed
-        self._renew_now = renew_now
+        self.on_relays_changed = on_relays_changed
+        self.renew_now = renew_now
         self._dialect = dialect_of(engine)
         self._lock = secrets.randbits(62) + 1
         sql = _POSTGRES_SQL if self._dialect.name == "postgresql" else _MYSQL_SQL
         self._sql = _LockSql(*(statement.format(own=self._lock) for statement in sql))
         self._outage = OutageTracker(log, "crash detection (leases expire without it)", "the database", time.monotonic)
         self._observer = LockObserver(relay_id, after_interruption=False)
-        self._connection: Connection | None = None
+        self.connection: Connection | None = None
         self._driver_connection: Any = None
         self._pool_at_connect = engine.pool
         self._registered_ids: set[str] = set()
         self._retry_at = 0.0
         self._failures = self._unregistered_checks = 0
-        self._is_disabled = self._is_alone = self.has_lock = False
+        self._is_disabled = not self._dialect.has_server
+        self._is_alone = self.has_lock = False
         self._has_stored_lock = self._has_stored_lock_on_connection = False
 
     @property
@@ -178,6 +188,16 @@ class LockSession:
         """
         return 2 * CHECK_INTERVAL if self._is_alone else CHECK_INTERVAL
 
+    @property
+    def has_seen_free_lock(self) -> bool:
+        """True if a registered relay did not hold its lock at the latest check."""
+        return bool(self._observer.free_checks_by_relay)
+
+    @property
+    def suspected_ids(self) -> set[str]:
+        """The other relays whose lock was free in several checks, so that their leases will probably be revoked."""
+        return {name for name, checks in self._observer.free_checks_by_relay.items() if checks > 1} - {self._relay_id}
+
     def run(self, stopping: threading.Event) -> None:
         try:
             while not self._is_disabled and not stopping.wait(self.check_interval):
@@ -187,20 +207,27 @@ class LockSession:
 
     def close(self) -> None:
         """Close the connection, which releases the lock."""
-        connection, self._connection, self.has_lock = self._connection, None, False
+        connection, self.connection, self.has_lock = self.connection, None, False
         if connection is not None:
             connection.invalidate()  # Otherwise close() would send a ROLLBACK, and wait for an unreachable server.
             connection.close()
             with suppress(self._engine.dialect.loaded_dbapi.Error, OSError):  # The connection may be closed already.
                 self._driver_connection.close()
 
+    def close_after_error(self) -> None:
+        """Close the connection. The same error may have freed the locks of relays that are still running."""
+        self.close()
+        self._observer = LockObserver(self._relay_id, after_interruption=True)
+
     def check(self) -> None:
         """Run one check. Errors are logged and not raised, because the relay works without the detector."""
-        was_connected, self._is_alone = self._connection is not None, False
+        if self._is_disabled:
+            return
+        was_connected, self._is_alone = self.connection is not None, False
         if time.monotonic() >= self._retry_at and not self._try_check() and was_connected:
             self._try_check()
         if self._has_stored_lock and not self.has_lock:
-            self._renew_now()  # Show the other relays that this one is still running.
+            self.renew_now()  # Show the other relays that this one is still running.
 
     def _try_check(self) -> bool:
         try:
@@ -225,8 +252,9 @@ class LockSession:
         may_have_failed_over = (
             self._pool_at_connect is not self._engine.pool or self._unregistered_checks >= _CHECKS_BEFORE_RECONNECTING
         )
-        connection = self._connect() if self._connection is None or may_have_failed_over else self._connection
+        connection = self._connect() if self.connection is None or may_have_failed_over else self.connection
         if self._is_disabled:
+            self.close()
             return
         self.has_lock = self.has_lock or bool(fetch(connection, self._sql.try_acquire)[0][0])
         rows = self._read_relays(connection)
@@ -241,15 +269,15 @@ class LockSession:
         registered_ids = {row.relay_id for row in rows if row.is_registered}
         self._unregistered_checks = 0 if self._relay_id in registered_ids else self._unregistered_checks + 1
         if self._unregistered_checks == 1 or self._relay_id in revoked:
-            self._renew_now()
+            self.renew_now()
         if revoked or registered_ids != self._registered_ids:
             self._registered_ids = registered_ids
-            self._on_relays_changed()
+            self.on_relays_changed()
 
     def _connect(self) -> Connection:
         """Open a connection. Close the previous one only afterwards, so that its lock stays held if this fails."""
         self._pool_at_connect, self._unregistered_checks = self._engine.pool, 0
-        previous = self._connection
+        previous = self.connection
         try:
             connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
         except exc.SQLAlchemyError as error:
@@ -258,9 +286,8 @@ class LockSession:
             log.debug("keeping the connection that holds the session lock: %s", error)
             return previous
         if previous is not None:
-            self.close()
-            self._observer = LockObserver(self._relay_id, after_interruption=True)
-        self._connection, self._driver_connection = connection, connection.connection.dbapi_connection
+            self.close_after_error()
+        self.connection, self._driver_connection = connection, connection.connection.dbapi_connection
         self._has_stored_lock_on_connection = False
         # Behind a pooler, the lock would stay in a server session that other clients share.
         may_be_pooled = bool(transaction_setup_sql(connection))

@@ -24,6 +24,7 @@ from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.schema import MAX_ATTEMPTS, NEVER
+from pillarbox.relay.election import Role
 from pillarbox.relay.sql.parked import find_key_hash, load_holds
 from pillarbox.relay.sql.statements import LeaseTerms, Statements, sql_list
 from pillarbox.relay.store import ISOLATION_THRESHOLD, DeliveryKey, Lease, Members, Partition, PartitionState, Progress
@@ -38,13 +39,15 @@ _MAX_LOCK_TIMEOUTS: Final = 2
 _MAX_STORED_CRASHES: Final = 32_767
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Registration:
     """One relay's row in ``outbox_relay``."""
 
     relay_id: str
     version: str = ""
     host: str = ""
+    role: Role = "standalone"
+    is_registered: bool = False
 
     def register(self, connection: Connection, seconds: float) -> None:
         """Register the relay for ``seconds``, and delete registrations that expired long ago."""
@@ -54,12 +57,14 @@ class Registration:
         forget_lock = text(f"UPDATE outbox_relay SET session_lock = NULL WHERE {is_expired}")
         connection.execute(forget_lock, {"relay": self.relay_id})
         self.renew(connection, seconds)
-        self.set_standby(connection, standby=False)
+        set_role = text("UPDATE outbox_relay SET role = :role, wants_partitions = :wants WHERE relay_id = :relay")
+        connection.execute(set_role, self._role_parameters())
         # Select the IDs first. A DELETE by time would wait for the row lock of any relay that hangs during a renewal.
         cutoff = dialect_of(connection).now_plus(str(-_REGISTRATION_RETENTION))
         expired_ids = connection.scalars(text(f"SELECT relay_id FROM outbox_relay WHERE alive_until < {cutoff}"))
         if expired := [{"relay": relay_id} for relay_id in expired_ids]:
             connection.execute(text("DELETE FROM outbox_relay WHERE relay_id = :relay"), expired)
+        self.is_registered = True
 
     def renew(self, connection: Connection, seconds: float) -> None:
         """Extend the registration, or insert it if it is missing."""
@@ -67,11 +72,15 @@ class Registration:
             return
         dialect = dialect_of(connection)
         sql = (
-            "INSERT INTO outbox_relay (relay_id, alive_until, lease_ms, wants_partitions, version, host, started_at)"
-            f" VALUES (:relay, {dialect.now_plus(f'{seconds:f}')}, {seconds * 1000:.0f}, TRUE, :version, :host,"
-            f" {dialect.now})"
+            "INSERT INTO outbox_relay"
+            " (relay_id, alive_until, lease_ms, role, wants_partitions, version, host, started_at)"
+            f" VALUES (:relay, {dialect.now_plus(f'{seconds:f}')}, {seconds * 1000:.0f}, :role, :wants,"
+            f" :version, :host, {dialect.now})"
         )
-        connection.execute(text(sql), {"relay": self.relay_id, "version": self.version[:64], "host": self.host[:255]})
+        connection.execute(text(sql), self._role_parameters() | {"version": self.version[:64], "host": self.host[:255]})
+
+    def _role_parameters(self) -> dict[str, Any]:
+        return {"relay": self.relay_id, "role": self.role, "wants": self.role != "standby"}
 
     def renew_existing(self, connection: Connection, seconds: float) -> bool:
         """Extend the registration with one statement, which needs no transaction. Return False if it is missing."""
@@ -84,7 +93,12 @@ class Registration:
         sql = "UPDATE outbox_relay SET wants_partitions = :wants WHERE relay_id = :relay AND wants_partitions <> :wants"
         connection.execute(text(sql), {"relay": self.relay_id, "wants": not standby})
 
+    def record_publish(self, connection: Connection) -> None:
+        sql = "UPDATE outbox_relay SET has_published = TRUE WHERE relay_id = :relay"
+        connection.execute(text(sql), {"relay": self.relay_id})
+
     def deregister(self, connection: Connection) -> None:
+        self.is_registered = False
         connection.execute(text("DELETE FROM outbox_relay WHERE relay_id = :relay"), {"relay": self.relay_id})
 
 

@@ -21,6 +21,7 @@ from pillarbox.relay.sql import parked as parked_sql
 from pillarbox.relay.sql import reading
 from pillarbox.relay.sql.broker_registry import DatabaseBrokerRegistry
 from pillarbox.relay.sql.crash_detector import SessionLockDetector
+from pillarbox.relay.sql.election import DatabaseElection
 from pillarbox.relay.sql.journal import DatabaseJournal
 from pillarbox.relay.sql.lost_commits import RewindDetector
 from pillarbox.relay.sql.mysql import MysqlStatements
@@ -81,6 +82,7 @@ class PollingStore:
         journal: Records the relay's state, failed attempts and statistics for operators.
         broker_registry: The record of the broker that the outbox publishes to.
         crash_detector: Revokes the leases of crashed relays. Once started, it keeps a connection of its own.
+        election: Keeps an embedded relay on standby while another relay publishes.
         rewind_detector: Tracks the newest events that the relay has read, to detect lost commits.
     """
 
@@ -120,11 +122,13 @@ class PollingStore:
         self.journal = DatabaseJournal(run_journal, relay_id, self.rewind_detector)
         self.broker_registry = DatabaseBrokerRegistry(self.database, self._registration)
         self.crash_detector = SessionLockDetector(engine, relay_id)
+        self.election = DatabaseElection(
+            engine, self._registration, lease, self.crash_detector, self._heartbeat_database, self._inspect_server
+        )
 
         self._reader = reading.DeliveryReader(self._statements, relay_id)
         self._writer = SettlementWriter(self._statements, self._terms)
         self._lost_hold_scanner = parked_sql.LostHoldScanner()
-        self._is_registered = False
         self._is_idle = False  # The latest poll found no ready rows, and no read has found any since.
         self._server_info: tuple[Capabilities, int] | None = None
         self._timed_out_partitions: set[int] = set()
@@ -137,7 +141,6 @@ class PollingStore:
         # Open the second connection now, so that a connection limit causes an error before the first renewal.
         self._heartbeat_database.read(lambda connection: None)
         self.database.write(lambda connection: self._registration.register(connection, seconds))
-        self._is_registered = True
         self.journal.invalidate_state()
 
     def renew(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
@@ -156,7 +159,6 @@ class PollingStore:
         return lost
 
     def deregister(self) -> None:
-        self._is_registered = False
         self.database.write(self._registration.deregister)
 
     def members(self) -> Members:
@@ -236,7 +238,9 @@ class PollingStore:
         self._is_idle = not pending.ready
         if is_rewound:
             self._check_for_rewind()
-        if self._is_registered and not pending.relays:  # An up-to-date server would count at least this relay.
+        if (
+            self._registration.is_registered and not pending.relays
+        ):  # An up-to-date server would count at least this relay.
             self._engine.dispose()  # This replaces both persistent connections.
             raise DatabaseUnavailableError(
                 f"{mask_database_url(self._engine.url)} does not show this relay's registration.",
