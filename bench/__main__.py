@@ -29,6 +29,7 @@ from bench.commands import (
     sources,
     takeover,
     throughput,
+    web,
     write,
 )
 from bench.servers import NoServerError
@@ -41,6 +42,7 @@ COMMANDS = (
     sources,
     latency,
     idle,
+    web,
     write,
     consume,
     throughput,
