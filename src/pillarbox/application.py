@@ -33,6 +33,7 @@ from pillarbox.events.event import Event
 from pillarbox.frameworks.flask import FlaskMiddleware
 from pillarbox.outbox import AsyncOutbox, CancelResult, Queued
 from pillarbox.outbox.drafts import Routes
+from pillarbox.process.cpu_budget import EMBEDDED_CONSUMERS
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.text.logs import get_logger
 from pillarbox.wiring.brokers import create_publisher, install_broker
@@ -124,7 +125,7 @@ class Pillarbox:
         self.run_relay = run_relay
         self.run_consumers = run_consumers
         self.consumers: dict[str, Consumer] = {}
-        self._background_consumers = BackgroundConsumers(self.consumers.values())
+        self._background_consumers = BackgroundConsumers(self.consumers.values(), budget=EMBEDDED_CONSUMERS)
         self._database = database if callable(database) else _validate_database(database)
         self._flask: FlaskMiddleware | None = None
         self._relay_settings = relay_settings

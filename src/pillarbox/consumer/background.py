@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 
 from pillarbox.consumer.consumer import Consumer, runtime_of
 from pillarbox.consumer.lifecycle import Flag, RunningConsumer
+from pillarbox.process.cpu_budget import UNLIMITED, CpuBudget
 
 
 class BackgroundConsumers:
@@ -20,9 +21,16 @@ class BackgroundConsumers:
     Args:
         consumers: The consumers. The collection is read each time that they start, so it may be filled later.
         on_failure: Called on a consumer's thread if an error ends that consumer.
+        budget: Limits how fast the consumers start handlers.
     """
 
-    def __init__(self, consumers: Collection[Consumer], on_failure: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        consumers: Collection[Consumer],
+        on_failure: Callable[[], None] = lambda: None,
+        budget: CpuBudget = UNLIMITED,
+    ) -> None:
+        self._budget = budget
         self._consumers = consumers
         self._on_failure = on_failure
         self._lock = threading.Lock()
@@ -62,14 +70,14 @@ class BackgroundConsumers:
         runtime = runtime_of(consumer)
 
         def run(on_ready: Callable[[], None]) -> None:
-            runtime.application_loop = loop
+            runtime.application_loop, runtime.budget = loop, self._budget
             try:
                 runtime.run(on_ready)
             except BaseException:
                 self._on_failure()
                 raise
             finally:
-                runtime.application_loop = None
+                runtime.application_loop, runtime.budget = None, UNLIMITED
 
         stop_flag, shutdown_timeout = runtime.stop_flag, runtime.settings.shutdown_timeout
         return RunningConsumer(consumer.name, run, stop_flag, consumer.stats, shutdown_timeout, 0), stop_flag

@@ -68,6 +68,7 @@ from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.inbox.claims import Claimant, read_clock
 from pillarbox.inbox.deduplication_sql import find_records, insert_records
 from pillarbox.process.background_work import background_work
+from pillarbox.process.cpu_budget import UNLIMITED
 from pillarbox.process.health import Health
 from pillarbox.text.logs import get_logger
 
@@ -112,6 +113,7 @@ class ConsumerRuntime:
         self.config_file: Path | None = None  # The command's --config option.
         self.application_loop: asyncio.AbstractEventLoop | None = None  # Set while a lifespan runs the consumer.
         self.retention: Mapping[str, Any] = {}  # The application's own [retention] settings.
+        self.budget = UNLIMITED  # Limited while the consumer runs next to an application's requests.
         self.hold_watch = HoldWatch()
         self.unknown_types = UnknownTypes(name, self.handlers, failures, self.stats, settings.clock.monotonic)
         self.table_prefix: str | None = broker_options.get("table_prefix")  # That of the application's own outbox.
@@ -202,7 +204,9 @@ class ConsumerRuntime:
         check_consumer_under_greenlets(self.name, scheme, is_async=self.is_async(), has_handler_timeout=has_timeout)
         with self._share_connections(self.application_loop) as connections:
             workers_class = AsyncWorkers if self.is_async() else ThreadWorkers
-            workers = workers_class(connections, self.name, has_own_limit=self.settings.workers is not None)
+            workers = workers_class(
+                connections, self.name, has_own_limit=self.settings.workers is not None, budget=self.budget
+            )
             workers.with_independent_connection(InboxConnection.check)
             claimant, crash_loop = workers.with_independent_connection(self._inspect_database)
             limits = choose_limits(self.settings.workers, workers.engine, all_atomic=self.handlers.all_atomic)

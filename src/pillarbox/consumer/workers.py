@@ -32,6 +32,7 @@ from pillarbox.consumer.jobs import Job
 from pillarbox.consumer.shared_connections import AsyncSharedConnections, SharedConnections
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.process.background_work import create_thread
+from pillarbox.process.cpu_budget import UNLIMITED, CpuBudget
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -44,6 +45,10 @@ MAX_SLEEP_SECONDS: Final = 1.0
 
 JOIN_TIMEOUT_SECONDS: Final = 2.0
 """How long the workers may take to exit. The parking worker then gets the same time again."""
+
+# Pillarbox's typical CPU time, in seconds. It cannot be measured, because handlers and requests use the same threads.
+_CPU_PER_EVENT: Final = 0.00035
+_CPU_PER_TRANSACTION: Final = 0.0009
 
 T = TypeVar("T")
 
@@ -64,7 +69,10 @@ class Workers(ABC):
         has_own_limit: Whether the consumer has an explicit ``workers`` setting.
     """
 
-    def __init__(self, connections: SharedConnections, name: str, *, has_own_limit: bool) -> None:
+    def __init__(
+        self, connections: SharedConnections, name: str, *, has_own_limit: bool, budget: CpuBudget = UNLIMITED
+    ) -> None:
+        self._budget = budget
         self.engine = connections.engine
         self._connections = connections
         self._name = name
@@ -91,6 +99,11 @@ class Workers(ABC):
     @abstractmethod
     def stop(self) -> None:
         """Stop the workers, without waiting for long-running handlers."""
+
+    def _reserve_cpu(self, jobs: Sequence[Job]) -> float:
+        """Return how long the jobs must wait. Charging in advance makes the workers start one after another."""
+        self._budget.charge(len(jobs) * _CPU_PER_EVENT + (_CPU_PER_TRANSACTION if jobs[0].atomic else 0.0))
+        return self._budget.pause_seconds()
 
     def _create_inbox(self) -> InboxConnection:
         borrower = Borrower(self._connections.handler_pool, self._has_own_limit, lambda: self._queue.closed)
@@ -151,6 +164,8 @@ class ThreadWorkers(Workers):
         with closing(self._create_inbox()) as inbox:
             while not self._queue.closed:
                 if jobs := self._queue.take(has_work.set):
+                    if seconds := self._reserve_cpu(jobs):
+                        time.sleep(seconds)
                     run_isolated(
                         self._run_jobs, jobs, inbox
                     )  # Decoding and commit hooks run the application's code too.
@@ -213,6 +228,8 @@ class AsyncWorkers(Workers):
         with closing(self._create_inbox()) as inbox:
             while not self._queue.closed:
                 if jobs := self._queue.take(wake):
+                    if seconds := self._reserve_cpu(jobs):
+                        await_only(asyncio.sleep(seconds))
                     calls = self._watchdog.started_calls
                     run_isolated(self._run_jobs, jobs, inbox)
                     if self._watchdog.started_calls == calls:  # A skipped event awaits nothing, so let others run now.

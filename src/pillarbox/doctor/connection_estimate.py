@@ -9,7 +9,7 @@ from typing import Final
 
 from sqlalchemy import Connection, text
 
-from pillarbox.consumer.limits import DEFAULT_WORKERS
+from pillarbox.consumer.scheduling.worker_limits import DEFAULT_WORKERS
 from pillarbox.db import clock
 from pillarbox.db.connections.sharing import CONSUMERS_PER_CONNECTION
 from pillarbox.db.inspection import has_table

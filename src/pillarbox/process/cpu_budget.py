@@ -62,5 +62,6 @@ class CpuBudget:
 
 UNLIMITED: Final = CpuBudget(None)
 
-# The interpreter lock belongs to the process, so all outboxes share the budget.
+# The interpreter lock belongs to the process, so all its relays share one budget, and so do all its consumers.
 EMBEDDED_RELAYS: Final = CpuBudget(0.25)
+EMBEDDED_CONSUMERS: Final = CpuBudget(0.25)
