@@ -166,9 +166,8 @@ class ThreadWorkers(Workers):
                 if jobs := self._queue.take(has_work.set):
                     if seconds := self._reserve_cpu(jobs):
                         time.sleep(seconds)
-                    run_isolated(
-                        self._run_jobs, jobs, inbox
-                    )  # Decoding and commit hooks run the application's code too.
+                    # Decoding and commit hooks run the application's code too.
+                    run_isolated(self._run_jobs, jobs, inbox)
                     continue
                 if not inbox.dialect.has_server:
                     inbox.close()  # On SQLite, the application and other consumers share its pool.

@@ -12,6 +12,7 @@ from pillarbox.process import memory_limit
 from pillarbox.relay import sender
 from tests.integration.cdc.harness import CdcHarness
 from tests.integration.frameworks.test_django import Project
+from tests.integration.relay.helpers import running
 from tests.waiting import wait_until
 
 on_postgres = pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
@@ -46,7 +47,7 @@ def test_only_a_fast_broker_gets_large_batches(
 
     with (
         patch.object(harness.broker, "publish", wraps=harness.broker.publish) as publish,
-        harness.relay().started() as relay,
+        running(harness.relay(), "a") as relay,
     ):
         wait_until(lambda: harness.broker.calls and len(relay._store._log_store._reader.buffer) == 7_000)
         harness.broker.down = False

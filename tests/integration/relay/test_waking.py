@@ -175,7 +175,7 @@ def test_a_woken_relay_runs_only_its_read_before_it_publishes(
         return real_publish(*arguments)
 
     def record(_connection: object, _cursor: object, statement: str, *_rest: object) -> None:
-        if threading.current_thread().name == "pillarbox-relay":
+        if threading.current_thread().name == "relay-0":
             log.append("read" if "e.payload" in statement else "write" if "low_watermark =" in statement else "other")
 
     def statements_before_publish() -> set[str]:

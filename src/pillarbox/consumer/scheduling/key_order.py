@@ -91,7 +91,7 @@ class Scheduler:
         for parked, incoming, mode in events:
             isolated = parked.attempts > 0 or claim.crashes > 0 or not mode.shares_batch
             job = Job(incoming, self._next_sequence, queue, 0, atomic=mode.atomic, parked=parked, isolated=isolated)
-            job.needs_ack = False
+            job.needs_ack, job.queued_at = False, claim.queued_at
             self.set_claim(job, claim)
             if queue.jobs and not job.atomic:  # An operator can discard the event while the earlier ones run.
                 job.step = job.first_step = Step.CHECK
@@ -184,7 +184,7 @@ class Scheduler:
 
     def remove_revoked(self, is_assigned: Callable[[IncomingMessage], bool]) -> int:
         """Remove the waiting messages that the broker has taken back, as in a rebalance. Return their number."""
-        # A lease can expire during this check. In order of arrival, no job then remains behind a removed one.
+        # A lease can expire during this check. The oldest jobs come first, so that a key's later jobs are removed too.
         revoked = [
             job
             for job in self._jobs

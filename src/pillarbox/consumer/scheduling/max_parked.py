@@ -12,7 +12,7 @@ from pillarbox.text.logs import get_logger
 _log = get_logger("pillarbox.consumer")
 
 MAX_BACKLOG_FRACTION: Final = 0.25
-"""From this part of the limits on, the events of a key that is merely busy wait in the buffer and in the broker."""
+"""Once this fraction of either limit is used, a busy key's events stay in the buffer and in the broker."""
 
 _WARNING_FRACTION: Final = 0.5
 

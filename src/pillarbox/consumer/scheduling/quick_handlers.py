@@ -1,8 +1,8 @@
 """A quick handler without a transaction needs no claim while this process has a lease on its partition.
 
 The parking worker *checks* that the event is neither a duplicate nor held, a worker runs it, and the parking worker
-writes its inbox record (``inbox/checks.py``). Only the database broker has such leases. A handler that runs for longer,
-or whose lease is ending, is parked and claimed while it runs.
+writes its inbox record (``inbox/checks.py``). Only the database broker has such leases. If a handler has run for one
+second, or the partition's lease is ending, the consumer parks and claims the event. The handler keeps running.
 
 The events of one claim are checked and recorded in the same way, so that each does not need a claim of its own.
 """

@@ -98,9 +98,9 @@ class RunPolicy:
         return self.slots.request(now, atomic=job.atomic, guaranteed=self._is_guaranteed(job.atomic, is_retry))
 
     def _is_guaranteed(self, atomic: bool, is_retry: bool) -> bool:
-        """A consumer may always run one handler of each kind, so that other consumers' slow handlers cannot stop it.
+        """A consumer may run one handler with a transaction and one without, even if the shared limit is reached.
 
-        For a new event, a running retry does not count as that handler.
+        Otherwise, other consumers' slow handlers could stop it. For a new event, a running retry does not count.
         """
         retries = 0 if is_retry else self.retries.slots.count(atomic=atomic)
         return self.slots.count(atomic=atomic) == retries
