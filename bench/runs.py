@@ -31,6 +31,7 @@ RUNS = (
     Run("handlers-session", "handlers session --rounds 5", 37),
     Run("handlers-connection", "handlers connection --rounds 3", 29),
     Run("handlers-wait-session", "handlers wait-session --rounds 3", 30),
+    Run("web", "web", 170),
     Run("sources-postgres-kafka", f"sources --database postgres {_SOURCES}", 370),
     Run("sources-mysql-kafka", f"sources --database mysql {_SOURCES}", 335),
     Run("write-postgres", f"write --database postgres {_WRITE}", 28),

@@ -181,6 +181,18 @@ def test_sizing_counts_at_least_the_rows_and_bytes_that_an_event_must_write(caps
     assert min(summary["disk"]["outbox"], summary["disk"]["broker"], summary["session"]["log_bytes"]) > 300
 
 
+@pytest.mark.long
+@pytest.mark.usefixtures("postgres_url")
+def test_requests_are_measured_with_and_without_a_relay(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["web", "--events", "50000", "--seconds", "0.5", "--rounds", "1", "--json"]) == 0
+    summary = json.loads(capsys.readouterr().out)
+
+    for variants in summary["results"].values():
+        assert variants["steady none"]["events_per_second"] == 0
+        assert variants["steady embedded"]["event_milliseconds"] > 0
+    assert "| Flask | FastAPI |" in render_sections({"web": summary})["web"]
+
+
 class TestBulk:
     def test_generated_rows_match_those_of_add_and_the_relay(self, engine: Engine) -> None:
         url = engine.url.render_as_string(hide_password=False)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from statistics import mean
 from typing import Any, Literal
 
 from bench.chart import Bar, bar_chart
@@ -60,6 +61,14 @@ FAULTS = {
     "restart": "`kill -9` and a restart, without its start-up time",
     "freeze": "A frozen process, with a second relay running",
 }
+WEB_VARIANTS = {
+    "steady none": {"en": "No relay", "zh": "没有中继"},
+    "steady separate": {"en": "Standalone relay", "zh": "独立中继"},
+    "steady embedded": {"en": "Embedded relay", "zh": "内嵌中继"},
+    "backlog separate": {"en": "Standalone relay, with a backlog", "zh": "独立中继，有积压"},
+    "backlog embedded": {"en": "Embedded relay, with a backlog", "zh": "内嵌中继，有积压"},
+}
+WEB_HEADINGS = {"en": ("Request latency, median / p99", "Events/s"), "zh": ("请求延迟，中位数 / p99", "每秒发送数")}
 
 Results = Mapping[str, Summary]
 Row = Sequence[str]
@@ -101,6 +110,7 @@ def _readme_sections(results: Results, language: Literal["en", "zh"]) -> dict[st
     return {
         "peers": _table(*report.overview(results["peers"], language)) if "peers" in results else "",
         "handlers": _table(headings, rows) if rows else "",
+        "web": _web(results["web"], language) if "web" in results else "",
     }
 
 
@@ -155,6 +165,7 @@ def render_sections(results: Results) -> dict[str, str]:
     sections = {
         "peers": _peers(results["peers"]) if "peers" in results else NOT_RECORDED,
         "senders": _table(("Route", "Sender", "Events/s", "Median, ms", "p99, ms"), _senders(results)),
+        "web": _web(results["web"], "en") + _describe_web_run(results["web"]) if "web" in results else NOT_RECORDED,
         "idle": _table(("Database", "Relay, share of a core", "Database server, share of a core"), _idle(results)),
         "takeover": _table(("Failure", "Database", "Median wait, s"), _takeover(results)),
         "consumers": _table(("Events per second", "Pillarbox", "Hand-written loop", "Ratio"), _consumers(results)),
@@ -205,6 +216,26 @@ def _table(headings: Row, rows: Iterable[Row]) -> str:
 def _peers(summary: Summary) -> str:
     charts = (f"![{description}](../images/{name})" for name, description in report.CHARTS.items())
     return "\n\n".join([*charts, _table(*report.overview(summary, "en")), report.describe_run(summary)])
+
+
+def _web(summary: Summary, language: Literal["en", "zh"]) -> str:
+    """Return the table of request latencies. Its last column is the mean of the frameworks' rates."""
+    rows = []
+    for variant, labels in WEB_VARIANTS.items():
+        cells = [variants[variant] for variants in summary["results"].values()]
+        rate = mean(cell["events_per_second"] for cell in cells)
+        rows.append(
+            (labels[language], *(f"{cell['p50']:.1f} / {cell['p99']:.0f} ms" for cell in cells), f"{rate:,.0f}")
+        )
+    title, rate_heading = WEB_HEADINGS[language]
+    return _table((title, *summary["results"], rate_heading), rows)
+
+
+def _describe_web_run(summary: Summary) -> str:
+    return (
+        f"\n\nEach figure covers {summary['rounds']} rounds of {summary['seconds']:g} s,"
+        f" at {summary['requests_per_second']:g} requests per second."
+    )
 
 
 def _of_kind(results: Results, kind: str) -> list[Summary]:

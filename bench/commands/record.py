@@ -98,7 +98,8 @@ def _git(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 def load_results() -> dict[str, Summary]:
     """Load the recorded results by name, in the order of ``RUNS``."""
-    return {benchmark.name: json.loads((RESULTS / f"{benchmark.name}.json").read_text()) for benchmark in RUNS}
+    paths = (RESULTS / f"{benchmark.name}.json" for benchmark in RUNS)
+    return {path.stem: json.loads(path.read_text()) for path in paths if path.exists()}
 
 
 def format_table(summary: dict[str, Any]) -> str:
