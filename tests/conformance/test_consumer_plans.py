@@ -9,10 +9,11 @@ from sqlalchemy import Connection
 from pillarbox.consumer.parking.early_retries import schedule_similar
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import chunked
-from pillarbox.inbox import parking
+from pillarbox.inbox import operator_actions, parking
 from pillarbox.inbox.claims import PAGE_SIZE, Claimant, Release
 from pillarbox.inbox.deduplication_sql import insert_records_nowait
-from pillarbox.inbox.parking import Failure, NewEvent, Operator
+from pillarbox.inbox.operator_actions import Operator
+from pillarbox.inbox.parking import Failure, NewEvent
 from tests.conformance.shared_database import shared_database
 
 EVENTS = 10_000
@@ -99,4 +100,4 @@ def test_scheduling_early_retries_does_not_scan(connection: Connection) -> None:
 @pytest.mark.parametrize("event_id", ["long-0", "short-5000"])
 def test_discarding_does_not_scan(connection: Connection, event_id: str) -> None:
     with reads_at_most(connection, 50):
-        assert parking.act(connection, "stock", [event_id], "discard", Operator("ann", "")) == [event_id]
+        assert operator_actions.act(connection, "stock", [event_id], "discard", Operator("ann", "")) == [event_id]

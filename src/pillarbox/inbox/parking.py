@@ -25,18 +25,15 @@ import msgspec
 from sqlalchemy import Connection
 
 from pillarbox.db.dialects import POSTGRES, dialect_of
-from pillarbox.db.raw_sql import chunked, chunked_by_weight, decode_json, encode_json, execute, placeholders
+from pillarbox.db.raw_sql import chunked, chunked_by_weight, encode_json, execute, placeholders
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_text
 from pillarbox.events.cloudevents import to_plain
-from pillarbox.events.foreign import is_unparsed
-from pillarbox.events.ids import UNPARSED_AT
-from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, ORDERED, TYPE, read_header
+from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, TYPE
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_records
 
 ParkedState = Literal["RETRY", "DEAD", "HELD"]
 FailureCause = Literal["no-handler", "effect-in-doubt", "crash-loop"]
-Action = Literal["replay", "retry", "release", "discard", "erase"]
 
 STATES: Final[tuple[ParkedState, ...]] = ("DEAD", "HELD", "RETRY")
 
@@ -45,7 +42,7 @@ STATEMENT_BYTES: Final = 400_000
 
 _EVENTS_PER_INSERT: Final = 100
 _MAX_NAME_LENGTH: Final = 255
-_ONE_EVENT: Final = "event_id = ? AND consumer = ?"
+ONE_EVENT: Final = "event_id = ? AND consumer = ?"
 
 
 def hash_key(source: str, key: str) -> int:
@@ -166,7 +163,7 @@ def park(
         key_hash: (event.source, (claims or {}).get(event.event_id) or Schedule.after(event.failure))
         for key_hash, event in first_events.items()
     }
-    _insert_holds(connection, consumer, holds)
+    insert_holds(connection, consumer, holds)
     result = ParkResult(set(), set())
     are_distinct = len({event.event_id for event in first_events.values()}) == len(events)
     are_small = all(len(event.body) <= STATEMENT_BYTES for event in events)  # JSON needs several copies in memory.
@@ -175,7 +172,7 @@ def park(
         events = [event for event in events if event.event_id not in result.stored]
         if not (first_events := {event.key_hash: event for event in events}):
             return result
-    last_positions = _read_positions(connection, consumer, first_events, "DESC")
+    last_positions = read_positions(connection, consumer, first_events, "DESC")
     known_ids, erased_ids = _find_known(connection, consumer, [event.event_id for event in events])
 
     positions, rows = dict(last_positions), []
@@ -196,7 +193,7 @@ def park(
     return result
 
 
-def _insert_holds(connection: Connection, consumer: str, holds: Mapping[int, tuple[str, Schedule]]) -> None:
+def insert_holds(connection: Connection, consumer: str, holds: Mapping[int, tuple[str, Schedule]]) -> None:
     """Create the missing holds, each with its source and schedule, and lock the existing ones in sorted order."""
     dialect = dialect_of(connection)
     columns = "key_hash, consumer, source, claim, missing_handler, is_retry, due_at, crashes, since, scheduled_at"
@@ -235,6 +232,15 @@ def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str])
             if is_erased:
                 erased_ids.add(event_id)
     return known_ids, erased_ids
+
+
+def find_erased(connection: Connection, event_ids: Sequence[str]) -> list[str]:
+    """Return the IDs that are in ``inbox_erasure``."""
+    erased_ids: list[str] = []
+    for ids in chunked(event_ids, ROWS_PER_STATEMENT):
+        sql = f"SELECT event_id FROM inbox_erasure WHERE event_id IN ({placeholders(ids)}) LIMIT {len(ids)}"
+        erased_ids += execute(connection, sql, *ids).scalars()
+    return erased_ids
 
 
 def _insert_events(
@@ -314,15 +320,15 @@ def record_failure(
     An event that no longer holds its key moves to a hold of its own. The caller must then advance the old hold.
     """
     new_hash = key_hash if failure.holds_key else hash_event_id(event_id)
-    rows = execute(connection, f"SELECT source FROM inbox_parked WHERE {_ONE_EVENT} LIMIT 1", event_id, consumer)
+    rows = execute(connection, f"SELECT source FROM inbox_parked WHERE {ONE_EVENT} LIMIT 1", event_id, consumer)
     if (source := rows.scalar()) is None:
         return False
     if new_hash != key_hash:
-        _insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})
+        insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})
     sql = (
         f"UPDATE inbox_parked SET key_hash = {new_hash:d}, state = '{failure.state}', cause = ?, error = ?,"
         f" traceback = ?, attempts = {min(failure.attempts, MAX_ATTEMPTS):d}, failed_at = {dialect_of(connection).now},"
-        f" fingerprint = ?, min_delay = ?, regular_retry_at = NULL WHERE {_ONE_EVENT}"
+        f" fingerprint = ?, min_delay = ?, regular_retry_at = NULL WHERE {ONE_EVENT}"
     )
     errors = _format_errors(failure, ascii_only)
     execute(connection, sql, *errors, failure.fingerprint, failure.min_delay, event_id, consumer)
@@ -422,7 +428,7 @@ def read_first_events(
             " ORDER BY p.key_position LIMIT 1) AS head"
         )
         return {row[0]: row[1:] for row in execute(connection, sql, [*hashes], consumer)}
-    positions = _read_positions(connection, consumer, hashes, "ASC")
+    positions = read_positions(connection, consumer, hashes, "ASC")
     rows: dict[int, Sequence[Any]] = {}
     for chunk in chunked([*positions.items()], _EVENTS_PER_INSERT):
         matches = " OR ".join(f"(p.key_hash = {key:d} AND p.key_position = {position:d})" for key, position in chunk)
@@ -434,7 +440,7 @@ def read_first_events(
     return rows
 
 
-def _read_positions(
+def read_positions(
     connection: Connection, consumer: str, hashes: Collection[int], order: Literal["ASC", "DESC"]
 ) -> dict[int, int]:
     """Return the first or last position of each hold that has events. The cost does not depend on their number."""
@@ -513,118 +519,3 @@ def read_usage(connection: Connection, consumer: str) -> Usage:
     sql = f"SELECT COUNT(*), SUM(size) FROM inbox_parked WHERE state IN {STATES} AND consumer = ?"
     events, size = execute(connection, sql, consumer).one()
     return Usage(events, int(size or 0))
-
-
-# Operators' actions
-
-
-class Operator(NamedTuple):
-    """Who acts on parked events and why, for the audit log."""
-
-    name: str
-    reason: str
-
-
-def act(connection: Connection, consumer: str, event_ids: Sequence[str], action: Action, by: Operator) -> list[str]:
-    """Apply an operator's action to at most 400 parked events, and record it in ``inbox_repair``.
-
-    * ``"replay"`` gives a dead letter a new set of attempts. It keeps its position among the events of its key.
-      Events that had no handler return to their key's hold, in the order of ``event_ids``.
-    * ``"retry"`` makes an event that waits for a retry due now. It keeps its count of attempts.
-    * ``"release"`` moves a dead letter to a hold of its own, so that the later events of its key continue.
-    * ``"discard"`` and ``"erase"`` delete an event in any state. They write its inbox record, so that a redelivery is a
-      duplicate. ``"erase"`` does not copy the error to the audit log.
-
-    Returns:
-        The IDs of the events that the action applied to. The others are not parked, or are in another state.
-    """
-    states = {"replay": ("DEAD",), "retry": ("RETRY",), "release": ("DEAD",)}.get(action, STATES)
-    holds, rows = _lock_events(connection, consumer, event_ids)
-    rows = [row for row in rows if row.state in states]
-    ids = [row.event_id for row in rows]
-    heads = read_first_events(connection, consumer, holds, "p.event_id")
-    for row in rows:
-        sql = (
-            "INSERT INTO inbox_repair (consumer, event_id, action, acted_at, acted_by, reason, attempts, error)"
-            f" VALUES (?, ?, ?, {dialect_of(connection).now}, ?, ?, ?, ?)"
-        )
-        error = "" if action == "erase" else row.error
-        execute(connection, sql, consumer, row.event_id, action, by.name, sanitize_text(by.reason), row.attempts, error)
-        if action == "replay":
-            sql = f"UPDATE inbox_parked SET state = 'RETRY', attempts = 0 WHERE {_ONE_EVENT}"
-            execute(connection, sql, row.event_id, consumer)
-        elif action == "release":
-            own_hash = hash_event_id(row.event_id)
-            _insert_holds(connection, consumer, {own_hash: (row.source, Schedule(None))})
-            sql = f"UPDATE inbox_parked SET key_hash = {own_hash:d} WHERE {_ONE_EVENT}"
-            execute(connection, sql, row.event_id, consumer)
-    if action == "replay":
-        by_id = {row.event_id: row for row in rows if row.cause == "no-handler" and row.key_hash >= UNORDERED}
-        _return_to_keys(connection, consumer, [by_id[event_id] for event_id in event_ids if event_id in by_id])
-        _queue_unparsed(connection, consumer, rows)
-    if ids and action in ("discard", "erase"):
-        insert_records(connection, consumer, ids)
-        delete_events(connection, consumer, ids)
-    # A claimed hold keeps its claim while it has events, because its handler may be running. Otherwise the next event
-    # could start beside that handler.
-    changed = [key_hash for key_hash, (first_id,) in heads.items() if first_id in ids]
-    remaining = _read_positions(connection, consumer, changed, "ASC")
-    advance_holds(connection, consumer, [key for key in changed if not (holds[key].claim and key in remaining)])
-    return ids
-
-
-def _return_to_keys(connection: Connection, consumer: str, rows: Sequence[Any]) -> None:
-    """Append events to the holds of their keys. In holds of their own, the events of a key would run concurrently."""
-    ordered = [
-        (row, hash_key(row.source, key))
-        for row in rows
-        if (key := decode_json(row.message_key)) is not None
-        and read_header(decode_json(row.headers), ORDERED) != "false"
-    ]
-    if not ordered:
-        return
-    holds = {key_hash: (row.source, Schedule()) for row, key_hash in ordered}
-    _insert_holds(connection, consumer, holds)
-    positions = _read_positions(connection, consumer, holds, "DESC")
-    for row, key_hash in ordered:
-        position = positions[key_hash] = positions.get(key_hash, 0) + 1
-        sql = f"UPDATE inbox_parked SET key_hash = {key_hash:d}, key_position = {position:d} WHERE {_ONE_EVENT}"
-        execute(connection, sql, row.event_id, consumer)
-
-
-def _queue_unparsed(connection: Connection, consumer: str, rows: Sequence[Any]) -> None:
-    """Move each source's unparsed messages to one hold, in the order of their arrival. Their keys are not known yet."""
-    for row in rows:
-        if is_unparsed(headers := decode_json(row.headers)):
-            key_hash = hash_event_id(f"\0unparsed {row.source}")
-            _insert_holds(connection, consumer, {key_hash: (row.source, Schedule())})
-            values = f"state = 'HELD', key_hash = {key_hash:d}, key_position = {int(headers[UNPARSED_AT]):d}"
-            execute(connection, f"UPDATE inbox_parked SET {values} WHERE {_ONE_EVENT}", row.event_id, consumer)
-
-
-def _lock_events(
-    connection: Connection, consumer: str, event_ids: Sequence[str]
-) -> tuple[dict[int, Hold], Sequence[Any]]:
-    """Lock the holds of these events, and return the holds and the events' current rows."""
-    if not event_ids:
-        return {}, []
-    sql = (
-        "SELECT key_hash, event_id, source, state, attempts, error, cause, message_key, headers FROM inbox_parked"
-        f" WHERE event_id IN ({placeholders(event_ids)}) AND consumer = ? LIMIT {len(event_ids)}"
-    )
-    holds: dict[int, Hold] = {}
-    for _ in range(3):  # An event can move once, to a hold of its own. The third read confirms that.
-        rows = execute(connection, sql, *event_ids, consumer).all()
-        if not (unlocked := {row.key_hash for row in rows} - holds.keys()):
-            break
-        holds |= lock_holds(connection, consumer, unlocked)
-    return holds, [row for row in rows if row.key_hash not in unlocked]
-
-
-def find_erased(connection: Connection, event_ids: Sequence[str]) -> list[str]:
-    """Return the IDs that are in ``inbox_erasure``."""
-    erased_ids: list[str] = []
-    for ids in chunked(event_ids, ROWS_PER_STATEMENT):
-        sql = f"SELECT event_id FROM inbox_erasure WHERE event_id IN ({placeholders(ids)}) LIMIT {len(ids)}"
-        erased_ids += execute(connection, sql, *ids).scalars()
-    return erased_ids

@@ -38,7 +38,7 @@ from pillarbox.db.schema import (
     outbox_repair,
 )
 from pillarbox.errors import UnsentEventsError
-from pillarbox.inbox import parking
+from pillarbox.inbox import operator_actions
 from pillarbox.ops.sql import events, repair
 from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.ops.sql.events import EventFilter, EventRow, in_list
@@ -149,7 +149,7 @@ class Erasure:
         ids_by_consumer, count = defaultdict(list), 0
         for consumer, event_id in self.find_parked(transactions, event_ids):
             ids_by_consumer[consumer].append(event_id)
-        erase = partial(parking.act, action="erase", by=parking.Operator(self.by, self.reason))
+        erase = partial(operator_actions.act, action="erase", by=operator_actions.Operator(self.by, self.reason))
         for consumer, parked_ids in ids_by_consumer.items():
             for batch in chunked(parked_ids, _BATCH_SIZE):
                 count += len(transactions.write(partial(erase, consumer=consumer, event_ids=batch)))

@@ -29,7 +29,7 @@ from pillarbox.db.queries.orphans import find_known_orphans
 from pillarbox.db.queries.outbox_state import read_scheduled_run
 from pillarbox.db.raw_sql import chunked
 from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseError, PillarboxError
-from pillarbox.inbox import heartbeats, parking
+from pillarbox.inbox import heartbeats, operator_actions
 from pillarbox.ops.consumer_health import is_running
 from pillarbox.ops.diagnose import CAUSES, MANUALLY_CLOSED_CAUSES, diagnose
 from pillarbox.ops.facts import Backlog, Facts, Finding
@@ -284,13 +284,13 @@ def acknowledge(connection: Connection, cause: str, *, by: str, reason: str, res
     audit_log.record_response(connection, "close" if resolved else "ack", cause, by, reason)
 
 
-def discard_parked(inbox: Transactions, consumer: str, sources: Collection[str], by: parking.Operator) -> None:
+def discard_parked(inbox: Transactions, consumer: str, sources: Collection[str], by: operator_actions.Operator) -> None:
     """Discard all events that a consumer has parked from these sources, and record each in the audit log."""
     after = ""
     while page := inbox.read(partial(parked_health.read_page, consumer=consumer, after=after)):
         after = page[-1].event_id
         for event_ids in chunked([row.event_id for row in page if row.source in sources], _DISCARD_BATCH_SIZE):
-            inbox.write(partial(parking.act, consumer=consumer, event_ids=event_ids, action="discard", by=by))
+            inbox.write(partial(operator_actions.act, consumer=consumer, event_ids=event_ids, action="discard", by=by))
 
 
 def _read_responses(connection: Connection) -> list[audit_log.Response]:

@@ -19,7 +19,7 @@ from pillarbox.db.queries.event_rows import read_partition_count
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import inbox_parked, outbox_broker_message, outbox_broker_offset, outbox_broker_partition
 from pillarbox.errors import ConfigError
-from pillarbox.inbox import heartbeats, parking
+from pillarbox.inbox import heartbeats, operator_actions
 from pillarbox.ops.consumer_health import is_running
 from pillarbox.ops.sql import events, repair, unsent
 from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
@@ -143,8 +143,8 @@ def _discard_parked(connection: Connection, action: audit_log.Action) -> int:
     if not has_table(connection, inbox_parked.name):
         return 0
     rows = connection.execute(select(*inbox_parked.c["consumer", "event_id"]).limit(_BATCH_SIZE)).all()
-    count, operator = 0, parking.Operator(action.by, action.reason)
+    count, operator = 0, operator_actions.Operator(action.by, action.reason)
     for consumer in sorted({row.consumer for row in rows}):
         event_ids = [row.event_id for row in rows if row.consumer == consumer]
-        count += len(parking.act(connection, consumer, event_ids, "discard", operator))
+        count += len(operator_actions.act(connection, consumer, event_ids, "discard", operator))
     return _record(connection, action, count)

@@ -16,7 +16,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.errors import EffectInDoubtError, EffectPendingError, EffectRefusedError
 from pillarbox.inbox import Effects, Lookup
 from pillarbox.inbox.effect_calls import idempotency_key
-from pillarbox.inbox.parking import Operator, act
+from pillarbox.inbox.operator_actions import Operator, act
 from pillarbox.ops.effects import Decision, resolve
 
 WAIT = 30.0

@@ -15,10 +15,11 @@ from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.schema import inbox_hold, inbox_parked
 from pillarbox.events.message import ORDERED
-from pillarbox.inbox import parking
+from pillarbox.inbox import operator_actions, parking
 from pillarbox.inbox.claims import Claimant, ClaimedHold, Release
 from pillarbox.inbox.deduplication_sql import insert_records
-from pillarbox.inbox.parking import Failure, Hold, NewEvent, Operator
+from pillarbox.inbox.operator_actions import Operator
+from pillarbox.inbox.parking import Failure, Hold, NewEvent
 from tests.conformance.shared_database import shared_database
 from tests.servers import DATABASES
 from tests.waiting import wait_until
@@ -63,7 +64,7 @@ class Key:
 
     def discard(self, event_id: str) -> Work:
         by = Operator("ann", "")
-        return partial(parking.act, consumer=self.consumer, event_ids=[event_id], action="discard", by=by)
+        return partial(operator_actions.act, consumer=self.consumer, event_ids=[event_id], action="discard", by=by)
 
     def _claimant(self, token: str) -> Claimant:
         return Claimant(self.consumer, ["orders"], token, lease=3600, skip_locked=False)
@@ -198,7 +199,9 @@ def test_replayed_events_that_had_no_handler_run_one_after_the_other_unless_they
     with closing(InboxConnection(database)) as inbox:
         inbox.write(partial(parking.park, consumer=consumer, events=events))
         for ids in ["c", "a"], ["unordered", "b"]:
-            inbox.write(partial(parking.act, consumer=consumer, event_ids=ids, action="replay", by=Operator("ann", "")))
+            inbox.write(
+                partial(operator_actions.act, consumer=consumer, event_ids=ids, action="replay", by=Operator("ann", ""))
+            )
         while due := [key_hash for key_hash, *_ in inbox.read(partial(claimant.find_next, limit=10, excluded=()))]:
             holds = inbox.write(partial(claimant.claim, hashes=due, delay_of=lambda _: 0.0, page_size=1))
             rounds.append({hold.events[0].event_id for hold in holds})

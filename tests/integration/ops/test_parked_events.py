@@ -13,8 +13,9 @@ from pillarbox.dashboard.redaction import redact_for
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.schema import inbox_metadata
 from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, TYPE
-from pillarbox.inbox import Effects, heartbeats, parking
-from pillarbox.inbox.parking import Failure, NewEvent, Operator, Schedule
+from pillarbox.inbox import Effects, heartbeats, operator_actions, parking
+from pillarbox.inbox.operator_actions import Operator
+from pillarbox.inbox.parking import Failure, NewEvent, Schedule
 from pillarbox.ops.erase import Erasure
 from pillarbox.ops.facts import Finding
 from pillarbox.ops.reconcile import Scope, reconcile
@@ -54,9 +55,11 @@ class Stock:
         claims = {event_id: Schedule(30.0, claim)} if claim else {}
         return bool(self.transactions.write(lambda conn: parking.park(conn, "stock", [event], claims)).stored)
 
-    def act(self, event_id: str, action: parking.Action, reason: str = "fixed") -> None:
+    def act(self, event_id: str, action: operator_actions.Action, reason: str = "fixed") -> None:
         by = Operator("bo", reason)
-        assert self.transactions.write(lambda conn: parking.act(conn, "stock", [event_id], action, by)) == [event_id]
+        assert self.transactions.write(lambda conn: operator_actions.act(conn, "stock", [event_id], action, by)) == [
+            event_id
+        ]
 
     def run(self, sql: str) -> None:
         self.transactions.write(lambda connection: connection.exec_driver_sql(sql))

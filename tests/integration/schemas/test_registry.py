@@ -36,7 +36,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.config import load
 from pillarbox.db.connections.engines import relay_engine, sqlite_engine
-from pillarbox.inbox.parking import Operator, act
+from pillarbox.inbox.operator_actions import Operator, act
 from pillarbox.schemas.payloads import add_schema_id, read_record_name
 from pillarbox.schemas.registry import SchemaRegistry
 from pillarbox.schemas.stored import STORED_AVRO

@@ -23,7 +23,7 @@ from pillarbox.consumer.lifecycle import RunningConsumer
 from pillarbox.db.schema import inbox_event, inbox_hold, inbox_parked
 from pillarbox.events.codec import JSON
 from pillarbox.events.message import Message
-from pillarbox.inbox.parking import Action, Operator, act
+from pillarbox.inbox.operator_actions import Action, Operator, act
 
 
 class ConsumerCapabilities(NamedTuple):

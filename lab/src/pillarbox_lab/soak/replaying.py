@@ -14,13 +14,13 @@ from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.schema import inbox_parked
 from pillarbox.errors import PillarboxError
-from pillarbox.inbox import parking
+from pillarbox.inbox import operator_actions
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox_lab")
 
 _INTERVAL: Final = 1.0  # seconds
-_OPERATOR: Final = parking.Operator("pillarbox lab soak", "the soak test made this event fail")
+_OPERATOR: Final = operator_actions.Operator("pillarbox lab soak", "the soak test made this event fail")
 
 
 @contextmanager
@@ -48,4 +48,4 @@ def replaying_dead_letters(consumers_url: str, consumer: str) -> Iterator[None]:
 
 def _replay(connection: Connection, consumer: str) -> None:
     dead_letters = select(inbox_parked.c.event_id).where(inbox_parked.c.state == "DEAD").limit(100)
-    parking.act(connection, consumer, connection.scalars(dead_letters).all(), "replay", _OPERATOR)
+    operator_actions.act(connection, consumer, connection.scalars(dead_letters).all(), "replay", _OPERATOR)

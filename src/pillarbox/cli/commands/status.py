@@ -150,7 +150,7 @@ def retire(
     from pillarbox.brokers.database.connection import location_key
     from pillarbox.db.queries.audit_log import Action, choose_table, record_retirement
     from pillarbox.inbox import heartbeats
-    from pillarbox.inbox.parking import Operator
+    from pillarbox.inbox.operator_actions import Operator
     from pillarbox.ops.status import discard_parked
     from pillarbox.wiring.brokers import list_database_brokers
     from pillarbox.wiring.monitoring import open_monitor

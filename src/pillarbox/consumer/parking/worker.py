@@ -44,9 +44,10 @@ from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.db.dialects import MYSQL
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.raw_sql import chunked, execute
-from pillarbox.inbox import parking
+from pillarbox.inbox import operator_actions, parking
 from pillarbox.inbox.claims import Claimant, Release
-from pillarbox.inbox.parking import STATEMENT_BYTES, Failure, NewEvent, Operator, ParkResult
+from pillarbox.inbox.operator_actions import Operator
+from pillarbox.inbox.parking import STATEMENT_BYTES, Failure, NewEvent, ParkResult
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -306,7 +307,7 @@ class ParkingWorker:
         event_ids += [release.failed[0] for _, release in plan.releases if release.failed]
         erased_ids = inbox.read(partial(parking.find_erased, event_ids=event_ids)) if event_ids else []
         for ids in chunked(erased_ids, 100):
-            inbox.write(partial(parking.act, consumer=self._name, event_ids=ids, action="erase", by=_ERASER))
+            inbox.write(partial(operator_actions.act, consumer=self._name, event_ids=ids, action="erase", by=_ERASER))
 
     def _postpone(
         self, writes: Sequence[Write], error: Exception, inbox: InboxConnection, *, has_callback: bool

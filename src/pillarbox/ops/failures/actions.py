@@ -21,7 +21,7 @@ from pillarbox.db import clock as database_clock
 from pillarbox.db.clock import aware
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.inbox import parking
+from pillarbox.inbox import operator_actions
 from pillarbox.ops.failures.reading import Grouper, Selection, from_outbox_row, from_parked_row
 from pillarbox.ops.sql import consumer_failures, relay_failures, repair
 from pillarbox.ops.sql.consumer_failures import ParkedRow
@@ -146,7 +146,7 @@ class ConsumerSnapshot:
         rows = [row for row in rows if _is_same_failure(row, was_dead[row.event_id], self.last_failed_at)]
         dead = [row.event_id for row in rows if row.state == "DEAD"]
         retrying = [row.event_id for row in rows if row.state == "RETRY"]
-        act = partial(parking.act, connection, self.consumer, by=parking.Operator(by, reason))
+        act = partial(operator_actions.act, connection, self.consumer, by=operator_actions.Operator(by, reason))
         if action == "replay":
             return len(act(dead, "replay")) + len(act(retrying, "retry"))
         if action == "release":

@@ -1,6 +1,6 @@
 """Read a consumer's failures and holds, which are in the tables `inbox_parked` and `inbox_hold`.
 
-Every change goes through `pillarbox.inbox.parking.act`, so the caller's transaction must be READ COMMITTED.
+Every change goes through `pillarbox.inbox.operator_actions.act`, so the caller's transaction must be READ COMMITTED.
 A consumer's source (a topic or queue) takes the place of the relay's destination in filters and results.
 """
 

@@ -163,7 +163,7 @@ def renew(rules: Algorithm, token: str) -> Program:
 
 
 def act(rules: Algorithm, event: int, action: str) -> Program:
-    """Mirror ``parking.act`` for ``"replay"`` and ``"discard"``."""
+    """Mirror ``operator_actions.act`` for ``"replay"`` and ``"discard"``."""
     hold = yield LockHold() if rules.lock_in_operator_action else Read("hold")
     parked = yield Read("parked")
     if hold and any(row.event == event and (action == "discard" or row.state == "DEAD") for row in parked):
