@@ -1,7 +1,7 @@
 """A supervisor that restarts relays, which crash whenever they publish an event with the payload ``poison``.
 
-Run it as ``python -m tests.crash.poisoned_relay DATABASE BROKER LEASE COUNT``. It prints ``died`` for each crash and
-exits when its standard input is closed.
+Run it as ``python -m tests.crash.poisoned_relay DATABASE BROKER LEASE COUNT ROLE``. It prints ``died`` for each crash
+and exits when its standard input is closed.
 """
 
 from __future__ import annotations
@@ -54,10 +54,11 @@ def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool
         poll_max=0.1,
         due_interval=0.05,
     )
-    return Relay(PollingStore(relay_engine(database), relay_id=name, lease=lease), crashing_publisher, settings)
+    store = PollingStore(relay_engine(database), relay_id=name, lease=lease)
+    return Relay(store, crashing_publisher, settings, election=store.election)
 
 
-def main(database: str, broker: str, lease: str, count: str) -> None:
+def main(database: str, broker: str, lease: str, count: str, role: str) -> None:
     """Fork the relays, so that a restart takes only milliseconds."""
     starts = 0
     children: set[int] = set()
@@ -68,7 +69,12 @@ def main(database: str, broker: str, lease: str, count: str) -> None:
         child = os.fork()
         if child == 0:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            relay(database, broker, float(lease), f"life-{starts}").run()
+            instance = relay(database, broker, float(lease), f"life-{starts}")
+            if role == "embedded":
+                with instance.started():
+                    signal.pause()
+            else:
+                instance.run()
             os._exit(0)
         children.add(child)
 

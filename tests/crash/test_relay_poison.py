@@ -28,10 +28,10 @@ def harness(request: pytest.FixtureRequest, database_url: str, tmp_path: Path) -
 
 
 @contextmanager
-def poisoned_relays(harness: RelayHarness, broker: str, count: int) -> Iterator[Path]:
+def poisoned_relays(harness: RelayHarness, broker: str, count: int, role: str) -> Iterator[Path]:
     """Run relays that are restarted after each crash. Yield the path of a file that has one line per crash."""
     crash_log = harness.folder / "deaths"
-    command = [sys.executable, "-m", "tests.crash.poisoned_relay", harness.url, broker, str(LEASE), str(count)]
+    command = [sys.executable, "-m", "tests.crash.poisoned_relay", harness.url, broker, str(LEASE), str(count), role]
     with crash_log.open("wb") as out, (harness.folder / "err").open("wb") as err:
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=out, stderr=err)
         try:
@@ -41,19 +41,20 @@ def poisoned_relays(harness: RelayHarness, broker: str, count: int) -> Iterator[
 
 
 @pytest.mark.parametrize(
-    ("database_name", "parked"),
+    ("database_name", "parked", "role"),
     [
-        ("mysql", False),
-        ("postgres", True),
-        pytest.param("postgres", False, marks=long),
-        pytest.param("mysql", True, marks=long),
+        ("mysql", False, "standalone"),
+        ("postgres", True, "standalone"),
+        pytest.param("postgres", False, "standalone", marks=long),
+        pytest.param("mysql", True, "standalone", marks=long),
+        pytest.param("postgres", False, "embedded", marks=long),
     ],
     indirect=["database_name"],
-    ids=["mysql-ready", "postgres-parked", "postgres-ready", "mysql-parked"],
+    ids=["mysql-ready", "postgres-parked", "postgres-ready", "mysql-parked", "postgres-embedded"],
 )
 @pytest.mark.matrix("once")
 def test_poison_event_becomes_a_dead_letter_and_all_other_keys_are_published(
-    harness: RelayHarness, parked: bool
+    harness: RelayHarness, parked: bool, role: str
 ) -> None:
     """Two relays share the work, and they crash at most ten times in total."""
     broker = f"database+sqlite:///{harness.folder / 'log.db'}"
@@ -63,7 +64,7 @@ def test_poison_event_becomes_a_dead_letter_and_all_other_keys_are_published(
         harness.add("k3", payload=b"poison")
     for _ in range(30):
         harness.add(*KEYS, *KEYS)
-    with poisoned_relays(harness, broker, 2) as crash_log:
+    with poisoned_relays(harness, broker, 2, role) as crash_log:
         wait_until(
             lambda: harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'"), 60, "the dead letter"
         )

@@ -1,11 +1,14 @@
 """Background work pauses in proportion to the CPU time that it has used."""
 
+import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from pillarbox.process import cpu_budget
 from pillarbox.process.cpu_budget import MAX_PAUSE, CpuBudget
+from pillarbox.retention.pruner import PruneSettings, prune_messages
 
 
 @pytest.fixture(autouse=True)
@@ -29,3 +32,12 @@ def test_the_pause_after_a_single_step(share: float | None, cpu_seconds: float, 
     budget = CpuBudget(share)
     budget.charge(cpu_seconds)
     assert budget.pause_seconds() == pause
+
+
+def test_pruning_the_database_broker_waits_for_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("time.monotonic", lambda: 1000.0)
+    stopping = Mock(threading.Event)
+
+    prune_messages(lambda keep, batch: iter([batch]), PruneSettings(), stopping, budget=CpuBudget(1e-12))
+
+    stopping.wait.assert_called_once_with(MAX_PAUSE)

@@ -173,8 +173,8 @@ class Relay:
     def started(self) -> Iterator[Self]:
         """Run the relay on a background thread for the duration of a ``with`` block.
 
-        This runs an embedded relay, which uses at most a quarter of a core so that it does not slow down requests. It
-        waits on standby while an older embedded relay or a standalone relay publishes.
+        This runs an embedded relay, which uses about a quarter of a core so that it does not slow down requests. It
+        waits on standby while another embedded relay or a standalone relay publishes.
 
         Leaving the block stops the relay and waits for the batches in flight, unless a server is unavailable.
 

@@ -66,7 +66,7 @@ class BackgroundPruner:
     def running(
         self, is_leader: Callable[[], bool], stats: RelayStats, budget: CpuBudget = UNLIMITED
     ) -> Iterator[None]:
-        """Prune until the `with` block ends. Reading and archiving events is charged to ``budget``."""
+        """Prune until the `with` block ends. The CPU time of pruning is charged to ``budget``."""
         self._budget = budget
         log.info("pruning is enabled: published events are deleted after %s", age(self._settings.keep.sent))
         stopping = threading.Event()
@@ -104,7 +104,7 @@ class BackgroundPruner:
         try:
             self._prune(engine, is_leader, stats, stopping)
             if self._prune_broker is not None:
-                prune_messages(self._prune_broker, self._settings, stopping)
+                prune_messages(self._prune_broker, self._settings, stopping, budget=self._budget)
         except AccessDeniedError as denied:
             error = f"[{denied.code}] {denied.message}"
         except ArchiveFailedError as failure:

@@ -30,6 +30,7 @@ from pillarbox.db.queries.ranges import expand_ranges
 from pillarbox.db.schema import sanitize_text
 from pillarbox.errors import ArchiveFailedError, DatabaseBusyError
 from pillarbox.process.background_work import application_work
+from pillarbox.process.cpu_budget import UNLIMITED, CpuBudget
 from pillarbox.retention.archive import ArchivedEvent, copy_to_archive, create_archive, load_for_archive
 from pillarbox.retention.lock import create_prune_lock
 from pillarbox.retention.policy import RetentionPeriods, Throttle
@@ -321,16 +322,23 @@ class Pruner:
 
 
 def prune_messages(
-    prune: PruneBroker, settings: PruneSettings, stopping: threading.Event, *, once: bool = False
+    prune: PruneBroker,
+    settings: PruneSettings,
+    stopping: threading.Event,
+    *,
+    once: bool = False,
+    budget: CpuBudget = UNLIMITED,
 ) -> tuple[int, bool]:
     """Delete the old messages of the database broker. Return their number, and whether nothing is left to delete."""
     throttle = Throttle(batch=settings.batch, rate=settings.rate, share=settings.share)
-    removed, started_at = 0, time.monotonic()
+    removed, started_at, cpu_before = 0, time.monotonic(), time.thread_time()
     for count in prune(settings.keep.sent, settings.batch):
         removed += count
-        if once or stopping.wait(throttle.record_batch(count, time.monotonic() - started_at)):
+        budget.charge(time.thread_time() - cpu_before)
+        pause = max(throttle.record_batch(count, time.monotonic() - started_at), budget.pause_seconds())
+        if once or stopping.wait(pause):
             return removed, False
-        started_at = time.monotonic()
+        started_at, cpu_before = time.monotonic(), time.thread_time()
     return removed, True
 
 

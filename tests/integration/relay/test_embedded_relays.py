@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import pytest
 from sqlalchemy import make_url
@@ -97,6 +98,21 @@ def test_a_standby_replaces_a_relay_that_alone_cannot_reach_the_broker(harness: 
     harness.add(*KEYS)
     wait_until(lambda: harness.sent() == len(KEYS) and first.is_standby(), 30)
     assert first.relay.health().ready
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+@pytest.mark.parametrize("cut_off_hosts", ["aaa", pytest.param("aabb", marks=pytest.mark.long)])
+def test_a_host_that_reaches_the_broker_takes_over_from_hosts_that_do_not(
+    harness: RelayHarness, start: Start, cut_off_hosts: str
+) -> None:
+    for host in cut_off_hosts:
+        unreachable = MemoryPublisher()
+        unreachable.down = True
+        with patch("socket.gethostname", return_value=host):
+            start(unreachable, lease=6)
+    connected = start(lease=6)
+    harness.add(*KEYS)
+    wait_until(lambda: harness.sent() == len(KEYS) and connected.owns_everything(), 60)
 
 
 def test_relays_with_the_wrong_broker_do_not_keep_a_correct_one_on_standby(harness: RelayHarness, start: Start) -> None:

@@ -18,7 +18,7 @@ from pillarbox.db.connections.persistent_connection import Database
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.raw_sql import fetch
 from pillarbox.errors import DatabaseError
-from pillarbox.relay.election import Candidate, elect
+from pillarbox.relay.election import Candidate, blocks_another_host, elect
 from pillarbox.relay.sql.crash_detector import CHECK_INTERVAL, LockSession, SessionLockDetector
 from pillarbox.relay.sql.leases import Registration
 from pillarbox.text.logs import get_logger
@@ -50,7 +50,7 @@ class DatabaseElection:
     def __post_init__(self) -> None:
         self._transactions = Transactions(self.engine, tries=2)
         self._session: LockSession | None = None
-        self._renewed_at = self._renew_at = 0.0
+        self._renewed_at = self._renew_at = self._elected_at = 0.0
         self._no_takeover_until = self._no_registration_until = 0.0
         self._is_next = self._must_read = self._has_recorded_publish = False
 
@@ -67,6 +67,7 @@ class DatabaseElection:
             relay_id = self.registration.relay_id
             if relay_id in elect(candidates) and time.monotonic() >= self._no_takeover_until:
                 self.registration.role, self._has_recorded_publish = "embedded", False
+                self._elected_at = time.monotonic()
                 self.detector.adopt(session)
                 return None
             standby_ids = [relay.relay_id for relay in candidates if relay.role == "standby"]
@@ -84,8 +85,10 @@ class DatabaseElection:
             log.debug("could not read the other relays: %s", error)
             return False
         own = next((relay for relay in candidates if relay.relay_id == self.registration.relay_id), None)
-        if own is None or own.relay_id in elect(candidates):
+        if own is None:
             return False
+        if own.relay_id in elect(candidates):
+            return time.monotonic() - self._elected_at > self.lease and blocks_another_host(own, candidates)
         if own.refuses_to_publish:  # If all relays refuse, they would otherwise take turns without a pause.
             self._no_registration_until = time.monotonic() + 4 * self.lease
         return True
@@ -144,7 +147,7 @@ class DatabaseElection:
         """Leave out the relays that seem to have crashed, so that a successor connects before their leases end."""
         suspected_ids = self._session.suspected_ids if self._session else ()
         sql = (
-            "SELECT relay_id, role, wants_partitions, state, has_published FROM outbox_relay"
+            "SELECT relay_id, role, wants_partitions, state, has_published, host FROM outbox_relay"
             f" WHERE {clock.is_leased(connection, 'alive_until')} ORDER BY started_at, relay_id"
         )
         return [Candidate(*row) for row in fetch(connection, sql) if row[0] not in suspected_ids]

@@ -238,9 +238,7 @@ class PollingStore:
         self._is_idle = not pending.ready
         if is_rewound:
             self._check_for_rewind()
-        if (
-            self._registration.is_registered and not pending.relays
-        ):  # An up-to-date server would count at least this relay.
+        if self._registration.is_registered and not pending.relays:  # An up-to-date server would count this relay.
             self._engine.dispose()  # This replaces both persistent connections.
             raise DatabaseUnavailableError(
                 f"{mask_database_url(self._engine.url)} does not show this relay's registration.",
