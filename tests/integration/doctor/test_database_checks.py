@@ -283,10 +283,10 @@ def test_the_connections_that_a_deployment_needs_are_compared_with_the_limit(doc
             Registration(f"web-{worker}", role="standby" if worker else "embedded").register(connection, FOREVER)
             for name in ("billing", "search", "stock"):
                 heartbeats.write(connection, name, f"web-{worker}-{name}", heartbeats.Report())
-    assert "need up to 76 of" in evidence_text(
+    assert "need about 76 of" in evidence_text(
         examine(Config(**doctor.settings), Options(only=["connections"])).results[0]
     )
 
     with doctor.engine.begin() as connection:
         heartbeats.write(connection, "stock", "web-0-stock", heartbeats.Report(workers=100_000))
-    doctor.assert_verdict("connections", "warn", "need up to 100,0")
+    doctor.assert_verdict("connections", "warn", "need about 100,0")

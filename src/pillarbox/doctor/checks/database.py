@@ -59,7 +59,7 @@ def _check_connection_limit(database: Database, users: str, estimate: Callable[[
 
     yield compare(used, f"{used:,} of {limit:,} connections are in use")
     if needed := estimate():
-        yield compare(needed, f"under load, the running {users} need up to {needed:,} of {limit:,} connections")
+        yield compare(needed, f"under load, the running {users} need about {needed:,} of {limit:,} connections")
 
 
 @check(
