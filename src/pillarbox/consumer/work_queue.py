@@ -92,6 +92,7 @@ class WorkQueue:
         self._worker_count = 0
         self._parking_worker_wakes_at = -inf  # while it sleeps
         self._is_parking = self._awaits_free_slots = self._closed = False
+        self._transaction_has_waited = False
         self._reviewed_at = self._database_retry_at = 0.0
 
     # Called by the workers
@@ -104,6 +105,7 @@ class WorkQueue:
             step = self._choose_step(now)
             jobs = [] if step is None else self._policy.start(step, now)
             if jobs:
+                self._transaction_has_waited = False
                 self._notify_worker(now)
             elif self._closed:
                 wake()
@@ -152,8 +154,10 @@ class WorkQueue:
     def end_parking(self) -> None:
         """Wake a worker only now, so that the policy can choose among all jobs that this round has prepared."""
         with self._lock:
+            now, policy = self._monotonic(), self._policy
             self._is_parking = False
-            self._notify_worker(self._monotonic())
+            self._transaction_has_waited = policy.limits.single_writer and policy.can_start_transaction(now)
+            self._notify_worker(now)
 
     @contextmanager
     def pending_work(self) -> Iterator[PendingWork]:
@@ -298,13 +302,19 @@ class WorkQueue:
         pending, self._reviewed_at = self._pending, now
         pending.claim_long_handlers(now)
         pending.quick_handlers.expire_checks(now)
-        pending.release_waiting_claims(now, release_all=self.closed)
+        pending.release_waiting_claims(now, release_all=self.closed or self._pause.is_set())
         if self.may_start() and not self._is_writer_busy():
             is_full = self._scheduler.count_free_slots() <= self._min_slots_to_refill
             pending.park_waiting_events(now, buffer_is_full=is_full)
 
     def _is_writer_busy(self) -> bool:
         return self._policy.limits.single_writer and self._policy.slots.transactions > 0
+
+    def _transaction_goes_first(self, now: float) -> bool:
+        """With a single writer, the handlers' transactions and the rounds of the parking worker take turns."""
+        if self._is_writer_busy():
+            return True
+        return self._transaction_has_waited and self.may_start() and self._policy.can_start_transaction(now)
 
     def _choose_step(self, now: float) -> Step | None:
         if not self.may_start():
@@ -313,7 +323,7 @@ class WorkQueue:
         return self._policy.choose_step(now, allow_transactions=not parking_goes_first)
 
     def _parking_due(self, now: float) -> float:
-        if self._is_writer_busy():
+        if self._policy.limits.single_writer and self._transaction_goes_first(now):
             return inf
         return max(self._pending.due_at(now, may_start=self.may_start()), self._database_retry_at)
 

@@ -86,13 +86,13 @@ class RaisedErrors(InternalErrors):
 
 class QueueStateMachine(RuleBasedStateMachine):
     @initialize(has_leases=st.booleans(), max_parked=st.sampled_from([1_000, 16]))
-    def start(self, has_leases: bool, max_parked: int) -> None:
+    def start(self, has_leases: bool, max_parked: int, buffer: int = BUFFER) -> None:
         self.clock, self.engine, self.max_parked = FakeClock(), create_database(), max_parked
         for table in TABLES:
             self.execute(f"DELETE FROM {table.name}")
         stats, handlers, options = ConsumerStats(), Handlers(), ConsumerSettings(clock=self.clock)
         self.capacity = capacity = ParkedCapacity("stock", FailurePolicy(max_parked=max_parked))
-        parts = (Scheduler(BUFFER, 1 << 20), Limits(WORKERS, WORKERS), capacity, stats, self.clock, Flag(), Flag())
+        parts = (Scheduler(buffer, 1 << 20), Limits(WORKERS, WORKERS), capacity, stats, self.clock, Flag(), Flag())
         self.queue = queue = WorkQueue(*parts, batch=1, mode_of=handlers.mode_of)
         self.is_leased = True
         with queue.pending_work() as work:
@@ -293,3 +293,28 @@ def key_of(message: IncomingMessage) -> str:
 def test_keys_stay_in_order_with_one_running_copy_and_fair_turns(examples: int) -> None:
     options = settings(max_examples=examples, stateful_step_count=60, deadline=None, derandomize=True)
     run_state_machine_as_test(QueueStateMachine, settings=options)
+
+
+@pytest.mark.parametrize("seconds", [1.25, 3.0])
+@pytest.mark.parametrize("has_leases", [False, True])
+@pytest.mark.parametrize("backlog_is_atomic", [False, True])
+@pytest.mark.parametrize("atomic", [False, True])
+def test_event_and_its_retry_get_their_turns_among_slow_handlers(
+    atomic: bool, backlog_is_atomic: bool, has_leases: bool, seconds: float
+) -> None:
+    machine, keys = QueueStateMachine(), map(str, itertools.count())
+    machine.start(has_leases, max_parked=1_000, buffer=100)
+    for turn in range(8):
+        if turn == 1:
+            machine.send("waiting", 1, atomic)
+        for key in itertools.islice(keys, WORKERS + 1):
+            machine.send(key, 1, backlog_is_atomic)
+        for _ in range(int(seconds / 0.125) + 1):
+            machine.park(100)
+            machine.poll(0.125)
+            machine.start_handlers()
+        for job in machine.running.copy():
+            fails = job.incoming.key == "waiting" and not job.attempts
+            machine.end_handler(0, "failure" if fails else "success")
+            machine.poll(0.0)  # The worker asks for its next job before the parking worker can prepare one.
+    assert not machine.unfinished["waiting"]

@@ -34,6 +34,7 @@ class QueueHarness:
 
     def __init__(self, *, capacity: int = 8, batch: int = 1, limits: Limits | None = None, atomic: bool = True) -> None:
         self.stats, self.clock, self.stop, self.pause = ConsumerStats(), FakeClock(), Flag(), Flag()
+        self.atomic = atomic
         scheduler, limits = Scheduler(capacity, 1 << 20), limits or Limits(8, 8)
         self.queue = WorkQueue(
             scheduler,
@@ -44,7 +45,7 @@ class QueueHarness:
             self.stop,
             self.pause,
             batch=batch,
-            mode_of=lambda _: Mode(atomic),
+            mode_of=lambda _: Mode(self.atomic),
         )
         self._hashes = itertools.count()
         with self.queue.pending_work() as work:
@@ -187,9 +188,10 @@ def test_claimed_event_that_is_requeued_is_not_parked_with_its_backlog() -> None
 # The share of retries
 
 
-def test_slow_retries_get_half_of_the_time_while_new_events_wait() -> None:
+@pytest.mark.parametrize("key", [None, "a"])
+def test_slow_retries_get_half_of_the_time_while_new_events_wait(key: str | None) -> None:
     harness, seconds = QueueHarness(capacity=500, limits=Limits(1, 1)), {"retry": 0, "new": 0}
-    harness.put(*[None] * 500)
+    harness.put(*[key] * 500)
     harness.add_retries(100)
     while seconds["new"] < 200:
         (job,) = harness.take()
@@ -198,6 +200,16 @@ def test_slow_retries_get_half_of_the_time_while_new_events_wait() -> None:
         harness.queue.settle([(job, Finished())])
         seconds[kind] += duration
         assert abs(seconds["retry"] - seconds["new"]) <= 10
+
+
+def test_retries_in_the_only_transaction_continue_beside_a_backlog_without_transactions() -> None:
+    harness = QueueHarness(limits=Limits(4, 1), atomic=False)
+    harness.put(*"abc")
+    harness.add_retries(3)
+    for _ in range(3):
+        (job,) = harness.take()
+        harness.clock.advance(1)
+        harness.queue.settle([(job, Finished())])
 
 
 @pytest.mark.parametrize("new_events", [8, 0])
@@ -266,6 +278,17 @@ def test_claims_ahead_are_released_when_handlers_become_slower_but_still_finish(
     assert len(harness.work.claims) == 2
 
 
+def test_paused_process_releases_the_claims_that_have_not_started() -> None:
+    harness = QueueHarness()
+    harness.add_retries(2)
+    (running,) = harness.take()
+    harness.pause.set()
+    harness.clock.advance(2 * STALL_SECONDS)
+    harness.put()
+    harness.store_writes()
+    assert [*harness.work.claims.values()] == [running.claim]
+
+
 # Default limits
 
 
@@ -320,3 +343,15 @@ def test_sqlite_runs_one_transaction_at_a_time(workers: int | None) -> None:
     harness = make_busy_queue("sqlite://", workers)
     harness.work.budget.begin_search(harness.clock.monotonic(), may_start=True)  # This comes before any handler.
     assert len(harness.take_all()) == 1
+
+
+def test_transactions_and_a_busy_parking_worker_take_turns_on_sqlite() -> None:
+    harness = QueueHarness(limits=Limits(4, 1, single_writer=True))
+    harness.put(*"abc")
+    harness.atomic = False
+    harness.put("d")  # This event is never claimed, so the parking worker always has work.
+    for _ in range(3):
+        assert (harness.take(), harness.queue.begin_parking(), harness.take()) == ([], 0, [])
+        harness.queue.end_parking()
+        assert harness.queue.begin_parking() > 0
+        harness.settle(Finished())

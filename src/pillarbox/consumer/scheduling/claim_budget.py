@@ -60,9 +60,16 @@ class ClaimBudget:
         return size + self.count_ahead(kind, now) - used
 
     def count_free(self, kind: ClaimKind, now: float) -> int:
-        """Return how many of the waiting events to claim or check now."""
+        """Return how many of the waiting events to claim now."""
         unused = self.count_unused(kind, now)
         return 0 if unused <= 0 or self._policy.is_stalled(now, atomic=False) else unused
+
+    def count_checks(self, now: float) -> int:
+        """Return how many of the waiting events to check now."""
+        # An event that needs no check takes the next free worker at once, so the others must be ready by then.
+        if self._scheduler.ready[Step.APPLY_NEW]:
+            return max(0, self.count_unused(ClaimKind.NEW, now))
+        return self.count_free(ClaimKind.NEW, now)
 
     # The search for due holds
 

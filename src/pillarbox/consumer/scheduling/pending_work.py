@@ -174,7 +174,9 @@ class PendingWork:
         ready = self._scheduler.ready
         if self.quick_handlers.succeeded or (may_start and ready[Step.PARK]):
             return now
-        if may_start and (ready[Step.CHECK] or ready[Step.CLAIM]) and self.budget.count_free(ClaimKind.NEW, now):
+        if may_start and ready[Step.CHECK] and self.budget.count_checks(now):
+            return now
+        if may_start and ready[Step.CLAIM] and self.budget.count_free(ClaimKind.NEW, now):
             return now
         next_write_at = min(write.due for write in self.writes.values()) if self.writes else inf
         return min(next_write_at, self.budget.next_search_at(now, may_start=may_start))
@@ -271,7 +273,7 @@ class PendingWork:
     def begin_checks(self, now: float, *, may_start: bool) -> CheckRound:
         """Return the jobs to record and to check. Pass them to `complete_checks` or `abandon_checks`."""
         has_work = self.quick_handlers.succeeded or self._scheduler.ready[Step.CHECK]
-        limit = self.budget.count_free(ClaimKind.NEW, now) if may_start and has_work else 0
+        limit = self.budget.count_checks(now) if may_start and has_work else 0
         return self.quick_handlers.begin_round(limit, now)
 
     def complete_checks(self, checks: CheckRound, results: Mapping[str, CheckResult], now: float) -> None:

@@ -5,6 +5,10 @@ The limit applies even while no new event waits: a retry that runs into a long t
 
 from __future__ import annotations
 
+from math import inf
+
+from pillarbox.consumer.jobs import Job
+from pillarbox.consumer.scheduling.key_order import Scheduler
 from pillarbox.consumer.scheduling.worker_limits import Limits, Slots, halve
 
 
@@ -15,7 +19,7 @@ class RetryShare:
         workers: How many retries may run at the same time.
     """
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, scheduler: Scheduler, limits: Limits) -> None:
         self.workers = halve(limits.workers)
         self.slots = Slots(
             Limits(
@@ -26,22 +30,27 @@ class RetryShare:
             )
         )
         self._limits = limits
-        self._excess_seconds = 0.0  # the retries' run time minus that of other events, counted while those wait
+        self._scheduler = scheduler
+        self._others_go_first_until = -inf
 
-    def request(self, now: float, *, atomic: bool, others_wait: bool) -> bool:
+    def request(self, now: float, *, atomic: bool) -> bool:
         """Return whether a retry may start. A consumer's first retry does not wait for those of other consumers."""
-        if others_wait and self._excess_seconds > 0:
+        if now < self._others_go_first_until and self._has_one_worker(atomic=atomic) and self._others_wait():
             return False
         return self.slots.request(now, atomic=atomic, guaranteed=not self.slots.busy)
 
-    def divides_time(self, *, atomic: bool) -> bool:
-        """Return whether such handlers have only one worker, so that their runs must be passed to `record_run`."""
+    def end(self, job: Job, now: float) -> None:
+        """Free a retry's worker. If it is the only one, other events go first for as long as the retry has run."""
+        self.slots.release(atomic=job.atomic)
+        if self._has_one_worker(atomic=job.atomic):
+            self._others_go_first_until = now + (now - job.started_at)
+
+    def _has_one_worker(self, *, atomic: bool) -> bool:
         return (self._limits.transactions if atomic else self._limits.workers) == 1
 
-    def record_run(self, seconds: float, *, is_retry: bool, others_wait: bool) -> None:
-        if not others_wait:
-            self._excess_seconds = 0.0
-        elif is_retry:
-            self._excess_seconds += seconds
-        else:
-            self._excess_seconds = max(0.0, self._excess_seconds - seconds)
+    def _others_wait(self) -> bool:
+        """An event that is being checked or claimed counts too, because it needs the worker in a moment."""
+        return any(
+            self._has_one_worker(atomic=job.atomic) and not (job.is_retry or job.queue.jobs[0].due)
+            for job in self._scheduler
+        )

@@ -28,7 +28,7 @@ class RunPolicy:
         self.limits = limits
         self.batch = batch
         self.slots = Slots(limits)
-        self.retries = RetryShare(limits)
+        self.retries = RetryShare(scheduler, limits)
         self.running: dict[Job, None] = {}  # an ordered set
         self.progress_at = 0.0
         self._scheduler = scheduler
@@ -74,9 +74,7 @@ class RunPolicy:
             del self.running[job]
         self.slots.release(atomic=first.atomic)
         if first.is_retry:
-            self.retries.slots.release(atomic=first.atomic)
-        if self.retries.divides_time(atomic=first.atomic):
-            self.retries.record_run(now - first.started_at, is_retry=first.is_retry, others_wait=self.new_events_wait())
+            self.retries.end(first, now)
         self.progress_at = now
 
     def request_worker(self, now: float, *, atomic: bool) -> bool:
@@ -87,13 +85,17 @@ class RunPolicy:
         """Return whether a waiting event should not expect a worker soon."""
         return now - self.progress_at > STALL_SECONDS and not self.request_worker(now, atomic=atomic)
 
+    def can_start_transaction(self, now: float) -> bool:
+        first_jobs = (ready[0].jobs[0] for step in self._turns if (ready := self._scheduler.ready[step]))
+        return any(job.atomic and self._may_run(job, now) for job in first_jobs)
+
     def new_events_wait(self) -> bool:
         ready = self._scheduler.ready
         return any(ready[step] for step in _NEW_EVENT_STEPS)
 
     def _may_run(self, job: Job, now: float) -> bool:
         is_retry = job.is_retry
-        if is_retry and not self.retries.request(now, atomic=job.atomic, others_wait=self.new_events_wait()):
+        if is_retry and not self.retries.request(now, atomic=job.atomic):
             return False
         return self.slots.request(now, atomic=job.atomic, guaranteed=self._is_guaranteed(job.atomic, is_retry))
 
