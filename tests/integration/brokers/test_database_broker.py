@@ -280,7 +280,7 @@ def test_a_frozen_member_is_replaced_after_the_clock_was_set_back(broker: Broker
     sent = broker.send("1", "2", key="a")
     with broker.member() as frozen:
         fetch(frozen, 2)
-        broker.sql("UPDATE outbox_broker_member SET renewed_at = '2999-01-01 00:00:00'")
+        broker.sql("UPDATE outbox_broker_member SET renewed_at = '2999-01-01 00:00:00', lease_ms = 1000")
         with broker.member() as successor:
             assert ids(fetch(successor, 2)) == sent
 

@@ -42,6 +42,7 @@ IDLE_SECONDS: Final = 10.0
 """After this long without work, a consumer stops polling and relies on its `HoldWatch`."""
 
 _MAX_CLAIMS_PER_TRANSACTION: Final = 100
+_MAX_EVENTS_PER_TRANSACTION: Final = 500  # With many keys, each runs only a few events before its turn ends.
 
 
 class HoldWatch:
@@ -136,7 +137,8 @@ class HoldClaimer:
             if self._scheduled_in_future:
                 inbox.write(partial(self._claimant.correct_schedules, hashes=self._scheduled_in_future))
                 self._scheduled_in_future = []
-            claim = partial(self._claimant.claim, hashes=hashes, delay_of=self._choose_delay, page_size=PAGE_SIZE)
+            page_size = min(PAGE_SIZE, _MAX_EVENTS_PER_TRANSACTION // max(1, len(hashes)))
+            claim = partial(self._claimant.claim, hashes=hashes, delay_of=self._choose_delay, page_size=page_size)
             holds = inbox.write(claim) if hashes else []
         except Exception as error:  # A custom connection hook may raise anything.
             if is_bug(error):
