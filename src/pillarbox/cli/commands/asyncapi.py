@@ -16,7 +16,7 @@ def asyncapi(
     title: Annotated[str, option("--title TEXT", "The name of your service.")] = "Events",
     api_version: Annotated[str, option("--api-version TEXT", "The version of your service's API.")] = "1.0.0",
 ) -> Result:
-    """Print an AsyncAPI 3 document of the application's events.
+    """Print an AsyncAPI 3 document of your events.
 
     Use it with --app or manage.py. The document has the event types, versions, destinations and payload schemas from
     your routes, handlers and @event_type classes. The command connects to no server.

@@ -47,7 +47,7 @@ def redirect(
     dry_run: DryRun = False,
     yes: Yes = False,
 ) -> Result:
-    """Publish a destination's unsent events to another destination.
+    """Publish unsent events to another destination.
 
     This includes scheduled events and dead letters. They keep their IDs, routing keys and order. Correct the
     application first, because events that it adds later are not redirected. Relays can keep running. With CDC, they
@@ -122,7 +122,7 @@ def erase(
     dry_run: DryRun = False,
     yes: Yes = False,
 ) -> Result:
-    """Erase the payloads and headers of one aggregate's events.
+    """Erase one aggregate's payloads and headers.
 
     This also erases their error messages and the stored results of their external effects. It covers all configured
     outboxes, their archive tables, their inboxes and the database broker. It cannot be undone, and it does not change
