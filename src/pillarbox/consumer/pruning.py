@@ -20,6 +20,7 @@ from sqlalchemy import Engine
 from pillarbox.config.models import RetentionConfig
 from pillarbox.consumer.heartbeat import SampledRuntime
 from pillarbox.consumer.monitoring import event_age
+from pillarbox.db import clock
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.connections.sharing import shared_pool
 from pillarbox.db.connections.transactions import Transactions
@@ -27,7 +28,14 @@ from pillarbox.db.queries.audit_log import HISTORY_SECONDS, Action
 from pillarbox.errors import DatabaseError, PillarboxError
 from pillarbox.inbox import heartbeats
 from pillarbox.process.background_work import create_thread
-from pillarbox.retention.inbox_pruner import REDELIVERY_WINDOW, InboxPruner, InboxPruneSettings, delete_history
+from pillarbox.retention.inbox_pruner import (
+    DAY,
+    OLD_EVENT_DAYS,
+    REDELIVERY_WINDOW,
+    InboxPruner,
+    InboxPruneSettings,
+    delete_history,
+)
 from pillarbox.retention.inbox_schedule import CLAIM_SECONDS, claim_scan, save_outcome, save_position
 from pillarbox.retention.redelivery import read_oldest_message_age
 from pillarbox.text.logs import get_logger
@@ -120,8 +128,8 @@ class _Scan:
         self._stopping = stopping
         self._position = position
         self._scanned = 0
-        # A requeue can publish a second copy this long after the first one.
-        self._requeue_window = max(REDELIVERY_WINDOW, retention.keep)
+        # A requeue or a replay can publish a second copy this long after the first one.
+        self._requeue_window = max(OLD_EVENT_DAYS * DAY, retention.keep)
         keep = max(retention.keep_inbox, self._requeue_window + REDELIVERY_WINDOW)
         self._settings = InboxPruneSettings(keep, runtime.name, rate=retention.rate, share=share)
 
@@ -149,8 +157,18 @@ class _Scan:
 
     def _delete_expired(self) -> str:
         """Return why nothing was deleted, or an empty string."""
-        message_age = self._read_oldest_message_age()
-        settings = replace(self._settings, keep=message_age + self._requeue_window)
+        # The consumer's other processes may read other sources, and they share its records.
+        beats = self._database.read(partial(heartbeats.read, consumer=self._name))
+        sources = set(self._runtime.sources)
+        for beat in beats:
+            if beat.report.broker == self._runtime.instruments.broker_scheme:
+                sources.update(beat.report.sources)
+            elif beat.age < self._settings.keep:
+                return f"Its process {beat.instance} reads another broker ({beat.report.broker})."
+        message_age = self._read_oldest_message_age(sorted(sources))
+        # A database clock that has jumped forward makes the records look older, but not the broker's messages.
+        clock_lead = max(0.0, (self._database.read(clock.read) - datetime.now(UTC)).total_seconds())
+        settings = replace(self._settings, keep=message_age + self._requeue_window + clock_lead)
         entry_id = str(uuid5(NAMESPACE_OID, f"{self._name} {datetime.now(UTC):%F}"))  # One audit entry for each day.
         action = Action("prune", f"inbox records older than {age(settings.keep)}", self._name, "retention", entry_id)
         if sum(self._run_steps(InboxPruner(self._engine, settings, action=action, after=self._position))):
@@ -170,17 +188,15 @@ class _Scan:
             self._save_position(CLAIM_SECONDS + step.pause)
             self._stopping.wait(step.pause)
 
-    def _read_oldest_message_age(self) -> float:
+    def _read_oldest_message_age(self, sources: list[str]) -> float:
         runtime, received_ages = self._runtime, dict[str, float]()
         for message in runtime.loop_state().buffered:
+            if message.payload is not None:  # Another producer's message may have only the time at which it was parsed.
+                continue
             if (seconds := event_age(message, datetime.now(UTC))) > received_ages.get(message.source, 0.0):
                 received_ages[message.source] = seconds
-        # The consumer's other processes may read other sources, and they share its records.
-        reports = [beat.report for beat in self._database.read(heartbeats.read) if beat.consumer == self._name]
-        scheme = runtime.instruments.broker_scheme
-        sources = set(runtime.sources).union(*(report.sources for report in reports if report.broker == scheme))
         at_least = self._settings.keep - self._requeue_window
-        return read_oldest_message_age(runtime.broker_url(), self._name, sorted(sources), received_ages, at_least)
+        return read_oldest_message_age(runtime.broker_url(), self._name, sources, received_ages, at_least)
 
     def _save_position(self, pause: float) -> None:
         self._database.write(partial(save_position, consumer=self._name, position=self._position, pause=pause))

@@ -23,7 +23,7 @@ from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
 from pillarbox.ops.diagnose.relays import format_ranges, is_unresponsive
 from pillarbox.ops.facts import LATE_SECONDS
 from pillarbox.ops.find import parse_event_id
-from pillarbox.ops.sql.retention import OLD_EVENT_DAYS
+from pillarbox.retention.inbox_pruner import OLD_EVENT_DAYS
 from pillarbox.text.wording import adapt_commands
 
 _CONTENT_TYPES: Final = {

@@ -39,6 +39,12 @@ DAY: Final = 86_400.0
 REDELIVERY_WINDOW: Final = 7 * DAY
 """The shortest time for which an event is assumed to be redeliverable: Kafka's and the outbox's default retention."""
 
+OLD_EVENT_DAYS: Final = 21
+"""Publishing an older event again needs a confirmation.
+
+Consumers keep their inbox records for at least 30 days. The difference gives the new copy time to reach them.
+"""
+
 MAX_BATCH: Final = 1_000
 _PAGES_PER_STEP: Final = 20
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from sqlalchemy import Connection, String, column, inspect, select, table
+from sqlalchemy import Connection, String, column, inspect, select, table, text
 
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
@@ -18,6 +18,7 @@ from pillarbox.text.logs import get_logger
 log = get_logger("pillarbox.retention")
 
 PAGE_SIZE: Final = 1_000
+_RECENT_EFFECT_SECONDS: Final = 21 * 86_400
 
 # Business keys start with "\x1f", so they sort before all printable event IDs. The empty string is not the lowest
 # value on MySQL, which pads it with spaces.
@@ -81,9 +82,11 @@ def find_effects_of(connection: Connection, consumer: str, event_ids: Sequence[s
     """Return the IDs of the completed effects that are obsolete once the consumer has no records of these events.
 
     An effect whose name is not that of a consumer may belong to any of them, so it stays until the last record is gone.
+    It also stays if it is recent: a consumer that is far behind may have run it, and have no record yet.
     """
     effect, record = inbox_effect.c, inbox_event.c
-    query = select(effect.effect_id, effect.consumer, effect.event_id, effect.state)
+    is_old = effect.started_at < text(clock.after(connection, str(-_RECENT_EFFECT_SECONDS)))
+    query = select(*effect["effect_id", "consumer", "event_id", "state"]).where(is_old | (effect.consumer == consumer))
     if not (rows := connection.execute(query.where(effect.event_id.in_(event_ids))).all()):
         return []
     others = {*iter_consumers(connection)} - {consumer}

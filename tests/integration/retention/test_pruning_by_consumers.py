@@ -4,15 +4,18 @@ import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from confluent_kafka import Producer
-from sqlalchemy import Column, Engine, create_engine, insert, select, update
+from sqlalchemy import Column, Engine, NullPool, create_engine, insert, select, update
 
 from pillarbox import Consumer, Event, Inbox, Outbox, Pillarbox, Received, install, relay_for
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.config.models import RetentionConfig
 from pillarbox.consumer.consumer import runtime_of
+from pillarbox.consumer.monitoring import LoopState
 from pillarbox.consumer.pruning import prune_if_due
 from pillarbox.db import schema
 from pillarbox.db.connections.engines import relay_engine
@@ -21,12 +24,15 @@ from pillarbox.db.queries.audit_log import Action
 from pillarbox.db.schema import inbox_effect, inbox_event, inbox_pruning, outbox_audit, outbox_event, outbox_incident
 from pillarbox.doctor.sql.server import REQUIRED_PRIVILEGES
 from pillarbox.errors import ConfigError
-from pillarbox.inbox import Effects, parking
+from pillarbox.events.message import ID, OCCURRED_AT, TYPE
+from pillarbox.inbox import Effects, heartbeats, parking
 from pillarbox.ops.sql.retention import describe_unpruned_consumers
 from pillarbox.relay.sql.journal import prune_journal
 from pillarbox.retention.inbox_schedule import claim_scan
 from tests.acceptance.processes import Cli
 from tests.any_broker import open_broker
+from tests.integration.frameworks.test_django import Project
+from tests.integration.frameworks.test_django_packages import run_script
 from tests.paths import ROOT
 from tests.servers import bootstrap_of, unique
 from tests.waiting import wait_until
@@ -117,22 +123,23 @@ def test_a_completed_effect_is_deleted_with_the_last_record_that_may_own_it(engi
     with pytest.raises(ZeroDivisionError):
         Effects("stock", engine).call("e-1", "unresolved", lambda key: 1 / 0)
     set_age(engine, 900, inbox_effect.c.started_at)
+    Effects("payments", engine).call("e-1", "recent", lambda key: "ok")
     for name in ("stock", "mail"):
         add_records(engine, {"e-1": 31}, name)
 
     prune(engine)
-    assert read(engine, inbox_effect.c.step) == {"mail", "payments", "business-key", "unresolved"}
+    assert read(engine, inbox_effect.c.step) == {"mail", "payments", "business-key", "unresolved", "recent"}
     prune(engine, name="mail")
-    assert read(engine, inbox_effect.c.step) == {"business-key", "unresolved"}
+    assert read(engine, inbox_effect.c.step) == {"business-key", "unresolved", "recent"}
 
 
 def check_broker_with_a_message_of_70_days(engine: Engine, broker: str, source: str) -> None:
-    add_records(engine, {"requeued-six-days-later": 76})
+    add_records(engine, {"replayed-20-days-later": 90})
     prune(engine, broker, source)
     assert "The broker can still deliver" in find_problems(engine)
-    add_records(engine, {"gone": 90})
+    add_records(engine, {"gone": 100})
     prune(engine, broker, source)
-    assert (read(engine), find_problems(engine)) == ({"requeued-six-days-later"}, "")
+    assert (read(engine), find_problems(engine)) == ({"replayed-20-days-later"}, "")
 
 
 def test_records_outlive_the_messages_in_the_database_broker(sqlite: Engine) -> None:
@@ -169,6 +176,78 @@ def test_waiting_messages_of_an_unknown_age_prevent_pruning(
         assert read(sqlite) == (set() if name == "nats" else {"e-1"})  # NATS reports the age.
         prune(sqlite, broker.broker, broker.new_source())
     assert not read(sqlite)
+
+
+def test_a_busy_queue_is_as_old_as_the_received_messages_that_have_a_reliable_time(
+    request: pytest.FixtureRequest, sqlite: Engine, rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def prune_after_receiving(headers: dict[str, str]) -> set[str]:
+        message = IncomingMessage(queue, {ID: "e-1", TYPE: "order.placed"} | headers, b"{}", None, 0, redelivered=False)
+        state = LoopState(0.0, [], runtime.handlers.parser.parse_all([message]))
+        monkeypatch.setattr(runtime, "loop_state", lambda: state)
+        prune_if_due(runtime, RetentionConfig(), threading.Event())
+        return read(sqlite)
+
+    add_records(sqlite, {"waiting": 70, "gone": 100})
+    with open_broker(request, "rabbitmq") as broker:
+        broker.send_raw(queue := broker.new_source(), b"{}")
+        runtime = runtime_of(Consumer("stock", database=sqlite, broker=broker.broker, sources=[queue]))
+        assert prune_after_receiving({}) == {"waiting", "gone"}
+        assert prune_after_receiving({OCCURRED_AT: days_ago(70).isoformat()}) == {"waiting"}
+
+
+def test_records_stay_while_another_process_reads_another_broker(sqlite: Engine) -> None:
+    add_records(sqlite, {"e-1": 90})
+    with sqlite.begin() as connection:
+        heartbeats.write(connection, "stock", "worker-2", heartbeats.Report("kafka", ["orders"]))
+    prune(sqlite)
+    assert "worker-2 reads another broker (kafka)" in find_problems(sqlite)
+    set_age(sqlite, 31, schema.inbox_consumer.c.seen_at)
+    prune(sqlite)
+    assert not read(sqlite)
+
+
+def test_a_database_clock_that_is_ahead_expires_no_record(sqlite: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    add_records(sqlite, {"yesterday": 366, "old": 396})
+    monkeypatch.setattr("pillarbox.consumer.pruning.datetime", SimpleNamespace(now=lambda _: days_ago(365)))
+    prune(sqlite)
+    assert read(sqlite) == {"yesterday"}
+
+
+PRUNE_IN_DJANGO = """
+from django.db import connection
+from shop.consumers import stock
+
+def is_pruned():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1 FROM inbox_pruning WHERE succeeded_at IS NOT NULL")
+        return cursor.fetchone()
+
+with stock.start() as running:
+    running.wait_until(is_pruned, 40)
+"""
+
+
+@pytest.mark.parametrize(
+    ("database_name", "until_empty"), [("postgres", False), ("mysql", True)], indirect=["database_name"]
+)
+def test_a_django_consumer_prunes_with_the_settings_of_its_project(
+    engine: Engine, database_url: str, until_empty: bool, tmp_path: Path
+) -> None:
+    project = Project(tmp_path, database_url, RETENTION={"keep_inbox": "60d", "interval": 0.05})
+    project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
+    kept = {add_event(create_engine(database_url, poolclass=NullPool)): 90, "\x1finvoice-17": 900, "recent": 59}
+    add_records(engine, kept | {"old": 61})
+    with pytest.raises(ZeroDivisionError):
+        Effects("stock", engine).call("old", "unresolved", lambda key: 1 / 0)
+    set_age(engine, 61, inbox_effect.c.started_at)
+
+    if until_empty:
+        project.manage("pillarbox", "consume", "--until-empty")
+    else:
+        run_script(project, PRUNE_IN_DJANGO)
+
+    assert (read(engine), read(engine, inbox_effect.c.step)) == (set(kept), {"unresolved"})
 
 
 def test_a_user_who_cannot_read_the_outbox_prunes_by_age(postgres_url: str) -> None:

@@ -16,7 +16,7 @@ from pillarbox.db.raw_sql import chunked, execute
 from pillarbox.db.schema import outbox_event
 from pillarbox.ops.facts import RetentionFacts
 from pillarbox.ops.sql.events import in_list
-from pillarbox.retention.inbox_pruner import REDELIVERY_WINDOW
+from pillarbox.retention.inbox_pruner import OLD_EVENT_DAYS, REDELIVERY_WINDOW
 from pillarbox.retention.inbox_selection import AFTER_BUSINESS_KEYS, iter_consumers
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.text.wording import age as format_age
@@ -24,12 +24,6 @@ from pillarbox.text.wording import counted
 
 SAMPLE_SIZE: Final = 1_000
 _MAX_CONSUMERS: Final = 100
-
-OLD_EVENT_DAYS: Final = 21
-"""Publishing an older event again needs a confirmation.
-
-Consumers keep their inbox records for at least 30 days. The difference gives the new copy time to reach them.
-"""
 
 
 def count_old_events(connection: Connection, row_ids: Iterable[int]) -> int:
