@@ -228,3 +228,15 @@ def test_the_database_broker_keeps_its_connection_at_the_limit(
 
 def select_one(connection: Connection) -> object:
     return connection.exec_driver_sql("SELECT 1").scalar()
+
+
+@pytest.mark.parametrize("default", [None, {"tenant": "public"}])
+def test_the_schema_map_of_a_handler_does_not_reach_the_next_transaction(database_url: str, default: object) -> None:
+    engine = create_engine(database_url, poolclass=NullPool).execution_options(schema_translate_map=default)
+    with closing(ConnectionPool(1)) as pool:
+        for tenant in ("acme", "globex"):
+            with closing(InboxConnection(engine, None, Borrower(pool))) as inbox:
+                session = inbox.begin()
+                assert session.connection().get_execution_options()["schema_translate_map"] == default
+                session.connection().execution_options(schema_translate_map={"tenant": tenant})
+                inbox.end(session)

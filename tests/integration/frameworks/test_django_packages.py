@@ -44,7 +44,10 @@ def test_events_of_all_tenants_are_published_with_the_app_in_tenant_apps(postgre
     }
     script = """
         from customers.models import Client
+        from django.db import connection
         from django_tenants.utils import schema_context
+        from pillarbox import ConsumerSettings
+        from pillarbox.frameworks.django import Consumer
         from shop.orders import place_order
 
         call_command("makemigrations", "customers")
@@ -54,6 +57,19 @@ def test_events_of_all_tenants_are_published_with_the_app_in_tenant_apps(postgre
             with schema_context(name):
                 place_order(1)
         call_command("pillarbox", "relay", "--until-empty")
+
+        def activate_tenant(event):
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT current_schema()")
+                schemas.append(cursor.fetchone()[0])
+            Client.objects.get(schema_name="acme").activate()
+
+        for atomic in (True, False):
+            schemas, consumer = [], Consumer(f"c-{atomic:d}", sources=["orders"], settings=ConsumerSettings(workers=1))
+            consumer.on("order.placed", atomic=atomic)(activate_tenant)
+            with consumer.start() as running:
+                running.wait_until(lambda: consumer.stats.applied == 2, 60)
+            assert schemas == ["public", "public"], f"a tenant reached the next event: {schemas}"
     """
     run_script(project, script)
     assert [count(postgres_url, table) for table in ("acme.shop_order", "beta.shop_order")] == [1, 1]

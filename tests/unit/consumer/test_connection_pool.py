@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import NullPool, create_engine
+from sqlalchemy.exc import OperationalError
 
 from pillarbox.consumer.handling import connection_pool
 from pillarbox.consumer.handling.connection_pool import Borrower, ConnectionPool, OpenConnection
@@ -33,3 +34,17 @@ def test_a_full_pool_grows_soon_behind_a_slow_transaction_and_late_behind_a_slow
         pool.give_back(first)
         pool.give_back(second)
     assert sum(waits) == expected_wait
+
+
+def test_an_outage_is_raised_although_another_borrower_is_still_connecting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection_pool, "CONNECT_RETRY_SECONDS", 0.0)
+    pool, attempts = ConnectionPool(2), list[None]()
+
+    def time_out() -> OpenConnection:
+        attempts.append(None)
+        assert len(attempts) <= 2
+        raise OperationalError("(connecting)", None, TimeoutError())
+
+    with pytest.raises(OperationalError):
+        pool.take(Borrower(pool), lambda: pool.take(Borrower(pool), time_out))
+    assert len(attempts) == 2

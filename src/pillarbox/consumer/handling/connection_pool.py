@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
@@ -55,6 +55,15 @@ class OpenConnection:
     reads_committed: bool = True
     restore_timeouts_sql: str | None = None
     used_at: float = field(default_factory=time.monotonic)
+    _schema_map: Any = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._schema_map = self.connection.get_execution_options().get("schema_translate_map")
+
+    def reset_tenant(self) -> None:
+        """Undo a handler's choice of schema, as a web application does between requests. This sends no statement."""
+        if self.connection.get_execution_options().get("schema_translate_map") is not self._schema_map:
+            self.connection.execution_options(schema_translate_map=self._schema_map)
 
     def close(self, *, may_be_broken: bool = False) -> None:
         """Disconnect from the server. On SQLite, return the connection to the engine's pool."""
@@ -117,7 +126,7 @@ class ConnectionPool:
         An error of ``connect`` is raised only if the pool has no other connection. This does not depend on the kind of
         the error, because PostgreSQL's drivers do not all report a code for "too many connections".
         """
-        has_waited = False
+        has_waited = has_tried = False
         while True:
             with self._lock:
                 if self._free and borrower not in self._lent:
@@ -131,7 +140,8 @@ class ConnectionPool:
                 else:
                     turn = self._waiting[borrower] = Future()  # An existing key keeps its position.
             if turn is None:
-                self._connect(borrower, connect)
+                self._connect(borrower, connect, is_retry=has_tried)
+                has_tried = True
             else:
                 wait_for_future(turn, OVERFLOW_WAIT_SECONDS)
                 has_waited = True
@@ -144,16 +154,19 @@ class ConnectionPool:
         is_stalled = has_waited and now - self._progress_at >= max_wait
         return (is_stalled or borrower.has_own_limit or len(self._lent) < self.size) and now >= self._connect_after
 
-    def _connect(self, borrower: Borrower, connect: Callable[[], OpenConnection]) -> None:
+    def _connect(self, borrower: Borrower, connect: Callable[[], OpenConnection], *, is_retry: bool) -> None:
         try:
             self._before_connect()
             opened = connect()
         except SQLAlchemyError as error:
             with self._lock:
                 del self._lent[borrower]
-                if not (self._free or self._lent) or borrower.must_give_up():
-                    raise
                 now, count = time.monotonic(), len(self._free) + sum(map(bool, self._lent.values()))
+                # Another borrower's attempt may still succeed. Rely on that only once: if the server does not answer,
+                # some attempt is always in progress.
+                may_get_connection = count or (self._lent and not is_retry)
+                if not may_get_connection or borrower.must_give_up():
+                    raise
                 self._connect_after = now + CONNECT_RETRY_SECONDS
                 should_log = count and self._log_limiter.allow("refused", now) is not None
             if should_log:

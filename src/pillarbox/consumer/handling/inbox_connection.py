@@ -296,6 +296,7 @@ class InboxConnection:
         if opened is None or self._must_reconnect or not self._is_reusable(opened):
             self.close()
             return
+        opened.reset_tenant()
         opened.used_at = time.monotonic()
         if self._borrower is not None:
             self._use(None)

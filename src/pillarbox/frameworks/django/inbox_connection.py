@@ -37,6 +37,15 @@ log = get_logger("pillarbox.consumer")
 class _OpenDjangoConnection(OpenConnection):
     db: Any = None  # Django's connection. SQLAlchemy's connection only borrows it.
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._tenant = self.db.tenant if hasattr(self.db, "set_tenant") else None  # django-tenants
+
+    def reset_tenant(self) -> None:
+        super().reset_tenant()
+        if self._tenant is not None and self.db.tenant is not self._tenant:
+            self.db.set_tenant(self._tenant)
+
     def close(self, *, may_be_broken: bool = False) -> None:
         super().close(may_be_broken=may_be_broken)
         if not self.db.in_atomic_block:  # Otherwise the connection belongs to a TestCase.
