@@ -368,10 +368,15 @@ class Pillarbox:
             Nothing. The relay runs until the block ends.
         """
         stack = ExitStack()
-        stack.enter_context(self._running(app, asyncio.get_running_loop()))
+        # Starting imports the broker's client, and may wait for another lifespan whose handlers need this loop.
+        running = self._running(app, asyncio.get_running_loop())
+        starting = asyncio.create_task(asyncio.to_thread(stack.enter_context, running))
         try:
+            await asyncio.shield(starting)
             yield
         finally:
+            if not starting.done():  # A cancellation does not stop the thread.
+                await asyncio.wait([starting])
             await asyncio.to_thread(stack.close)
 
     def mount(self, app: Any) -> None:

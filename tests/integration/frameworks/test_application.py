@@ -273,3 +273,25 @@ def test_a_new_consumer_can_start_at_the_latest_event(sqlite_url: str) -> None:
         running.wait_until(lambda: running.stats.applied > 0)
     engine.dispose()
     assert seen == [2]
+
+
+def test_a_slow_start_does_not_block_the_loop_and_is_undone_if_it_is_cancelled(sqlite_url: str) -> None:
+    engine, is_starting, may_continue = installed(sqlite_url), threading.Event(), threading.Event()
+
+    def get_engine() -> Engine:
+        is_starting.set()
+        assert threading.current_thread() is not threading.main_thread()
+        may_continue.wait(FOREVER)
+        return engine
+
+    async def cancel_start() -> None:
+        start = asyncio.create_task(pillarbox.lifespan().__aenter__())
+        await asyncio.to_thread(is_starting.wait, FOREVER)
+        start.cancel()
+        may_continue.set()
+        with pytest.raises(asyncio.CancelledError):
+            await start
+
+    pillarbox = Pillarbox(get_engine, broker="database", run_relay=True)
+    asyncio.run(cancel_start())
+    assert pillarbox.relay is None
