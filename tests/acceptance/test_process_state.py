@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from pillarbox import install
 from tests.acceptance.processes import Cli, environment
 
 APPLICATION = Path(__file__).with_name("process_state_app.py")
@@ -32,20 +33,60 @@ ENTRY_POINTS = {
 
 @pytest.mark.parametrize("entry_point", ENTRY_POINTS)
 def test_the_process_state_is_the_same_before_during_and_after(tmp_path: Path, entry_point: str) -> None:
-    shutil.copy(APPLICATION, tmp_path / "shop.py")
-    variables = environment({"PYTHONPATH": ""})  # The tests' sitecustomize tunes the collector.
-    command = [sys.executable, *ENTRY_POINTS[entry_point]]
-
-    result = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=90)
+    result = run_python(tmp_path, *ENTRY_POINTS[entry_point])
 
     assert result.returncode == 0 or entry_point == "status", result.stderr
-    states = json.loads((tmp_path / "states.json").read_text())
+    check_states(tmp_path, handles_signals=entry_point not in ("embedded", "status"))
+
+
+DJANGO_PROJECT = """
+import django
+from django.conf import settings
+from django.core.management import call_command
+from shop import *
+
+settings.configure(
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}},
+    INSTALLED_APPS=["pillarbox.frameworks.django"],
+    PILLARBOX={"BROKER": "database", "RUN_RELAY": True},
+    TIME_ZONE=None,  # Otherwise Django sets the variable TZ.
+)
+django.setup()
+from pillarbox.frameworks.django import Consumer, relays
+
+mail = Consumer("mail", sources=["orders"])
+mail.on("order.placed")(lambda event: (record_state("in the handler"), handled.set()))
+"""
+DJANGO_PROGRAMS = {
+    "commands": "call_command('pillarbox', 'relay', '--until-empty')\n"
+    "call_command('pillarbox', 'consume', '__main__:mail', '--until-empty', '--log-json')",
+    "embedded": "relays.start()\nwith mail.start(): handled.wait(60)",
+}
+
+
+@pytest.mark.parametrize("entry_point", DJANGO_PROGRAMS)
+def test_the_process_state_of_a_django_project_stays_the_same(tmp_path: Path, entry_point: str) -> None:
+    result = run_python(tmp_path, "-c", f"{DJANGO_PROJECT}{DJANGO_PROGRAMS[entry_point]}\nassert handled.is_set()")
+
+    assert result.returncode == 0, result.stderr
+    check_states(tmp_path, handles_signals=entry_point == "commands")
+
+
+def run_python(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    shutil.copy(APPLICATION, folder / "shop.py")
+    variables = environment({"PYTHONPATH": ""})  # The tests' sitecustomize tunes the collector.
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=90)
+
+
+def check_states(folder: Path, *, handles_signals: bool) -> None:
+    states = json.loads((folder / "states.json").read_text())
     before = states.pop("before")
     assert before["collector"][1][0] <= 2_000, "the collector was tuned before the import"
     assert "application.log" in str(before["log handlers"]), "basicConfig had no effect"
     assert states.pop("after") == before
     assert states
-    documented = {} if entry_point in ("embedded", "status") else {"signals": None}
+    documented = {"signals": None} if handles_signals else {}
     for moment, state in states.items():
         assert state | documented == before | documented, moment
 
@@ -75,8 +116,17 @@ def test_a_console_handler_keeps_its_format_and_no_record_is_printed_twice(tmp_p
 
 
 def test_an_application_without_handlers_keeps_its_levels(tmp_path: Path) -> None:
-    setup = "logging.root.setLevel('INFO'); logging.getLogger('pillarbox').setLevel('ERROR')"
+    setup = "logging.root.setLevel('INFO'); [logging.getLogger(n).setLevel('ERROR') for n in ('pillarbox', 'alembic')]"
 
     lines = run_with_logging(tmp_path, setup, "--log-json")
 
     assert [json.loads(line)["message"] for line in lines] == ["reserved"]
+
+
+def test_a_command_reports_a_rabbitmq_outage_without_pikas_tracebacks(tmp_path: Path, sqlite_url: str) -> None:
+    install(sqlite_url)
+
+    result = Cli(tmp_path).run("doctor", "--database", sqlite_url, "--broker", "amqp://127.0.0.1:1")
+
+    assert "PB-005" in result.out
+    assert "pika." not in result.err

@@ -62,10 +62,15 @@ class _StderrHandler(logging.StreamHandler[TextIO]):
         if record.name.partition(".")[0] == "pillarbox":
             if not any(map(_may_write_to_console, [*others, *_package_log.handlers])):
                 super().emit(record)
-        elif not others:
+        elif not (others or _is_unrequested_pika_record(record)):
             record = copy.copy(record)  # An error tracker may still read the original.
             sanitize(record)
             super().emit(record)
+
+
+def _is_unrequested_pika_record(record: logging.LogRecord) -> bool:
+    """pika logs several tracebacks for each error that Pillarbox reports. Setting its logger's level shows them."""
+    return record.name.startswith("pika.") and logging.getLogger("pika").level == logging.NOTSET
 
 
 def _may_write_to_console(handler: logging.Handler) -> bool:

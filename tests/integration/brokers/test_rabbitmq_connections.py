@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 
-import pika
 import pytest
-from pika.exceptions import ChannelClosedByBroker
 
 from pillarbox.brokers.publishing import Confirmed, Unavailable
 from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
-from pillarbox.errors import BrokerUnavailableError, SourceMissingError
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.publisher_harness import message
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
 from tests.rabbitmq_management import Management
@@ -92,15 +89,3 @@ def test_connection_limit_is_not_reported_as_a_missing_permission(each_rabbitmq_
         pytest.raises(BrokerUnavailableError, match=expected),
     ):
         source.open()
-
-
-def test_pika_logs_only_the_failures_of_the_application(rabbitmq_url: str, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "pika")
-    with closing(make_source(rabbitmq_url, "stock", ["missing"], {})) as source, pytest.raises(SourceMissingError):
-        source.open()
-    with pytest.raises(BrokerUnavailableError):
-        open_publisher("amqp://127.0.0.1:1")
-    assert [record.getMessage() for record in caplog.records if record.name.startswith("pika")] == []
-    with pika.BlockingConnection(pika.URLParameters(rabbitmq_url)) as connection, pytest.raises(ChannelClosedByBroker):
-        connection.channel().queue_declare("missing", passive=True)
-    assert "NOT_FOUND" in caplog.text

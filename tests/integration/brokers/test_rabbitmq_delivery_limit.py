@@ -54,7 +54,7 @@ def without_api(url: str) -> str:
 
 
 def test_a_queue_with_a_limit_is_refused_before_anything_is_fetched(
-    rabbitmq4_url: str, channel: BlockingChannel, caplog: pytest.LogCaptureFixture
+    rabbitmq4_url: str, channel: BlockingChannel
 ) -> None:
     """RabbitMQ compares the other arguments first, so they must not hide the limit."""
     others = {"x-single-active-consumer": True, "x-max-length": 9, "x-overflow": "reject-publish"}
@@ -73,7 +73,6 @@ def test_a_queue_with_a_limit_is_refused_before_anything_is_fetched(
     start_consumer(with_api(rabbitmq4_url), "unlimited")
     start_consumer(url, "classic")
     start_consumer(f"{url}&allow_delivery_limit=other,explicit", "explicit")
-    assert "inequivalent" not in caplog.text  # pika would log each of the probes
 
 
 def test_a_quorum_queue_is_refused_if_its_policy_cannot_be_checked(

@@ -10,7 +10,6 @@ import pika
 from pika.exceptions import AMQPError
 
 from pillarbox.brokers.loop_thread import connect_to_any
-from pillarbox.brokers.rabbitmq.pika_logs import silence_pika_in_this_thread
 from pillarbox.brokers.rabbitmq.private_pika import (
     LosslessAsyncioConnection,
     abort_connection,
@@ -82,7 +81,6 @@ class Channel:
 
 async def connect(nodes: Sequence[pika.ConnectionParameters], name: str) -> Connection:
     """Connect to the first node that responds. If none does, raise the last error."""
-    silence_pika_in_this_thread()
     return await connect_to_any(nodes, lambda parameters: _connect(parameters, name), (AMQPError, OSError))
 
 

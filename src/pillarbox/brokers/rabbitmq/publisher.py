@@ -17,7 +17,6 @@ from pillarbox.brokers.publishing import BrokerIdentity, Outcome, PublisherCapab
 from pillarbox.brokers.rabbitmq.channel import ExchangeChannel, Topology
 from pillarbox.brokers.rabbitmq.encoding import routing_key_of
 from pillarbox.brokers.rabbitmq.errors import describe_error, translate_connect_error
-from pillarbox.brokers.rabbitmq.pika_logs import silence_pika_in_this_thread
 from pillarbox.brokers.rabbitmq.private_pika import CorkedConnection, abort_connection
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.events.message import Message
@@ -274,7 +273,6 @@ class PublisherSession:
     # The thread
 
     def _run(self) -> None:
-        silence_pika_in_this_thread()
         try:
             self._ioloop.start()
         except Exception as error:  # noqa: BLE001 - pika raises if the connection is reset right after connecting

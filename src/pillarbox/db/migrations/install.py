@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
-import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from io import StringIO
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 from alembic.operations import Operations
 from alembic.runtime.migration import MigrationContext, MigrationStep
-from alembic.runtime.migration import log as alembic_log
 from alembic.script import Script, ScriptDirectory
 from sqlalchemy import URL, Connection, Dialect, Engine, MetaData, func, insert, inspect, make_url, select, text
 from sqlalchemy.exc import SQLAlchemyError
@@ -120,7 +116,6 @@ def install(
     if unknown:
         raise ConfigError(f"There is no part {unknown[0]!r}, only {' and '.join(PARTS)}.", fix='Pass e.g. ["inbox"].')
 
-    @hide_alembic_log()
     def install_parts(bind: Engine | Connection) -> list[str]:
         summaries: list[str] = []
         target = MigrationTarget(bind, table_prefix, schema)
@@ -289,21 +284,6 @@ def _list_pending_scripts(scripts: ScriptDirectory, current: tuple[str, ...]) ->
     return list(scripts.iterate_revisions("head", current or None))[::-1]
 
 
-@contextmanager
-def hide_alembic_log() -> Iterator[None]:
-    """Hide this thread's INFO lines from Alembic. Readers would take them for lines about their own migrations."""
-    thread = threading.get_ident()
-
-    def is_shown(record: logging.LogRecord) -> bool:
-        return record.levelno > logging.INFO or threading.get_ident() != thread
-
-    alembic_log.addFilter(is_shown)
-    try:
-        yield
-    finally:
-        alembic_log.removeFilter(is_shown)
-
-
 def _migration_context(
     part: Part, *, connection: Connection | None = None, dialect: Dialect | None = None, **options: Any
 ) -> MigrationContext:
@@ -319,7 +299,6 @@ def _migration_context(
     return MigrationContext.configure(connection=connection, dialect=dialect, opts=options)
 
 
-@hide_alembic_log()
 def ddl(dialect_name: str, parts: Sequence[Part] = PARTS, *, since: str | None = None, table_prefix: str = "") -> str:
     """Return the statements that `install` would run, as a script for ``psql``, ``mysql`` or ``sqlite3``.
 

@@ -21,7 +21,6 @@ from sqlalchemy import BLANK_SCHEMA, Column, Connection, MetaData, Table, event
 
 from pillarbox.db.migrations.install import (
     VERSION_TABLES,
-    hide_alembic_log,
     install,
     is_from_newer_release,
     load_scripts,
@@ -142,7 +141,6 @@ class InstallOperation(MigrateOperation):
         for name in sorted(self.table_names - {table.name for table in metadata.tables.values()}):
             connection.exec_driver_sql(f"DROP TABLE IF EXISTS {qualifier}{name}")
 
-    @hide_alembic_log()
     def is_needed(self, connection: Connection) -> bool:
         """Return True if the outbox or the inbox is missing, or is older than this release."""
         for part, name in VERSION_TABLES.items():

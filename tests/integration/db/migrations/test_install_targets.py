@@ -122,7 +122,7 @@ def downgrade():
 
 @on_databases("sqlite", "postgres", "mysql", "mariadb")
 def test_an_alembic_revision_can_call_install_and_alembic_check_passes(
-    engine: Engine, database_url: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    engine: Engine, database_url: str, tmp_path: Path
 ) -> None:
     (tmp_path / "versions").mkdir()
     (tmp_path / "env.py").write_text(ENV)
@@ -130,10 +130,7 @@ def test_an_alembic_revision_can_call_install_and_alembic_check_passes(
     config = Config()
     config.set_main_option("script_location", str(tmp_path))
     config.set_main_option("url", database_url.replace("%", "%%"))
-    with caplog.at_level("INFO", "alembic"):
-        command.upgrade(config, "head")
-    # Alembic logs only the application's own migration.
-    assert (caplog.text.count("Running upgrade"), caplog.text.count("Will assume")) == (1, 1)
+    command.upgrade(config, "head")
     install(engine, ["outbox"], table_prefix="shop_")
     command.check(config)
     assert install(engine)[0].startswith("The outbox is up to date")
