@@ -92,6 +92,7 @@ def test_a_renamed_consumer_runs_its_parked_events_and_repeats_nothing(database_
 
     follow("rename-consumer", shop, inline, OLD="mailer", NEW="notifier")
 
+    assert shop.rows("SELECT consumer, event_type FROM inbox_event_type") == [("notifier", "order.created")]
     assert inline.run("failures", "replay", "--all", "--yes", env=shop.env).code == 0
     with make_consumer(shop, "notifier", handled).start():
         until(lambda: event_ids[-1] in handled, "the last event")
