@@ -17,8 +17,8 @@ from pillarbox.db.queries.event_rows import count_destinations
 from pillarbox.errors import InvalidEventIdError, UnsupportedWithDebeziumError
 from pillarbox.outbox.sql.insert import Executor
 
-HAS_CANCELED_KEY: Final = "pillarbox.canceled"
-"""Set in ``Connection.info`` by `Outbox.cancel`, so that the event recorder for tests can notice the cancellation."""
+CANCELED_IN_KEY: Final = "pillarbox.canceled"
+"""In ``Connection.info``: the outboxes in which `Outbox.cancel` was called. The event recorder for tests reads them."""
 
 _IS_CANCELABLE: Final = "state IN ('SCHEDULED', 'CANCELED')"
 _WHERE_ROW: Final = f"WHERE partition_no = ? AND key_hash = ? AND id = ? AND destination_no = ? AND {_IS_CANCELABLE}"

@@ -34,7 +34,7 @@ from pillarbox.events.destination import To
 from pillarbox.events.event import Event, to_utc
 from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
 from pillarbox.outbox import guards
-from pillarbox.outbox.cancel import HAS_CANCELED_KEY, CancelResult, cancel_scheduled
+from pillarbox.outbox.cancel import CANCELED_IN_KEY, CancelResult, cancel_scheduled
 from pillarbox.outbox.drafts import Drafter, Routes
 from pillarbox.outbox.sql.insert import ConnectionExecutor
 from pillarbox.outbox.tracking import check_process, install_listeners, track_connection
@@ -236,7 +236,7 @@ class Outbox:
             connection.begin()  # Until then, a connection of `sqlite_engine` appears to be in autocommit mode.
         if is_autocommit(connection):
             raise NoTransactionError("The connection is in AUTOCOMMIT mode, so the cancellation could not roll back.")
-        connection.info[HAS_CANCELED_KEY] = True
+        connection.info.setdefault(CANCELED_IN_KEY, {})[tables.naming.qualifier] = tables.naming
         return cancel_scheduled(ConnectionExecutor(connection, tables.naming), connection.dialect.name, event_id)
 
     def _set_up_engine(self, connection: Connection) -> guards.TableInfo:

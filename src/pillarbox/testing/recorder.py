@@ -9,10 +9,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import groupby
 from typing import Any, Final, Generic, TypeVar, overload
 from uuid import UUID
 
-from sqlalchemy import Connection, Engine, event, select
+from sqlalchemy import Connection, Engine, Table, TableClause, column, event, select, table
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_sessionmaker
@@ -23,12 +24,13 @@ from pillarbox.consumer.consumer import runtime_of
 from pillarbox.consumer.handling.decoding import decode_payload
 from pillarbox.consumer.handling.handlers import event_type_name
 from pillarbox.db.application import sessions
+from pillarbox.db.naming import PLAIN, Naming
 from pillarbox.db.schema import outbox_event, outbox_parked
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import to_utc
 from pillarbox.events.message import Message
 from pillarbox.outbox.after_commit import COMMIT_IS_FINAL, outer_connections
-from pillarbox.outbox.cancel import HAS_CANCELED_KEY
+from pillarbox.outbox.cancel import CANCELED_IN_KEY
 from pillarbox.outbox.tracking import find_transaction_state
 from pillarbox.schemas.payloads import load_stored
 from pillarbox.schemas.stored import STORED_TYPES, OutboxPayload
@@ -184,15 +186,20 @@ class OutboxRecorder:
     def _record(self, connection: Connection) -> list[StoredEvent]:
         """Record and return the events in the connection's transaction that are not recorded yet."""
         state = find_transaction_state(connection)
-        event_ids = state.event_ids if state is not None and state.has_pending_events else ()
-        has_canceled = connection.info.pop(HAS_CANCELED_KEY, False)
-        if not (event_ids or has_canceled) or sessions.not_awaited_error(connection.info) is not None:
+        added = dict(zip(state.event_ids, state.namings, strict=True)) if state and state.has_pending_events else {}
+        namings = {*added.values(), *connection.info.pop(CANCELED_IN_KEY, {}).values()}
+        if not namings or sessions.not_awaited_error(connection.info) is not None:
             return []  # There are no events, or the commit will fail because an async outbox call was not awaited.
         with self._lock:
             recorded_ids = {message.event_id for recorded in self._stored for message in recorded}
+        new_ids = [event_id for event_id in added if event_id not in recorded_ids]
+        stored: list[StoredEvent] = []
+        schedule: Schedule = {}
         try:
-            stored = _read_events(connection, [event_id for event_id in event_ids if event_id not in recorded_ids])
-            schedule = read_schedule(connection)
+            for naming, event_ids in groupby(new_ids, added.__getitem__):
+                stored += _read_events(connection, naming, [*event_ids])
+            for naming in namings:
+                schedule |= read_schedule(connection, naming)
         except DBAPIError:
             return []  # If this query fails, the commit will fail too.
         with self._lock:
@@ -208,16 +215,22 @@ class OutboxRecorder:
                 self._stored = [recorded for recorded in self._stored if recorded not in failed_events]
 
 
-def _read_events(connection: Connection, event_ids: Sequence[str]) -> list[StoredEvent]:
-    columns = [outbox_event.c[name] for name in (*_COLUMNS, "more_destinations")]
-    query = select(*columns).where(outbox_event.c.event_id.in_(event_ids)).order_by(outbox_event.c.id)
+def _apply_naming(plain: Table, naming: Naming) -> TableClause:
+    columns = (column(each.name, each.type) for each in plain.c)
+    return table(naming.name(plain.name), *columns, schema=naming.schema or None)
+
+
+def _read_events(connection: Connection, naming: Naming, event_ids: Sequence[str]) -> list[StoredEvent]:
+    events = _apply_naming(outbox_event, naming).c
+    columns = [events[name] for name in (*_COLUMNS, "more_destinations")]
+    query = select(*columns).where(events.event_id.in_(event_ids)).order_by(events.id)
     return [parse_stored_event(*row) for row in connection.execute(query)]
 
 
-def read_schedule(connection: Connection) -> Schedule:
+def read_schedule(connection: Connection, naming: Naming = PLAIN) -> Schedule:
     """Return the due times of the scheduled and canceled events."""
-    parked = outbox_parked.c
-    query = select(outbox_event.c.event_id, parked.due_at).join(outbox_parked, parked.id == outbox_event.c.id)
+    events, parked = _apply_naming(outbox_event, naming).c, _apply_naming(outbox_parked, naming).c
+    query = select(events.event_id, parked.due_at).where(parked.id == events.id)
     rows = connection.execute(query.where(parked.state.in_(("SCHEDULED", "CANCELED"))))
     return {event_id: due_at and _to_utc(due_at) for event_id, due_at in rows}
 

@@ -277,3 +277,22 @@ def test_scheduled_events_are_delivered_when_they_are_due_unless_they_are_cancel
         outbox.cancel(connection, first.id)
     assert pillarbox_outbox.deliver_to(consumer).applied == 0
     assert pillarbox_outbox.deliver_to(consumer, at=tomorrow).applied == 1
+
+
+def test_outboxes_with_a_table_prefix_are_recorded(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
+    install(engine, table_prefix="shop_")
+    shop, tomorrow, handled = Outbox(table_prefix="shop_"), datetime.now(UTC) + timedelta(days=1), list[int]()
+    with engine.begin() as connection:
+        for number, outbox in enumerate((shop, Outbox(), shop)):
+            outbox.add(connection, Event({"n": number}, type="counted"), to="orders")
+        scheduled = shop.add(connection, Event({"n": 3}, type="counted"), to="orders", available_at=tomorrow)
+    with engine.begin() as connection:
+        assert shop.cancel(connection, scheduled.id)
+    consumer = Consumer("counter", database=engine, broker="kafka://kafka", sources=["orders"])
+
+    @consumer.on("counted")
+    def count(event: Received) -> None:
+        handled.append(event.payload["n"])
+
+    pillarbox_outbox.deliver_to(consumer, at=tomorrow + timedelta(days=1))
+    assert handled == [0, 1, 2]
