@@ -25,12 +25,12 @@ def format_reason(error: BaseException) -> str:
 
 def format_traceback(error: BaseException) -> str:
     """Format an error's traceback from the handler's frame on, without the credentials of any URL in it."""
-    lines = traceback.format_exception(type(error), error, _skip_to_handler(error.__traceback__))
+    lines = traceback.format_exception(type(error), error, skip_to_handler(error.__traceback__))
     parts = (mask_text(part, MAX_REASON_LENGTH) for part in lines[-200:])
     return _make_storable("\n".join(part.rstrip("\n") for part in parts))[-MAX_TRACEBACK_LENGTH:]
 
 
-def _skip_to_handler(first: TracebackType | None) -> TracebackType | None:
+def skip_to_handler(first: TracebackType | None) -> TracebackType | None:
     """Skip the frames that call the handler. Keep them all if the error did not pass through the application."""
     entry = first
     while entry and str(entry.tb_frame.f_globals.get("__name__")).partition(".")[0] in _CALLING_PACKAGES:

@@ -130,6 +130,7 @@ def test_similar_failures_are_logged_with_their_error_but_only_one_traceback(
     reasons = [message.partition(" s: ")[2] for message in caplog.messages if "failed (attempt" in message]
     assert reasons == ["ConnectionError: refused", "ConnectionError: refused", "KeyError: 'name'"]
     assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [ConnectionError, KeyError]
+    assert "inbox_transaction.py" not in caplog.text  # The traceback starts at the handler.
 
 
 def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: pytest.LogCaptureFixture) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 
 from pillarbox.config import retry
 from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error
-from pillarbox.consumer.error_text import format_reason, format_traceback
+from pillarbox.consumer.error_text import format_reason, format_traceback, skip_to_handler
 from pillarbox.consumer.handling.decoding import MalformedMessageError
 from pillarbox.consumer.handling.inbox_transaction import (
     DatabaseFailure,
@@ -153,7 +153,8 @@ class FailureHandler:
         # Only the parking worker can tell a failed attempt from an outage, so it logs the consequence.
         if failure.delay is None or self._should_log_traceback(job, error):
             log = _log.error if failure.delay is None else _log.warning
-            log("consumer %s: handling %s raised an exception", self._name, job.incoming, exc_info=error)
+            exc_info = type(error), error, skip_to_handler(error.__traceback__)
+            log("consumer %s: handling %s raised an exception", self._name, job.incoming, exc_info=exc_info)
         return Park(failure, self._wait_without_attempt(job, failure.error) if may_be_outage else None)
 
     def _after_early_try(self, job: Job, error: Exception, seconds_early: float) -> Failure:
