@@ -6,6 +6,8 @@ import signal
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from pillarbox import install, relay_for
+from pillarbox.wiring.brokers import install_broker
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
 from tests.acceptance.test_relay_endpoints import get
@@ -77,3 +79,20 @@ def test_a_handler_that_exceeds_the_shutdown_timeout_is_rolled_back_with_exit_co
 
 def test_run_without_consumers_is_refused(inline: Inline, shop: Shop) -> None:
     assert inline.run("run", env=shop.env).assert_stderr("no consumer to run", "--app").code == 3
+
+
+def test_a_service_with_only_an_inbox_runs_without_a_relay(cli: Cli, shop: Shop) -> None:
+    broker = f"database+sqlite:///{cli.folder / 'broker.db'}"
+    install_broker(broker)
+    install(f"sqlite:///{cli.folder / 'stock.db'}", ["inbox"])
+    (cli.folder / "shop.py").write_text(APP.replace("shop.db", "stock.db").replace('"database"', repr(broker)))
+    shop.add_events(2)
+    relay_for(shop.database, broker).run(until_empty=True)
+    result = cli.run("run", "--until-empty", "--interval", "300", "--json", env=ENV)
+    assert result.code == 0, result.err
+    assert [consumer["applied"] for consumer in result.json["consumers"]] == [2, 2]
+    with cli.started("run", "--http", "127.0.0.1:0", env=ENV) as process:
+        process.until(lambda: "no relay runs" in process.err and get(process, "/ready")[0] == 200, 60)
+        assert "pillarbox_consumer_applied" in get(process, "/metrics")[1]
+        process.process.send_signal(signal.SIGTERM)
+        assert process.ended(60).code == 0

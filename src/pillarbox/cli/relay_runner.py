@@ -14,6 +14,7 @@ from pillarbox.config.locations import describe_location
 from pillarbox.config.models import DEFAULT_OUTBOX, Config
 from pillarbox.db.connections.credentials import url_of
 from pillarbox.db.errors import mask_database_url
+from pillarbox.db.inspection import is_inbox_only
 from pillarbox.db.naming import check_prefix
 from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.db.queries.event_rows import DEAD_STATES
@@ -27,7 +28,7 @@ from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
 from pillarbox.text.logs import get_logger
 from pillarbox.wiring.brokers import require_broker, resolve_database_broker
-from pillarbox.wiring.databases import dialect_name, open_tables, resolve_database
+from pillarbox.wiring.databases import dialect_name, open_installation, open_tables, resolve_database
 from pillarbox.wiring.monitoring import collect_backlog
 from pillarbox.wiring.pruning import create_pruner
 from pillarbox.wiring.relays import build_relay, new_relay_id
@@ -179,9 +180,29 @@ class RelayGroup:
 
     def __init__(self, plans: Sequence[PlannedRelay]) -> None:
         self._runners = [RelayRunner(plan, has_other_outboxes=len(plans) > 1) for plan in plans]
+        self._stopping = threading.Event()
+
+    def skip_if_inbox_only(self, *, wait_for_database: bool) -> None:
+        """Remove the relay if the database belongs to a service that only consumes."""
+        outage = OutageTracker(log, "the relay", "the database", time.monotonic)
+        while len(self._runners) == 1 and not self._stopping.is_set():
+            config = self._runners[0].plan.config
+            try:
+                with open_installation(config) as transactions:
+                    if transactions.read(is_inbox_only):
+                        log.info("no relay runs, because the database has only an inbox")
+                        self._runners = []
+                outage.record_success()
+                return
+            except Exception as error:
+                if not (wait_for_database and is_transient(error)):
+                    raise
+                self._stopping.wait(outage.record_failure(error, config.relay.probe_interval))
 
     def run(self, *, until_empty: bool, broker_timeout: float | None = None) -> None:
         """Run all relays until they have stopped, then raise the first error, if any. See `RelayRunner.run`."""
+        if not (self._runners or until_empty):
+            self._stopping.wait()
         if len(self._runners) == 1:
             self._runners[0].run(until_empty=until_empty, broker_timeout=broker_timeout)
             return
@@ -207,6 +228,7 @@ class RelayGroup:
             raise errors[0]
 
     def stop(self) -> None:
+        self._stopping.set()
         for runner in self._runners:
             runner.stop()
 

@@ -148,8 +148,9 @@ def _render_report(report: Report) -> Iterator[Text]:
 
     yield _labeled_line("database", report.database)
     yield _labeled_line("broker", report.broker or "-")
-    for skipped in report.skipped:
-        yield _labeled_line("skipped", f"{skipped.name}: {skipped.reason}")
+    for reason in dict.fromkeys(skipped.reason for skipped in report.skipped):
+        names = ", ".join(skipped.name for skipped in report.skipped if skipped.reason == reason)
+        yield _labeled_line("skipped", f"{names}: {reason}")
     yield Text()
     # An error that affects several checks is printed only once, after all results.
     errors = {f"[{error.code}] {error.message}": error for error in report.errors}
