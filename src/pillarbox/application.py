@@ -30,6 +30,7 @@ from pillarbox.db.errors import mask_database_url
 from pillarbox.errors import ConfigError, InvalidConsumerError
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event
+from pillarbox.events.types import DECLARED_NAMES
 from pillarbox.frameworks.flask import FlaskMiddleware
 from pillarbox.outbox import AsyncOutbox, CancelResult, Queued
 from pillarbox.outbox.drafts import Routes
@@ -131,6 +132,7 @@ class Pillarbox:
         self._relay_settings = relay_settings
         self._retention = retention
         self._routes = dict(routes or {})
+        DECLARED_NAMES.update(name for name in self._routes if isinstance(name, str))
         self._options = options
         self._webhooks = webhooks
         self._table_prefix = table_prefix
@@ -306,6 +308,7 @@ class Pillarbox:
             schema_registry=schema_registry or self._schema_registry,
         )
         runtime_of(self.consumers[name]).table_prefix = self._table_prefix
+        runtime_of(self.consumers[name]).has_routes = bool(self._routes)
         if self._retention is not ...:
             retention = {"by_consumer": False} if self._retention is None else {"keep": self._retention}
             runtime_of(self.consumers[name]).retention = retention

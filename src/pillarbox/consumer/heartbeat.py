@@ -225,7 +225,8 @@ class _Sender:
                 self.wakeup.wait(min(now + _SAMPLE_SECONDS, report_at, watch_at) - time.monotonic())
 
     def _report(self, entries: Sequence[_Entry], now: float) -> None:
-        reports = {entry: entry.sampler.report(now, stopped=entry.is_stopping) for entry in entries}
+        stopping = {entry for entry in entries if entry.is_stopping}
+        reports = {entry: entry.sampler.report(now, stopped=entry in stopping) for entry in entries}
         rows = [(entry.runtime.name, entry.instance, report) for entry, report in reports.items()]
         try:
             has_rows = all(entry.started.is_set() for entry in entries)
@@ -239,9 +240,9 @@ class _Sender:
         except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything
             for entry, report in reports.items():
                 _log_failure(entry, report, error)
-        for entry, report in reports.items():
+        for entry in entries:
             entry.started.set()
-            if report.stopped:
+            if entry in stopping:
                 self.entries.discard(entry)
                 entry.stopped.set()
 

@@ -34,6 +34,7 @@ from pillarbox.consumer.handling.handlers import (
 )
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
+from pillarbox.consumer.handling.own_outbox import OwnOutbox
 from pillarbox.consumer.handling.unknown_types import UnknownTypes
 from pillarbox.consumer.heartbeat import send_heartbeats
 from pillarbox.consumer.internal_errors import InternalErrors, is_bug
@@ -117,6 +118,7 @@ class ConsumerRuntime:
         self.hold_watch = HoldWatch()
         self.unknown_types = UnknownTypes(name, self.handlers, failures, self.stats, settings.clock.monotonic)
         self.table_prefix: str | None = broker_options.get("table_prefix")  # That of the application's own outbox.
+        self.has_routes = False  # If true, the application publishes events, so it has an outbox.
         self.queue_traits: dict[str, QueueTraits] = {}  # The source updates this whenever it reconnects.
         self._database = database
         self._unchecked_handlers: list[Callable[..., object]] = []  # registered before the database was known
@@ -139,6 +141,13 @@ class ConsumerRuntime:
             application["table_prefix"] = self.table_prefix
         return load_in_application(application, self.config_file)
 
+    def _use_outbox(self, config: Config) -> None:
+        self.unknown_types.own_outbox = OwnOutbox(
+            config.table_prefix or self.table_prefix,
+            is_expected=bool(self.has_routes or config.table_prefix or config.outboxes),
+            is_incomplete=bool(config.outboxes) or config.retention.keep < self.failures.unknown_type_wait,
+        )
+
     @background_work()
     def run(self, on_ready: Callable[[], None], *, retry_on_start: bool = True) -> None:
         """Consume until the stop flag is set.
@@ -153,7 +162,7 @@ class ConsumerRuntime:
             )
         config = self.load_config()
         self.handlers.use_schema_registry(config.schema_registry)
-        self.unknown_types.use_outbox(config)
+        self._use_outbox(config)
         if not self._run_lock.acquire(blocking=False):
             raise InvalidConsumerError(
                 f"The consumer {self.name!r} is already running.", fix="Start a second process to consume faster."
@@ -382,7 +391,7 @@ class ConsumerRuntime:
             TablesMissingError: The inbox is not installed (PB-006).
         """
         stats = ConsumerStats()
-        self.unknown_types.use_outbox(self.load_config())
+        self._use_outbox(self.load_config())
 
         def deliver_all(inbox: InboxConnection) -> None:
             inbox.check()

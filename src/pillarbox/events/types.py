@@ -15,7 +15,7 @@ _TYPE_ATTRIBUTE = "__pillarbox_event_type__"
 _ACCEPT_NEWER_ATTRIBUTE = "__pillarbox_accepts_newer__"
 
 DECLARED_NAMES: set[str] = set()
-"""The types that the imported code names in an ``@event_type`` class or a handler. They are not new to this release."""
+"""The types that this release knows: the imported code names them in an ``@event_type`` class, handler or route."""
 
 
 class EventType(NamedTuple):

@@ -15,6 +15,8 @@ from sqlalchemy import update
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Pillarbox, Received, event_type
+from pillarbox.consumer.consumer import runtime_of
+from pillarbox.consumer.heartbeat import send_heartbeats
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_consumer, inbox_event_type
@@ -46,11 +48,11 @@ def paid() -> str:
     return unique("paid")
 
 
-def add_to_outbox(harness: ConsumerHarness, n: int, name: str) -> Message:
-    install(harness.database, ["outbox"])
+def add_to_outbox(harness: ConsumerHarness, n: int, name: str, prefix: str = "") -> Message:
+    install(harness.database, ["outbox"], table_prefix=prefix)
     event = Event({"n": n}, type=name)
     with harness.database.begin() as connection:
-        queued = Outbox().add(connection, event, to=harness.source)
+        queued = Outbox(table_prefix=prefix).add(connection, event, to=harness.source)
     return harness.message(n, event_type=name, event_id=str(queued.id))
 
 
@@ -97,10 +99,12 @@ def test_another_services_type_is_counted_logged_once_and_shown(
     assert not harness.parked(consumer)
 
 
-@pytest.mark.parametrize("declared_by", ["class", "another consumer"])
+@pytest.mark.parametrize("declared_by", ["class", "route", "another consumer"])
 def test_a_type_that_this_release_declares_is_skipped(harness: ConsumerHarness, paid: str, declared_by: str) -> None:
     if declared_by == "class":
         event_type(paid)(make_dataclass("Paid", ["n"]))
+    elif declared_by == "route":
+        Pillarbox(harness.database, broker="database", routes={paid: "orders"})
     else:
         harness.consumer("billing").on(paid)(record)
     assert consume(harness, add_to_outbox(harness, 1, paid), harness.message(2)) == []
@@ -185,3 +189,66 @@ def test_an_application_recognizes_the_outbox_with_its_table_prefix(harness: Con
     with stock.start():
         wait_until(lambda: stock.stats.acknowledged == 2)
     assert [row.event_type for row in harness.parked(stock)] == [paid]
+
+
+def test_an_own_event_waits_after_another_service_has_sent_the_same_type(harness: ConsumerHarness, paid: str) -> None:
+    assert consume(harness, harness.message(1, event_type=paid), add_to_outbox(harness, 2, paid)) == ["RETRY"]
+
+
+def test_a_running_process_notices_a_new_outbox(harness: ConsumerHarness, paid: str) -> None:
+    old = harness.recording_consumer("stock")
+    with old.start():
+        harness.send(harness.message(1, event_type=unique("foreign")))
+        wait_until(lambda: old.stats.acknowledged == 1)
+        harness.send(add_to_outbox(harness, 2, paid))
+        wait_until(lambda: old.stats.acknowledged == 2)
+    assert [row.event_type for row in harness.parked(old)] == [paid]
+
+
+def test_a_consumer_finds_a_prefixed_outbox_beside_a_hand_written_one(harness: ConsumerHarness, paid: str) -> None:
+    with harness.database.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE outbox_event (id INTEGER PRIMARY KEY)")
+    foreign = harness.message(1, event_type=unique("foreign"))
+    assert consume(harness, foreign, add_to_outbox(harness, 2, paid, prefix="shop_")) == ["RETRY"]
+
+
+@pytest.mark.parametrize("setting", ["routes", "table_prefix", "outboxes"])
+def test_an_event_waits_if_the_consumer_cannot_see_the_configured_outbox(
+    harness: ConsumerHarness, paid: str, setting: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    if setting == "outboxes":
+        (tmp_path / "pillarbox.toml").write_text('[outboxes.eu]\ndatabase = "sqlite:///eu.db"\n')
+        monkeypatch.chdir(tmp_path)
+    pillarbox = Pillarbox(
+        harness.database,
+        broker=str(harness.under_test.broker),
+        routes={"thing.happened": "orders"} if setting == "routes" else None,
+        table_prefix="shop_" if setting == "table_prefix" else "",
+    )
+    stock = pillarbox.consumer("stock", sources=[harness.source])
+    stock.on("thing.happened")(record)
+    harness.send(harness.message(event_type=paid))
+    with stock.start():
+        wait_until(lambda: stock.stats.acknowledged == 1)
+    assert [row.state for row in harness.parked(stock)] == ["RETRY"]
+
+
+def test_a_declared_type_waits_for_the_next_run_of_a_scheduled_process(harness: ConsumerHarness, paid: str) -> None:
+    scheduled = make_release_that_handles(harness, paid)
+    runtime_of(scheduled).interval = 600
+    scheduled.start().stop()
+    event_type(paid)(make_dataclass("Paid", ["n"]))
+    with harness.database.begin() as connection:
+        connection.execute(update(inbox_consumer).values(seen_at=datetime.now(UTC) - timedelta(minutes=5)))
+    assert consume(harness, harness.message(1, event_type=paid)) == ["RETRY"]
+
+
+def test_a_crashed_consumer_stops_reporting_its_handlers(harness: ConsumerHarness) -> None:
+    stock, mail, audit = (runtime_of(harness.recording_consumer(name)) for name in ("stock", "mail", "audit"))
+    with send_heartbeats(mail):  # This keeps the shared thread running.
+        with send_heartbeats(stock):
+            pass  # A run that ends without a stop request has crashed.
+        with harness.database.begin() as connection:
+            connection.execute(update(inbox_consumer).values(seen_at=YESTERDAY))
+        with send_heartbeats(audit), harness.database.connect() as connection:
+            assert heartbeats.read(connection, consumer=stock.name)[0].age > 3_600

@@ -17,23 +17,19 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from sqlalchemy import Connection, inspect
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy import Connection
 
-from pillarbox.config import Config
 from pillarbox.consumer.database_outage import describe_database_error
 from pillarbox.consumer.error_text import format_reason
 from pillarbox.consumer.handling.handlers import HandlerRegistry, Unhandled, UnknownTaskError
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.own_outbox import OwnOutbox
 from pillarbox.consumer.jobs import Job
 from pillarbox.consumer.outcomes import Finished, NextStep, Park, Postpone
 from pillarbox.consumer.settings import FailurePolicy
 from pillarbox.consumer.stats import ConsumerStats
-from pillarbox.db.errors import translate_error
-from pillarbox.db.naming import Naming
-from pillarbox.db.raw_sql import execute
 from pillarbox.db.schema import sanitize_text
-from pillarbox.errors import AccessDeniedError, UnknownEventTypeError
+from pillarbox.errors import UnknownEventTypeError
 from pillarbox.events.limits import MAX_NAME_LENGTH
 from pillarbox.events.types import DECLARED_NAMES
 from pillarbox.inbox import event_types, heartbeats
@@ -44,7 +40,8 @@ from pillarbox.text.logs import get_logger
 _log = get_logger("pillarbox.consumer")
 
 RESTART_SECONDS: Final = 60.0
-"""A process that has stopped counts for this long, because it may be restarting."""
+"""A process that has stopped counts for this long, because it may be restarting. A scheduled process counts for two
+more intervals."""
 
 _DATABASE_RETRY_SECONDS: Final = 1.0
 _MAX_COUNTED_TYPES: Final = 100  # Every heartbeat contains the counts.
@@ -69,6 +66,7 @@ class _Decision(NamedTuple):
 
     action: Action
     missing_seconds: float | None = None
+    depends_on_event: bool = False  # The next event of this type may be in the application's own outbox.
 
 
 class UnknownTypes:
@@ -76,6 +74,7 @@ class UnknownTypes:
 
     Attributes:
         awaited: The types and tasks for which events have waited for a deployment.
+        own_outbox: Where to look for the application's own events.
     """
 
     def __init__(
@@ -87,24 +86,16 @@ class UnknownTypes:
         monotonic: Callable[[], float],
     ) -> None:
         self.awaited: set[str] = set()
+        self.own_outbox = OwnOutbox()
         self._name = name
         self._handlers = handlers
         self._policy = policy
         self._stats = stats
         self._monotonic = monotonic
-        self._outbox_table = "outbox_event"
-        self._has_outbox: bool | None = None
-        self._may_lack_own_events = False
         self._decisions: dict[tuple[str, str], tuple[float, _Decision]] = {}
         self._lock = threading.Lock()  # guards the next two attributes
         self._skipped = Counter[str]()
         self._logged: set[tuple[str, Action]] = set()
-
-    def use_outbox(self, config: Config) -> None:
-        """Set the outbox in which to look for the application's own events."""
-        self._outbox_table = Naming(config.table_prefix).name("outbox_event")
-        self._has_outbox = None
-        self._may_lack_own_events = bool(config.outboxes) or config.retention.keep < self._policy.unknown_type_wait
 
     def record_handlers(self, connection: Connection) -> None:
         """Tell the consumer's other processes and releases which types this process handles."""
@@ -124,7 +115,7 @@ class UnknownTypes:
         """Choose the next step for an event of an unknown type or task."""
         name, policy = _name_of(unknown), self._policy
         try:
-            action, missing_seconds = self._decide_with_cache(job, unknown, inbox)
+            action, missing_seconds, _ = self._decide_with_cache(job, unknown, inbox)
         except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything
             reason = describe_database_error(error)
             return Postpone(_DATABASE_RETRY_SECONDS, f"the event type {name!r} cannot be looked up: {reason}")
@@ -144,7 +135,9 @@ class UnknownTypes:
         """Reuse a decision only for events that arrived before it. A new process may have started since then."""
         name, source, now = _name_of(unknown), job.incoming.source, self._monotonic()
         if (cached := self._decisions.get((name, source))) and cached[0] > job.queued_at:
-            return cached[1]
+            must_look_up = cached[1].depends_on_event
+            if not (must_look_up and self._may_be_own_event(unknown, inbox)):
+                return cached[1]
         decision = self._decide(unknown, source, inbox)
         if decision.action == "wait_for_deployment" and decision.missing_seconds is None:
             seconds = inbox.write(partial(event_types.record_missing, consumer=self._name, name=name))
@@ -162,37 +155,22 @@ class UnknownTypes:
         if record and record.had_handler and inbox.read(partial(self._has_other_process, name=name, source=source)):
             return _Decision("wait_for_process")
         if setting == "auto" and isinstance(unknown, Unhandled):
-            is_unneeded = name in DECLARED_NAMES or not (record or self._may_be_own_event(unknown.event_id, inbox))
-            if is_unneeded:
+            if name in DECLARED_NAMES:
                 return _Decision("skip")
+            if not (record or self._may_be_own_event(unknown, inbox)):
+                return _Decision("skip", depends_on_event=bool(self.own_outbox.tables))
         return _Decision("wait_for_deployment", record.missing_seconds if record else None)
 
     def _has_other_process(self, connection: Connection, name: str, source: str) -> bool:
         crash_seconds = max(RESTART_SECONDS, self._policy.unknown_type_wait)
         return any(
-            beat.age < (RESTART_SECONDS if beat.report.stopped else crash_seconds)
+            beat.age < (RESTART_SECONDS if beat.report.stopped else crash_seconds) + 2 * (beat.report.interval or 0)
             for beat in heartbeats.read(connection, consumer=self._name)
             if name in beat.report.event_types and source in beat.report.sources
         )
 
-    def _may_be_own_event(self, event_id: str, inbox: InboxConnection) -> bool:
-        """Return False only if the event is certainly not from the outbox in the consumer's database."""
-        table = self._outbox_table
-        if not (event_id.isascii() and event_id.isprintable()):
-            return False
-        if self._has_outbox is None:
-            self._has_outbox = table in inbox.read(lambda connection: inspect(connection).get_table_names())
-        if not self._has_outbox:
-            return False
-        sql = f"SELECT 1 FROM {table} WHERE event_id = ?"
-        try:
-            row = inbox.read(lambda connection: execute(connection, sql, event_id).first())
-        except DBAPIError as error:
-            if not isinstance(translate_error(error, inbox.engine.url), AccessDeniedError):
-                raise
-            _log.warning("consumer %s needs SELECT on %s to recognize other services' events", self._name, table)
-            return True
-        return row is not None or self._may_lack_own_events
+    def _may_be_own_event(self, unknown: Unknown, inbox: InboxConnection) -> bool:
+        return isinstance(unknown, UnknownTaskError) or self.own_outbox.may_contain(unknown.event_id, inbox)
 
     def _make_error(self, unknown: Unknown) -> UnknownEventTypeError:
         if isinstance(unknown, UnknownTaskError):

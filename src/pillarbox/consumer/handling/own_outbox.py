@@ -1,0 +1,68 @@
+"""Tell an application's own events from those of other services, by looking them up in its outbox."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+
+from sqlalchemy import Connection, inspect
+from sqlalchemy.exc import DBAPIError
+
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.db.errors import translate_error
+from pillarbox.db.raw_sql import execute
+from pillarbox.errors import AccessDeniedError
+from pillarbox.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+
+class OwnOutbox:
+    """The application's outbox in the consumer's database.
+
+    Args:
+        prefix: The table prefix. If it is unknown (None), every outbox in the database counts.
+        is_expected: The settings show that the application has an outbox. If the consumer sees none, the outbox is in
+            another database, or MySQL hides it from this user.
+        is_incomplete: Some of the application's recent events may be pruned, or in another outbox.
+
+    Attributes:
+        tables: The event tables that have been found.
+    """
+
+    def __init__(self, prefix: str | None = None, *, is_expected: bool = False, is_incomplete: bool = False) -> None:
+        self.tables: list[str] = []
+        self._name_pattern = re.compile(("[a-z0-9_]*" if prefix is None else re.escape(prefix)) + "outbox_event")
+        self._is_expected = is_expected
+        self._is_incomplete = is_incomplete
+
+    def may_contain(self, event_id: str, inbox: InboxConnection) -> bool:
+        """Return False if the event comes from another service."""
+        if not (event_id.isascii() and event_id.isprintable()):
+            return False
+        try:
+            return inbox.read(partial(self._look_up, event_id=event_id))
+        except DBAPIError as error:
+            if not isinstance(denied := translate_error(error, inbox.engine.url), AccessDeniedError):
+                raise
+            _log.warning("a consumer needs SELECT on outbox_event to skip other services' events: %s", denied.message)
+            return True
+
+    def _look_up(self, connection: Connection, event_id: str) -> bool:
+        # The next release may create the outbox while this process runs, so an empty result is not reused.
+        tables = self.tables = self.tables or self._find_tables(connection)
+        if not tables:
+            return self._is_expected
+        queries = (f"SELECT 1 FROM {table} WHERE event_id = ?" for table in tables)
+        return self._is_incomplete or any(execute(connection, sql, event_id).first() for sql in queries)
+
+    def _find_tables(self, connection: Connection) -> list[str]:
+        names = filter(self._name_pattern.fullmatch, inspect(connection).get_table_names())
+        return [name for name in names if _is_pillarbox_table(connection, name)]
+
+
+def _is_pillarbox_table(connection: Connection, name: str) -> bool:
+    """Many hand-written outboxes also have a table named ``outbox_event``."""
+    with execute(connection, f"SELECT * FROM {name} WHERE 1 = 0") as result:
+        columns = result.keys()
+    return "more_destinations" in columns
