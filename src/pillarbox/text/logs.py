@@ -6,6 +6,7 @@ import logging
 import traceback
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
+from types import TracebackType
 from typing import Final
 
 from pillarbox.text.masking import MAX_TEXT, mask_text, printable
@@ -53,13 +54,14 @@ def sanitize(record: logging.LogRecord) -> bool:
     if safe != message:  # Keep the format string when possible, because error trackers use it to group records.
         record.msg, record.args = safe, ()
     if record.exc_info and record.exc_info[1] is not None:
-        record.exc_text = safe_traceback(record.exc_info[1])  # logging.Formatter prefers exc_text to exc_info.
+        # logging.Formatter prefers exc_text to exc_info.
+        record.exc_text = safe_traceback(record.exc_info[1], record.exc_info[2])
     return True
 
 
-def safe_traceback(error: BaseException) -> str:
+def safe_traceback(error: BaseException, first_entry: TracebackType | None = None) -> str:
     """Format a traceback. Each line has a prefix, so that an exception's message cannot imitate a log line."""
-    parts = traceback.format_exception(error)[-_MAX_TRACEBACK_LINES:]
+    parts = traceback.format_exception(type(error), error, first_entry or error.__traceback__)[-_MAX_TRACEBACK_LINES:]
     # Limit the lines of each part, so that one long exception message cannot displace the rest of the traceback.
     lines = [line for part in parts for line in mask_text(part).rstrip("\n").split("\n", _MAX_TRACEBACK_LINES // 10)]
     return "\n".join(f"  | {printable(line)}" for line in lines[-_MAX_TRACEBACK_LINES:])
