@@ -2,7 +2,6 @@
 
 import threading
 from collections.abc import Iterator
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -102,7 +101,7 @@ def test_an_event_waits_if_the_process_cannot_start_a_thread(monkeypatch: pytest
 
     cache = lookups.Lookups("The registry")
     with monkeypatch.context() as patch:
-        patch.setattr(lookups, "threading", SimpleNamespace(Thread=RefusedThread))
+        patch.setattr(lookups, "create_thread", RefusedThread)
         with pytest.raises(SchemaRegistryUnavailableError, match="can't start new thread"):
             cache.get("a", "a".upper)
     assert cache.get("a", "a".upper) == "A"
