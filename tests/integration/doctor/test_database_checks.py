@@ -72,8 +72,10 @@ def test_handlers_without_a_transaction_are_not_expected_to_commit_with_the_inbo
     doctor.assert_verdict("inbox-transaction", "pass", "mailer run without a transaction", **since)
     with doctor.engine.begin() as connection:
         insert_record(connection, "careless", "one")
-    result = doctor.assert_verdict("inbox-transaction", "warn", **since)
-    assert ("record of careless" if doctor.postgres else ", 1 wrote no other table") in evidence_text(result)
+    if doctor.postgres:
+        assert "record of careless" in evidence_text(doctor.assert_verdict("inbox-transaction", "warn", **since))
+    else:  # The binary log does not tell the two consumers' records apart.
+        doctor.assert_verdict("inbox-transaction", "unknown", "may belong to the handlers of mailer", **since)
 
 
 # MySQL's list of transactions stays stale while the relays of other tests keep reading it.

@@ -6,7 +6,7 @@ log. A check yields `built_in(...)` for a guarantee that Pillarbox provides by d
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from pillarbox.db.naming import NAMES
@@ -86,7 +86,9 @@ def inbox_transaction(context: CheckContext) -> Iterator[Evidence]:
         # --binlog-from is a position on the outbox's server. Do not use it if the inbox is on another MySQL server.
         same_address = (inbox.url.host, inbox.url.port) == (outbox.url.host, outbox.url.port)
         other_server = outbox.dialect == "mysql" and not same_address
-        yield from _check_binlog(inbox, "inbox_event", None if other_server else context.options.binlog_from, fix)
+        start = None if other_server else context.options.binlog_from
+        exempt = sorted(name for name, report in reports.items() if not report.all_atomic)
+        yield from _check_binlog(inbox, "inbox_event", start, fix, exempt)
         return
     for name in consumers:
         record_count, atomic_count, fully_scanned = inbox.query_tables(commits.compare_inbox_with_rows, name)
@@ -102,14 +104,19 @@ def inbox_transaction(context: CheckContext) -> Iterator[Evidence]:
             yield unknown(f"{text}; some tables are too large or are not readable")
 
 
-def _check_binlog(database: Database, table: str, start: str | None, fix: str) -> Iterator[Evidence]:
-    """Check that each MySQL transaction that inserted into `table` also wrote business data."""
+def _check_binlog(
+    database: Database, table: str, start: str | None, fix: str, exempt_consumers: Sequence[str] = ()
+) -> Iterator[Evidence]:
+    """Check that each MySQL transaction that inserted into `table` also wrote business data.
+
+    ``exempt_consumers`` write some inbox records alone on purpose. The log's listing does not show whose a record is.
+    """
     for name, engine in database.query_tables(tables.non_transactional_tables):
         alter = f"ALTER TABLE {database.quote(name)} ENGINE = InnoDB;"
         yield failed(f"the table {name} is {engine}, which does not support transactions", alter)
     full_name = f"{database.url.database}.{database.table_name(table)}"
     inserts = [commit for commit in _read_binlog(database, start) if full_name in commit.inserted]
-    if table == "inbox_event":  # An event that ran without a transaction is recorded when its parked row is deleted.
+    if table == "inbox_event":  # A claimed event without a transaction is recorded when its parked row is deleted.
         parked = f"{database.url.database}.{database.table_name('inbox_parked')}"
         inserts = [commit for commit in inserts if parked not in commit.written]
     if not inserts:
@@ -121,7 +128,10 @@ def _check_binlog(database: Database, table: str, start: str | None, fix: str) -
         commit for commit in inserts if all(name.endswith(_INTERNAL_TABLES) for name in commit.written - {full_name})
     ]
     text = f"binary log: {counted(len(inserts) - len(separate), 'transaction')} wrote {full_name} and another table"
-    if separate:
+    if separate and exempt_consumers:
+        owners = f"the handlers of {', '.join(exempt_consumers)} that run without a transaction"
+        yield unknown(f"{text}, {len(separate):,} wrote no other table; those may belong to {owners}")
+    elif separate:
         yield warned(f"{text}, {len(separate):,} wrote no other table, most recently at {separate[-1].position}", fix)
     else:
         yield passed(f"{text}, none wrote only this table")
