@@ -30,7 +30,8 @@ def test_every_declared_check_is_run() -> None:
 def test_failures_are_printed_last_with_evidence_fix_and_reason(inline: Inline, shop: Shop) -> None:
     result = inline.run("doctor", env=shop.env)
     assert result.code == 1
-    assert all(f" {check.name}: " in result.out for check in CHECKS)
+    # Checks that are skipped for the same reason share a line.
+    assert all(f" {check.name}: " in result.out or f" {check.name}, " in result.out for check in CHECKS)
     assert re.search(r"FAIL .*\n +found  No relay is running\n +fix  pillarbox relay\n +why  \w", result.out)
     assert result.out.rindex("unknown  ") < result.out.index("FAIL")
 
