@@ -34,12 +34,15 @@ def main(
     prepare_streams()
     program, options = PROGRAM.set(name or "pillarbox"), OPTIONS.set(())
     try:
+        from typer.main import get_command
+
         from pillarbox.cli.app import make_app
 
         try:
             command_name = next(iter(arguments), None)
             with restore_logging():
-                make_app(command_name)(arguments, prog_name=name, obj=application)
+                # Calling the Typer object itself would replace the application's sys.excepthook.
+                get_command(make_app(command_name))(arguments, prog_name=name, obj=application)
         finally:
             sys.stdout.flush()  # Flush here, where a write error can still be reported.
     except BrokenPipeError:  # The reader closed the pipe, as `| head` does.
