@@ -649,7 +649,7 @@ inbox_effect = Table(
     inbox_metadata,
     Column("effect_id", _ascii(36, indexed=True), primary_key=True),  # The idempotency key.
     Column("consumer", _text(100), nullable=False),
-    Column("event_id", _text(100), nullable=False),
+    Column("event_id", _text(100, indexed=True), nullable=False),
     Column("step", _text(100), nullable=False),  # The name of the call within the handler.
     Column("state", _ascii(16, indexed=True), nullable=False),  # "started", "done", "unknown" or "not_done"
     Column("attempts", Integer, nullable=False),  # The number of attempts so far.
