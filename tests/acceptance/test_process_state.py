@@ -126,7 +126,7 @@ def test_an_application_without_handlers_keeps_its_levels(tmp_path: Path) -> Non
 def test_a_command_reports_a_rabbitmq_outage_without_pikas_tracebacks(tmp_path: Path, sqlite_url: str) -> None:
     install(sqlite_url)
 
-    result = Cli(tmp_path).run("doctor", "--database", sqlite_url, "--broker", "amqp://127.0.0.1:1")
+    result = Cli(tmp_path).run("doctor", "--database", sqlite_url, "--broker", "amqp://127.0.0.1:1", "--destination", "orders")
 
     assert "PB-005" in result.out
     assert "pika." not in result.err

@@ -25,7 +25,7 @@ MODULE = """
 
     consumer = Consumer(
         "stock", database={database!r}, broker={broker!r}, sources=[{source!r}], broker_options={{"prefetch": 200}},
-        settings=ConsumerSettings(prefetch=200)
+        settings=ConsumerSettings(prefetch=200, competing=True)
     )
 
     @consumer.on("thing.happened")

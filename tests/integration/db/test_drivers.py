@@ -62,7 +62,7 @@ def check_event_lifecycle(outbox: SqlOutbox) -> None:
     )
     assert relay.store.settle(settlement) == relay.store.settle(settlement) == SettleResult(4, 2)
     with outbox.engine.begin() as connection:
-        assert replay_matching(connection, FailureFilter(), by="ann", reason="☃") == 1
+        assert replay_matching(connection, FailureFilter(state="DEAD"), by="ann", reason="☃") == 1
     outbox.advance_time(2)
     assert relay.store.move_due(relay.leases, 10)
     with outbox.engine.begin() as connection:
