@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox import install
 from tests.acceptance.processes import Cli, environment
+from tests.acceptance.shop import Shop
 
 APPLICATION = Path(__file__).with_name("process_state_app.py")
 SETTINGS = "--database shop:engine --broker database"
@@ -123,10 +123,10 @@ def test_an_application_without_handlers_keeps_its_levels(tmp_path: Path) -> Non
     assert [json.loads(line)["message"] for line in lines] == ["reserved"]
 
 
-def test_a_command_reports_a_rabbitmq_outage_without_pikas_tracebacks(tmp_path: Path, sqlite_url: str) -> None:
-    install(sqlite_url)
+def test_a_command_reports_a_rabbitmq_outage_without_pikas_tracebacks(cli: Cli, shop: Shop) -> None:
+    shop.add_events(1)
 
-    result = Cli(tmp_path).run("doctor", "--database", sqlite_url, "--broker", "amqp://127.0.0.1:1", "--destination", "orders")
+    result = cli.run("relay", "--until-empty", "--timeout", "1", "--broker", "amqp://127.0.0.1:1", env=shop.env)
 
-    assert "PB-005" in result.out
+    assert "Connection refused" in result.err
     assert "pika." not in result.err
