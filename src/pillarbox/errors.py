@@ -53,6 +53,7 @@ __all__ = [
     "HandlerEndedTransactionError",
     "HandlerTimeoutError",
     "ImplicitCommitError",
+    "IncompatibleDependencyError",
     "InvalidConsumerError",
     "InvalidEventError",
     "InvalidEventIdError",
@@ -171,6 +172,12 @@ class InvalidUrlError(SetupError, code="PB-002"):
 
 class MissingDependencyError(SetupError, code="PB-003"):
     """The client library for this database or broker is not installed."""
+
+
+class IncompatibleDependencyError(SetupError, code="PB-200"):
+    """A library has changed an internal name that Pillarbox needs for one of its guarantees."""
+
+    fix = "Upgrade Pillarbox, or install the previous release of the library."
 
 
 class UsedAfterForkError(SetupError, code="PB-028"):
