@@ -4,6 +4,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from sqlalchemy import Engine, event, func, insert, update
@@ -11,6 +12,7 @@ from sqlalchemy import Engine, event, func, insert, update
 from pillarbox import Received, install
 from pillarbox.brokers.database.source import DatabaseSource
 from pillarbox.consumer.scheduling import pending_work, quick_handlers
+from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import execute
 from pillarbox.db.schema import inbox_erasure, inbox_hold
@@ -101,6 +103,27 @@ def test_running_handler_is_claimed_when_its_lease_is_ending(
         handler.proceed.set()
         harness.wait_until_finished(running, consumer, 1)
     assert handler.started == [0]
+
+
+def test_running_handler_gets_no_second_copy_when_a_bug_ends_another_worker(
+    harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.consumer.workers.JOIN_TIMEOUT_SECONDS", 0.5)
+    handler = BlockingHandler()
+    consumer = handler.register(harness.consumer(workers=2, lease=4))
+    harness.send(harness.message(0))
+    with consumer.start() as running:
+        running.wait_until(lambda: handler.started, WAIT)
+        with patch.object(WorkQueue, "take", side_effect=KeyError("a bug")) as take:
+            harness.send(harness.message(1, key="other"))
+            running.wait_until(lambda: take.called, WAIT)
+        monkeypatch.setattr(quick_handlers, "CLAIM_AFTER_SECONDS", 1.0)
+        running.wait_until(lambda: harness.hold_count(consumer), WAIT)
+        deadline = harness.hold_due_at(consumer)
+        running.wait_until(lambda: harness.hold_due_at(consumer) != deadline, WAIT)
+        handler.proceed.set()
+        running.wait_until(lambda: harness.inbox_count(consumer) == 2, WAIT)
+    assert handler.started == [0, 1]
 
 
 def test_crash_during_a_manual_effect_does_not_repeat_it(harness: ConsumerHarness) -> None:
