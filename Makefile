@@ -71,8 +71,8 @@ screenshots: $(VENV)/.browser  ## Take the dashboard screenshots in docs/images 
 
 venv: $(VENV)/.dev  ## Create .venv with the development dependencies
 
-lock: $(VENV)/.dev  ## Upgrade the pinned dependencies in requirements/*.txt
-	@requirements/lock $(PY)
+lock: $(VENV)/.dev  ## Write requirements/*.txt from the .in files; ARGS=--upgrade also upgrades the pins
+	@requirements/lock $(VENV)/bin/uv $(ARGS)
 
 clean:  ## Stop the servers and delete their data, .venv and the caches (downloads are kept)
 	@if [ -x $(PY) ]; then $(PY) -m services wipe; fi
