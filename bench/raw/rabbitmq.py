@@ -74,20 +74,12 @@ class RawRabbitMQ:
                 media, headers=headers, delivery_mode=2, message_id=event_id, timestamp=moment, type=kind
             )
             publish(exchange, kind, payload, envelope, mandatory=True)
-        self._join_frames()
         if self._waiting is None:
             self._connection.ioloop.add_callback_threadsafe(partial(self._send_some, rows))
 
     def close(self) -> None:
         self._connection.ioloop.add_callback_threadsafe(self._connection.close)
         self._thread.join(TIMEOUT)
-
-    def _join_frames(self) -> None:
-        """Merge pika's buffered frames (three per message) into one write. pika has no public API for this."""
-        buffers = self._connection._transport._tx_buffers
-        joined = b"".join(buffers)
-        buffers.clear()
-        buffers.append(joined)
 
     def _wait(self) -> None:
         """Wait for the pending confirmations. Raise RuntimeError on timeout or failure."""

@@ -56,7 +56,7 @@ def create_order() -> None:
 def create_tables_and_queue() -> None:
     Base.metadata.create_all(engine)
     url = BROKER.partition("?")[0]  # pika does not know Pillarbox's URL options.
-    with pika.BlockingConnection(pika.URLParameters(url)) as connection:
+    with pika.Connection(pika.URLParameters(url)) as connection:
         channel = connection.channel()
         channel.exchange_declare("orders", "topic", durable=True)
         # By default, RabbitMQ 4 drops a message from a quorum queue after 20 deliveries.

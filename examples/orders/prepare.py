@@ -22,7 +22,7 @@ def prepare(shelves: dict[str, int]) -> None:
             if session.get(stock.Shelf, item) is None:
                 session.add(stock.Shelf(item=item, free=free))
     url = settings.broker().partition("?")[0]  # pika does not know Pillarbox's URL options.
-    connection = pika.BlockingConnection(pika.URLParameters(url))
+    connection = pika.Connection(pika.URLParameters(url))
     channel = connection.channel()
     for exchange, queue in EXCHANGES.items():
         channel.exchange_declare(exchange, "topic", durable=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import time
 import urllib.request
 from base64 import b64encode
 from collections.abc import Iterator
@@ -14,10 +15,12 @@ import pika
 import pytest
 
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable
+from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.publisher_harness import Arrived, message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
+from pillarbox_lab.conformance.source_harness import fetch
 from tests.certificates import Authority
 from tests.deadlines import FOREVER
 from tests.own_rabbitmq import OwnRabbitMQ, own_rabbitmq
@@ -58,6 +61,17 @@ def test_messages_confirmed_over_tls_are_in_the_queue(node: OwnRabbitMQ, ca: Pat
         assert publisher.publish(sent) == [Confirmed()] * 2_501
         assert publisher.publish(messages(QUEUE, 200, keys=5)) == [Confirmed()] * 200
     assert len(consume_all(node)) == 2_701
+
+
+def test_a_full_consumer_stops_reading_over_tls_and_stays_connected(node: OwnRabbitMQ, ca: Path) -> None:
+    url, size = f"{node.tls(ca=ca)}&allow_delivery_limit=*", 500_000
+    with closing(open_publisher(url, timeout=30)) as publisher:
+        assert publisher.publish([message(QUEUE, payload=b"x" * size) for _ in range(40)]) == [Confirmed()] * 40
+    with closing(RabbitSource(f"{url}&heartbeat=1", "stock", ["events"], prefetch_bytes=size)) as source:
+        source.open()
+        time.sleep(13)  # pika checks twice in this time whether the connection is silent.
+        assert size <= source.buffered_bytes <= 2 * size
+        assert not any(incoming.redelivered for incoming in fetch(source, 40))
 
 
 def test_PB_005_untrusted_ca_is_reported(node: OwnRabbitMQ, tmp_path: Path) -> None:

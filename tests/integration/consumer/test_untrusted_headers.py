@@ -1,9 +1,11 @@
 """Headers from other producers never block a queue or hide another event."""
 
 import asyncio
+import json
 import random
 import socket
 import struct
+from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -23,6 +25,7 @@ from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_nats import Nats
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 from tests.servers import bootstrap_of
+from tests.waiting import wait_until
 
 Headers = dict[bytes, bytes]
 
@@ -47,7 +50,7 @@ def amqp_table(fields: Headers) -> bytes:
     return b"".join(bytes([len(name)]) + name + value for name, value in fields.items())
 
 
-class RawProperties(pika.BasicProperties):  # type: ignore[misc]
+class RawProperties(pika.BasicProperties):
     """Properties with a header table that pika could not encode."""
 
     def __init__(self, fields: Headers, flags: int = 0) -> None:
@@ -218,3 +221,46 @@ def test_amqp_values_of_every_type_are_delivered(broker: RawRabbit) -> None:
         first = fetch(member, len(tables))
     assert first[2].headers == {"large": "1e+30", "fraction": "3.75"}
     assert sorted(int(message.body) for message in first) == [*range(len(tables))]
+
+
+def nested_too_deeply(number: int) -> RawProperties:
+    value = b"I" + struct.pack(">i", number)
+    for _ in range(40):
+        value = length_prefixed(b"A", value)
+    return RawProperties({b"nested": value})
+
+
+@pytest.mark.parametrize("broker", ["rabbitmq", "rabbitmq4"], indirect=True)
+def test_undecodable_amqp_messages_become_dead_letters_and_block_no_others(
+    broker: RawRabbit, database: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    harness = ConsumerHarness(broker, database)
+    undecodable = [nested_too_deeply(number) for number in range(5)]  # more than the prefetch limit
+    for number, properties in enumerate(undecodable):
+        broker.channel.basic_publish("", harness.source, b"body", properties)
+        broker.send_with_headers(harness.source, [(event(b"e-%d" % number), BODY)])
+    consumer = harness.recording_consumer(broker_options={"prefetch": 2})
+    with consumer.start() as running:
+        running.wait_until(lambda: (consumer.stats.applied, consumer.stats.dead) == (5, 5), WAIT)
+    harness.assert_all_acknowledged(consumer)
+    dead = harness.dead_letters(consumer)
+    stored = {(b64decode(json.loads(row.headers)["amqp_raw_properties"]), row.payload) for row in dead}
+    assert stored == {(properties.wire, b"body") for properties in undecodable}
+    assert caplog.text.count("cannot be decoded") == 5
+
+
+@pytest.mark.parametrize("broker", ["rabbitmq", "rabbitmq4"], indirect=True)
+@pytest.mark.parametrize(
+    "properties", [nested_too_deeply(1), RawProperties({b"flag": b"t\1"}, flags=1)], ids=["nested", "invalid-flags"]
+)
+def test_acknowledging_later_messages_does_not_cover_an_undecodable_one(
+    broker: RawRabbit, properties: RawProperties
+) -> None:
+    harness = SourceHarness(broker)
+    for body in (b"1", b"2", b"undecodable", b"4", b"5"):
+        broker.channel.basic_publish("", harness.source, body, properties if body == b"undecodable" else None)
+    with harness.member() as member:
+        member.acknowledge([message for message in fetch(member, 5) if message.body != b"undecodable"])
+    wait_until(lambda: broker.unacknowledged(harness.source, harness.consumer) == 1)
+    with harness.member() as successor:
+        assert [message.body for message in fetch(successor, 1)] == [b"undecodable"]

@@ -82,13 +82,14 @@ def test_events_that_together_exceed_the_memory_limit_are_published_and_consumed
 
 def test_rabbitmq_consumer_buffers_no_more_than_its_prefetch_limit(each_rabbitmq_url: str) -> None:
     """The broker offers 40 MB at once. The consumer leaves the excess unread on the socket."""
+    queues = ["films", "songs", "books", "others"]
     with closing(pika.BlockingConnection(pika.URLParameters(each_rabbitmq_url))) as connection:
         channel = connection.channel()
-        for queue in ("films", "others"):
+        for queue in queues:
             channel.queue_declare(queue, durable=True)
-            for _ in range(20):
+            for _ in range(10):
                 channel.basic_publish("", queue, b"x" * MIB)
-    source = RabbitSource(each_rabbitmq_url, "stock", ["films", "others"], prefetch_bytes=2 * MIB)
+    source = RabbitSource(each_rabbitmq_url, "stock", queues, prefetch_bytes=2 * MIB)
     source.open()
     peak = received = 0
     deadline = time.monotonic() + 60

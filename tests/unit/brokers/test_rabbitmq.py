@@ -2,30 +2,26 @@
 
 import json
 from datetime import UTC, datetime
-from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pika import BasicProperties, spec
+from pika import BasicProperties
 from pika.adapters.utils.connection_workflow import (
     AMQPConnectionWorkflowFailed,
     AMQPConnectorSocketConnectError,
     AMQPConnectorTransportSetupError,
 )
-from pika.exceptions import AMQPConnectionError, ShortStringTooLong
+from pika.exceptions import AMQPConnectionError
 
 from pillarbox.brokers.ordering import ChainedBatch
 from pillarbox.brokers.publishing import Confirmed, Unknown
 from pillarbox.brokers.rabbitmq.channel import DeliveryTags
-from pillarbox.brokers.rabbitmq.encoding import encode_properties, publish_frames
+from pillarbox.brokers.rabbitmq.encoding import build_properties
 from pillarbox.brokers.rabbitmq.errors import describe_error
-from pillarbox.brokers.rabbitmq.private_pika import CorkedConnection
 from pillarbox.events.destination import Topic
-from pillarbox.events.message import KEY, PROPERTIES, AmqpProperties, from_wire, to_headers
+from pillarbox.events.message import PROPERTIES, AmqpProperties, Message, from_wire
 from pillarbox_lab.conformance.publisher_harness import message, messages
-
-text = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), max_size=60)
 
 
 @given(st.lists(st.tuples(st.integers(1, 60), st.booleans()), max_size=80), st.integers(1, 20))
@@ -44,46 +40,8 @@ def test_each_tag_is_confirmed_once_in_any_order(confirms: list[tuple[int, bool]
         assert tags == model
 
 
-@given(event_type=text, key=st.none() | text, kind=st.none() | text, content_type=text, header=text, value=text)
-def test_properties_are_encoded_as_pika_would(
-    event_type: str, key: str | None, kind: str | None, content_type: str, header: str, value: str
-) -> None:
-    outgoing = message(Topic("t"), event_type=event_type, key=key, aggregate_type=kind, content_type=content_type)
-    outgoing = outgoing._replace(headers=json.dumps({f"x-{header}": value}))
-    headers = dict(to_headers(outgoing)) | ({} if key is None else {KEY: key})
-    pika = BasicProperties(
-        content_type=content_type,
-        headers=headers,
-        delivery_mode=2,
-        message_id=outgoing.event_id,
-        timestamp=int(outgoing.occurred_at.timestamp()),
-        type=event_type,
-    )
-    if any(len(part.encode()) > 255 for part in (event_type, content_type, *headers)):
-        return
-    assert encode_properties(outgoing) == b"".join(pika.encode())
-
-
-@pytest.mark.parametrize("size", [0, 1, 91, 92, 93, 184, 185, 1_000])
-def test_a_publish_is_framed_as_pika_would(size: int) -> None:
-    """Each frame holds 92 bytes of the body in this test."""
-    outgoing = message(Topic("things"), payload=b"x" * size)
-    properties = BasicProperties(message_id=outgoing.event_id)
-    connection = object.__new__(CorkedConnection)
-    connection.bytes_sent = connection.frames_sent = 0
-    connection._body_max_length = 92
-    written: list[bytes] = []
-    connection._transport = SimpleNamespace(write=written.append)
-    connection._send_message(
-        7, spec.Basic.Publish(exchange="things", routing_key="k", mandatory=True), (properties, outgoing.payload)
-    )
-    as_bytes = b"".join(properties.encode())
-    assert b"".join(publish_frames(7, "things", "k", as_bytes, outgoing.payload, 100)) == b"".join(written)
-
-
-def test_overlong_exchange_name_is_refused_before_anything_is_written() -> None:
-    with pytest.raises(ShortStringTooLong):
-        publish_frames(1, "e" * 256, "k", b"", b"", 100)
+def encode_properties(outgoing: Message) -> bytes:
+    return b"".join(build_properties(outgoing).encode())
 
 
 def test_message_survives_a_round_trip_through_amqp_properties() -> None:
@@ -107,8 +65,6 @@ def test_event_can_carry_amqp_properties_and_non_string_headers() -> None:
         "c",
     )
     assert (decoded.message_id, decoded.type, decoded.delivery_mode) == (outgoing.event_id, outgoing.event_type, 2)
-    # pika 1.3 decodes a 64-bit integer as unsigned, so check its bytes instead.
-    assert b"retriesl" + typed.pop("retries").to_bytes(8, signed=True) in encode_properties(outgoing)
     assert decoded.headers.items() >= typed.items()
     assert PROPERTIES not in decoded.headers
 
@@ -138,19 +94,6 @@ def test_batch_without_responses_is_unknown() -> None:
     batch = ChainedBatch(messages(Topic("t"), 2))
     assert not batch.done.is_set()
     assert {type(outcome) for outcome in batch.results()} == {Unknown}
-
-
-def test_frames_written_together_reach_the_transport_as_one() -> None:
-    """This depends on a private pika hook. Without it, publishing would silently take twice as long."""
-    connection = object.__new__(CorkedConnection)
-    connection.bytes_sent = connection.frames_sent = 0
-    written: list[bytes] = []
-    connection._transport = SimpleNamespace(write=written.append)
-    with connection.corked():
-        connection._output_marshaled_frames([b"method", b"header"])
-        connection._output_marshaled_frames([b"body"])
-    connection._output_marshaled_frames([b"later"])
-    assert written == [b"methodheaderbody", b"later"]
 
 
 def test_connection_error_reports_the_innermost_cause() -> None:

@@ -15,7 +15,6 @@ from uuid import uuid4
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
-from pillarbox.brokers.rabbitmq.private_pika import underlying_connection
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.brokers.url import URL_PATTERN
 from pillarbox.errors import BrokerUnavailableError
@@ -28,6 +27,7 @@ from pillarbox_lab.sandboxes.rabbitmq_admin import (
     ManagementUnavailableError,
     delete_exchanges_and_queues,
     open_channel,
+    read_server_properties,
 )
 from pillarbox_lab.sandboxes.reservations import OWNERSHIP_MARKER, Reservation
 
@@ -123,8 +123,7 @@ class RabbitSandbox:
 
     def settings(self) -> Mapping[str, Any]:
         """Return the server's properties from the connection handshake, and the settings of the lab's queues."""
-        with open_channel(self._parsed) as channel:
-            properties = _server_properties(channel)
+        properties = read_server_properties(self._parsed)
         missing = NotVisible("the server did not report it")
         return {
             "broker": self.name,
@@ -187,7 +186,7 @@ def sandbox(url: str, reservation: Reservation) -> Iterator[RabbitSandbox]:
 
 def _queue_counts(channel: BlockingChannel, queue: str) -> dict[str, Any]:
     declared = channel.queue_declare(queue, passive=True).method
-    return {"type": "quorum", "ready": int(declared.message_count), "consumers": int(declared.consumer_count)}
+    return {"type": "quorum", "ready": declared.message_count or 0, "consumers": declared.consumer_count or 0}
 
 
 def _to_record(queue: str, offset: int, properties: pika.BasicProperties) -> Record:
@@ -196,17 +195,7 @@ def _to_record(queue: str, offset: int, properties: pika.BasicProperties) -> Rec
     position = f"{queue}@{offset}"
     timestamp = (properties.headers or {}).get("timestamp_in_ms")  # only set if the broker is configured to add it
     event_id = properties.message_id or headers.get("id") or position
-    return Record(EventId(event_id), position, headers, None if timestamp is None else int(timestamp) / 1000)
-
-
-def _server_properties(channel: BlockingChannel) -> dict[str, str]:
-    """Return the server's handshake properties, which pika exposes only on its internal connection."""
-    properties: Mapping[Any, Any] = getattr(underlying_connection(channel.connection), "server_properties", None) or {}
-    return {_text(name): _text(value) for name, value in properties.items() if isinstance(value, (str, bytes))}
-
-
-def _text(value: Any) -> str:
-    return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
+    return Record(EventId(str(event_id)), position, headers, None if timestamp is None else int(timestamp) / 1000)
 
 
 def read_stream(channel: BlockingChannel, stream: str) -> Iterator[tuple[int, pika.BasicProperties]]:
@@ -239,5 +228,6 @@ def read_stream(channel: BlockingChannel, stream: str) -> Iterator[tuple[int, pi
             yield int((properties.headers or {})[_OFFSET_HEADER]), properties
         unacknowledged += 1
         if unacknowledged >= _PREFETCH // 2:  # on a stream, an ack removes nothing; it lets the broker send more
+            assert method.delivery_tag is not None
             channel.basic_ack(method.delivery_tag, multiple=True)
             unacknowledged = 0

@@ -19,7 +19,9 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
-from pillarbox.brokers.rabbitmq.errors import describe_error
+from pillarbox.brokers.loop_thread import LoopThread
+from pillarbox.brokers.rabbitmq.connection import connect
+from pillarbox.brokers.rabbitmq.errors import describe_error, translate_connect_error
 from pillarbox.brokers.rabbitmq.inspection import ManagementApi
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.errors import BrokerError, BrokerUnavailableError
@@ -105,6 +107,24 @@ def _find_existing(parsed: RabbitUrl, names: Collection[str]) -> set[str]:
                     if error.reply_code != _NOT_FOUND:
                         raise
     return existing
+
+
+def read_server_properties(parsed: RabbitUrl) -> dict[str, str]:
+    """Return the server's text properties from the handshake, which a BlockingConnection does not expose."""
+
+    async def read() -> dict[str, str]:
+        connection = await connect(parsed.nodes, "pillarbox lab")
+        properties = connection.raw.server_properties
+        await connection.close()
+        return {name: value for name, value in properties.items() if isinstance(value, str)}
+
+    loop = LoopThread("pillarbox-lab-rabbitmq")
+    try:
+        return loop.run(read(), seconds=60)
+    except (AMQPError, OSError) as error:
+        raise translate_connect_error(error, parsed.redacted) from error
+    finally:
+        loop.stop()
 
 
 @contextmanager

@@ -1,24 +1,22 @@
 """The publisher's channels: confirming messages, and checking or declaring exchanges before they are used.
 
 All of this runs on the connection's thread. Messages are identified by their index in the current batch.
-``connection.corked()`` buffers the frames that are written inside its block, and sends them together.
 """
 
 from __future__ import annotations
 
-import struct
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Any, Final
 
-from pika import spec
+from pika import SelectConnection, spec
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
 from pillarbox.brokers.ordering import ChainedBatch
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from pillarbox.brokers.rabbitmq.encoding import encode_properties, publish_frames, routing_key_of
+from pillarbox.brokers.rabbitmq.encoding import build_properties, routing_key_of
 from pillarbox.brokers.rabbitmq.errors import (
     ACCESS_REFUSED,
     CAUSES_BY_REPLY_CODE,
@@ -30,7 +28,6 @@ from pillarbox.brokers.rabbitmq.errors import (
     unroutable,
 )
 from pillarbox.brokers.rabbitmq.inspection import SINGLE_ACTIVE_ARGUMENT, with_unlimited_deliveries
-from pillarbox.brokers.rabbitmq.private_pika import CorkedConnection
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.rabbitmq")
@@ -95,7 +92,7 @@ class ExchangeChannel:
     _had_nack: bool
     _in_flight_bytes: int
 
-    def __init__(self, connection: CorkedConnection, exchange: str, may_send: Callable[[], bool]) -> None:
+    def __init__(self, connection: SelectConnection, exchange: str, may_send: Callable[[], bool]) -> None:
         self.exchange = exchange
         self._connection = connection
         self._may_send = may_send
@@ -163,11 +160,10 @@ class ExchangeChannel:
 
     def _send_waiting(self) -> None:
         tags, waiting = self._tags, self._waiting
-        with self._connection.corked():
-            for _ in range(_MESSAGES_PER_WRITE):
-                if not waiting or len(tags) >= WINDOW_MESSAGES or self._in_flight_bytes >= WINDOW_BYTES:
-                    return
-                self._send(waiting.popleft())
+        for _ in range(_MESSAGES_PER_WRITE):
+            if not waiting or len(tags) >= WINDOW_MESSAGES or self._in_flight_bytes >= WINDOW_BYTES:
+                return
+            self._send(waiting.popleft())
         if waiting:
             self._connection.ioloop.add_callback_threadsafe(self.send_pending)
 
@@ -175,18 +171,12 @@ class ExchangeChannel:
         message = self._batch.messages[index]
         try:
             # If encoding fails, nothing is written, so the broker does not assign a delivery tag.
-            frames = publish_frames(
-                self._channel.channel_number,
-                self.exchange,
-                routing_key_of(message),
-                encode_properties(message),
-                message.payload,
-                self._connection.params.frame_max,
+            self._channel.basic_publish(
+                self.exchange, routing_key_of(message), message.payload, build_properties(message), mandatory=True
             )
-        except (AMQPError, struct.error, ValueError) as error:
+        except (AMQPError, ValueError) as error:
             self._batch.fail((index,), unencodable(error))
             return
-        self._connection.write(frames)
         self._tags.sent(index)
         self._in_flight_bytes += len(message.payload)
 
@@ -343,7 +333,7 @@ class Topology:
     A *target* is a pair (exchange, queue) to check. Its exchange is "" for the default exchange.
     """
 
-    def __init__(self, connection: CorkedConnection, declare: str | None) -> None:
+    def __init__(self, connection: SelectConnection, declare: str | None) -> None:
         self._connection = connection
         self._declare = declare
         self._found_at: dict[tuple[str, str], float] = {}  # monotonic time by (exchange, queue)
@@ -418,10 +408,9 @@ class Topology:
             if not exchange:
                 channel.queue_declare(queue, durable=True, arguments=arguments, callback=on_success)
                 return
-            with self._connection.corked():
-                channel.queue_declare(queue, durable=True, arguments=arguments)
-                channel.exchange_declare(exchange, "topic", durable=True)
-                channel.queue_bind(queue, exchange, "#", callback=on_success)
+            channel.queue_declare(queue, durable=True, arguments=arguments)
+            channel.exchange_declare(exchange, "topic", durable=True)
+            channel.queue_bind(queue, exchange, "#", callback=on_success)
 
         return declare
 

@@ -10,11 +10,7 @@ import pika
 from pika.exceptions import AMQPError
 
 from pillarbox.brokers.loop_thread import connect_to_any
-from pillarbox.brokers.rabbitmq.private_pika import (
-    LosslessAsyncioConnection,
-    abort_connection,
-    close_without_cancelling,
-)
+from pillarbox.brokers.rabbitmq.private_pika import ConsumerConnection, SocketReader, abort_connection, consumers_of
 
 RESPONSE_TIMEOUT: Final = 10.0
 CLOSE_TIMEOUT: Final = 3.0
@@ -26,6 +22,8 @@ class Connection:
     def __init__(self, raw: Any, lost: asyncio.Future[BaseException]) -> None:
         self.raw = raw
         self.lost = lost
+        self.reader = SocketReader(raw)
+        self._consumers_by_channel: list[dict[str, object]] = []
 
     @property
     def version(self) -> str:
@@ -35,6 +33,7 @@ class Connection:
     async def channel(self) -> Channel:
         opened: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         raw = self.raw.channel(on_open_callback=make_resolver(opened))
+        self._consumers_by_channel.append(consumers_of(raw))
         channel = Channel(raw, self.lost)
         await channel.wait_for(opened)
         return channel
@@ -44,7 +43,9 @@ class Connection:
         if self.lost.done():
             return
         if self.raw.is_open:
-            close_without_cancelling(self.raw)
+            for consumers in self._consumers_by_channel:
+                consumers.clear()  # Otherwise pika cancels them, and newer messages overtake the unacknowledged ones.
+            self.raw.close()
             await asyncio.wait([self.lost], timeout=CLOSE_TIMEOUT)
         if not self.lost.done():
             abort_connection(self.raw, "the broker did not confirm the close")
@@ -97,7 +98,7 @@ async def _connect(parameters: pika.ConnectionParameters, name: str) -> Connecti
 
     resolve_opened, resolve_lost = make_resolver(opened), make_resolver(lost)
     # No timeout is needed here, because pika applies `parameters.socket_timeout` and `parameters.stack_timeout`.
-    raw = LosslessAsyncioConnection(
+    raw = ConsumerConnection(
         parameters,
         on_open_callback=lambda _raw: resolve_opened(None),
         on_open_error_callback=on_open_error,
@@ -109,6 +110,8 @@ async def _connect(parameters: pika.ConnectionParameters, name: str) -> Connecti
     except asyncio.CancelledError:
         raw.close()  # this also aborts a connection attempt
         raise
+    if lost.done():
+        raise lost.result()
     return Connection(raw, lost)
 
 

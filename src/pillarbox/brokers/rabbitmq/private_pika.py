@@ -1,193 +1,121 @@
-"""All code that uses pika's private attributes. Each use does something that the public API cannot do.
+"""All code that uses pika's private names. Each use protects a guarantee that the public API cannot keep.
 
-pyproject.toml limits the pika version, and tests/unit/brokers/test_private_attributes.py checks that the attributes
-still exist.
+If a name is missing, importing this module or connecting raises IncompatibleDependencyError (PB-200).
 """
 
 from __future__ import annotations
 
 import asyncio
-import socket
 import struct
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from typing import Any, Final, NamedTuple
+from base64 import b64encode
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Any, Final
 
-import pika
-from pika import frame, spec
+from pika import BasicProperties, frame, spec
 from pika.adapters.asyncio_connection import AsyncioConnection
-from pika.exceptions import AMQPError
+from pika.exceptions import AMQPError, FrameTooLargeError
 
-from pillarbox.brokers.rabbitmq.encoding import LosslessProperties
-from pillarbox.text.logs import get_logger
+from pillarbox.brokers.rabbitmq.encoding import DECODE_ERROR, RAW_PROPERTIES
+from pillarbox.process.dependencies import private_api
 
-_log = get_logger("pillarbox.brokers.rabbitmq")
-_FRAME_START: Final = struct.Struct(">BHI")  # type, channel, size
-_CONTENT_START: Final = struct.Struct(">HHQ")  # class, weight, body size
-_DELIVER: Final = struct.pack(">I", spec.Basic.Deliver.INDEX)  # the class ID and method ID
+_HEADER_FRAME: Final = struct.Struct(">xHI4xQ")  # the channel, the frame's size and the body's size
 _PAUSE_CHECK_SECONDS: Final = 0.01
-_KEEPALIVE_READ_SECONDS: Final = 4.0
-_READ_BYTES: Final = 32 * 1024
+_MAX_KEEPALIVE_SECONDS: Final = 15
 
+with private_api("pika", "disconnect from a frozen broker"):
+    terminate_stream = AsyncioConnection._terminate_stream
 
-class CorkedConnection(pika.SelectConnection):  # type: ignore[misc]  # pika is untyped
-    """A SelectConnection that can buffer frames and write them to the socket together, like ``TCP_CORK``.
-
-    pika writes each frame separately, which takes three system calls per message. Writing a hundred messages in one
-    call halves the time to publish them.
-    """
-
-    _corked_frames: list[bytes] | None = None
-
-    @contextmanager
-    def corked(self) -> Iterator[None]:
-        """Buffer all frames that are written inside the block, and send them when it ends."""
-        frames = self._corked_frames = list[bytes]()
-        try:
-            yield
-        finally:
-            self._corked_frames = None
-            if frames:
-                self._write_now(b"".join(frames))
-
-    def write(self, frames: Sequence[bytes]) -> None:
-        """Send encoded frames. They must not bypass pika, because its heartbeat logic counts the sent frames."""
-        self._output_marshaled_frames(frames)
-
-    def _adapter_emit_data(self, data: Any) -> None:
-        if self._corked_frames is None:
-            super()._adapter_emit_data(data)
-        else:
-            self._corked_frames.append(data)
-
-    def _write_now(self, data: bytes) -> None:
-        """Write directly to the socket if pika has nothing buffered. Pass any remainder to pika."""
-        transport = self._transport
-        sock = getattr(transport, "_sock", None)
-        # A TLS socket is a subclass of socket.socket, so the exact type check leaves TLS writes to pika.
-        if type(sock) is socket.socket and not transport.get_write_buffer_size():
-            try:
-                data = data[sock.send(data) :]
-            except OSError:  # the write would block, or the connection is lost, which pika detects itself
-                _log.debug("the direct socket write failed", exc_info=True)
-        if data:
-            super()._adapter_emit_data(data)
-
-
-class _LosslessHeadersMixin:
-    """Makes a pika connection decode the properties of each message as `encoding.LosslessProperties`."""
-
-    _frame_buffer: bytes
-
-    def _read_frame(self) -> Any:
-        buffer = self._frame_buffer
-        if len(buffer) >= _FRAME_START.size and buffer[0] == spec.FRAME_HEADER:
-            _, channel, size = _FRAME_START.unpack_from(buffer)
-            end = _FRAME_START.size + size
-            if len(buffer) > end and buffer[end] == spec.FRAME_END:
-                _, _, body_size = _CONTENT_START.unpack_from(buffer, _FRAME_START.size)
-                properties = LosslessProperties().decode(buffer[_FRAME_START.size + _CONTENT_START.size : end])
-                return end + 1, frame.Header(channel, body_size, properties)
-        return frame.decode_frame(buffer)
-
-
-class LosslessAsyncioConnection(_LosslessHeadersMixin, AsyncioConnection):  # type: ignore[misc]
-    """An AsyncioConnection that preserves header values exactly, and reads a small message in one step.
-
-    pika dispatches the three frames of a message separately, which takes a third of the time to receive it.
-    """
-
-    def _read_frame(self) -> Any:
-        return _read_delivery(self._frame_buffer) or super()._read_frame()
-
-    def _process_frame(self, frame_value: Any) -> None:
-        if not isinstance(frame_value, _Delivery):
-            super()._process_frame(frame_value)
-        elif (channel := self._channels.get(frame_value.channel)) is not None:
-            channel._on_deliver(frame_value, frame_value, frame_value.body)
-
-
-class _Delivery(NamedTuple):
-    """A complete message. pika can use it as both the method frame and the header frame."""
-
-    channel: int
-    method: Any
-    properties: LosslessProperties
-    body: bytes
-
-
-def _read_delivery(buffer: bytes) -> tuple[int, _Delivery] | None:
-    """Decode a Basic.Deliver, its header frame and its only body frame, and return them with their total size.
-
-    Return None if the buffer starts with anything else, including an incomplete message.
-    """
-    if not buffer.startswith(_DELIVER, _FRAME_START.size):
-        return None
-    channel, offset, payloads = _FRAME_START.unpack_from(buffer)[1], 0, []
-    for expected_type in (spec.FRAME_METHOD, spec.FRAME_HEADER, spec.FRAME_BODY):
-        if len(buffer) < (start := offset + _FRAME_START.size):
-            return None
-        frame_type, frame_channel, size = _FRAME_START.unpack_from(buffer, offset)
-        offset = start + size + 1
-        is_complete = len(buffer) >= offset and buffer[offset - 1] == spec.FRAME_END
-        if not is_complete or frame_type != expected_type or frame_channel != channel:
-            return None
-        payloads.append(buffer[start : offset - 1])
-    method, header, body = payloads
-    if _CONTENT_START.unpack_from(header)[2] != len(body):
-        return None
-    properties = LosslessProperties().decode(header[_CONTENT_START.size :])
-    return offset, _Delivery(channel, spec.Basic.Deliver().decode(method, len(_DELIVER)), properties, body)
-
-
-def underlying_connection(connection: pika.BlockingConnection) -> Any:
-    """Return the connection that a BlockingConnection wraps. It has the negotiated parameters and server properties."""
-    return connection._impl
+with private_api("pika", "keep a message whose properties cannot be decoded"):
+    attrgetter("_on_data_available", "_process_frame")(AsyncioConnection)
+    attrgetter("decode_error")(frame.Header(1, 0, BasicProperties()))
 
 
 def abort_connection(connection: Any, reason: str) -> None:
-    """Close the socket without the closing handshake, which a frozen broker would never complete."""
-    connection._terminate_stream(AMQPError(reason))
+    """Close the socket without the closing handshake. Guarantee: a frozen broker cannot block a reconnect or a stop."""
+    terminate_stream(connection, AMQPError(reason))
 
 
-def close_without_cancelling(connection: Any) -> None:
-    """Close a connection, and prevent pika from cancelling its consumers first.
+class ConsumerConnection(AsyncioConnection):
+    """Guarantee: a message whose properties pika cannot decode is not lost, and does not block its queue.
 
-    After a cancellation, the next consumer would immediately receive newer messages, ahead of the unacknowledged ones.
-    Without a cancellation, the broker requeues the unacknowledged messages before it delivers anything else.
+    pika discards a message with deeply nested headers. After other errors it closes the connection, so RabbitMQ would
+    redeliver the message forever. This class delivers the body instead, with the error and the properties as headers.
     """
-    for channel in connection._channels.values():
-        channel._cancelled.update(channel._consumers)
-    connection.close()
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self.unread = bytearray()
+        super().__init__(*args, **kwargs)
+
+    def _on_data_available(self, data_in: bytes) -> None:
+        self.unread += data_in
+        self.bytes_received += len(data_in)  # pika's heartbeat check reads this counter.
+        while not self.is_closed:
+            size, decoded = decode_next_frame(self.unread, self.params.max_inbound_message_body_size)
+            if decoded is None:
+                return
+            del self.unread[:size]
+            self._process_frame(decoded)
 
 
-def consume_nowait(channel: Any, queue: str, on_message: Callable[..., None]) -> None:
-    """Start consuming a queue without waiting for Basic.ConsumeOk. The queue's name is the consumer tag."""
-    channel._consumers[queue] = on_message
-    channel._send_method(spec.Basic.Consume(queue=queue, consumer_tag=queue, nowait=True))
+def decode_next_frame(buffer: bytearray, max_header_size: int) -> tuple[int, Any]:
+    """Call pika's decoder, and replace properties that it cannot decode. Return (0, None) for an incomplete frame."""
+    try:
+        size, decoded = frame.decode_frame(buffer, 0, spec.FRAME_MAX_SIZE, max_header_size)
+        if isinstance(decoded, frame.Header) and decoded.decode_error is not None:
+            raise decoded.decode_error
+    except Exception as error:
+        if buffer[0] != spec.FRAME_HEADER or isinstance(error, FrameTooLargeError):
+            raise
+        channel, size, body_size = _HEADER_FRAME.unpack_from(buffer)
+        end = spec.FRAME_HEADER_SIZE + size
+        if buffer[end] != spec.FRAME_END:  # The connection is damaged, not the message.
+            raise
+        headers = {DECODE_ERROR: repr(error), RAW_PROPERTIES: b64encode(buffer[_HEADER_FRAME.size : end]).decode()}
+        return end + spec.FRAME_END_SIZE, frame.Header(channel, body_size, BasicProperties(headers=headers))
+    return size, decoded
 
 
-def read_in_larger_chunks(connection: Any) -> None:
-    """Read more than pika's 4 KiB at a time. Each read releases the GIL, and switching threads that often is slow."""
-    connection._transport._MAX_RECV_BYTES = _READ_BYTES
+@private_api("pika", "keep the order when a consumer stops")
+def consumers_of(channel: Any) -> dict[str, object]:
+    """Return pika's record of a channel's consumers. If it is empty, closing the channel does not cancel them first.
 
-
-async def pause_reading_while_full(connection: Any, is_full: Callable[[], bool]) -> None:
-    """Stop reading from the socket while ``is_full()`` is true, so that further messages stay in the broker.
-
-    A little data is still read every few seconds, because pika closes a connection that receives nothing.
+    Guarantee: the order survives a handover. After a cancellation, the next consumer would immediately receive newer
+    messages. Without a cancellation, the broker requeues the unacknowledged messages before it delivers anything else.
     """
-    transport = connection._transport
-    transport._nbio.remove_reader(transport._sock.fileno())
-    last_read_at = time.monotonic()
-    while is_full() and connection.is_open:
-        await asyncio.sleep(_PAUSE_CHECK_SECONDS)
-        if time.monotonic() - last_read_at > _KEEPALIVE_READ_SECONDS and connection.is_open:
-            transport._MAX_CONSUME_BYTES = 1  # limits the read to a single chunk
-            transport._on_socket_readable()
-            last_read_at = time.monotonic()
-    transport._MAX_CONSUME_BYTES = type(transport)._MAX_CONSUME_BYTES
-    if connection.is_open:
-        transport._nbio.set_reader(transport._sock.fileno(), transport._on_socket_readable)
-        transport._on_socket_readable()  # the TLS layer may already have buffered data
+    consumers: dict[str, object] = channel._consumers
+    return consumers
+
+
+class SocketReader:
+    """Guarantee: a consumer buffers about ``prefetch_bytes`` at most. RabbitMQ's prefetch does not limit bytes."""
+
+    @private_api("pika", "limit a consumer's memory")
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+        self.transport = connection._transport
+        self.fileno = self.transport._sock.fileno()
+        self.read = self.transport._on_socket_readable
+
+    async def pause_while(self, is_full: Callable[[], bool]) -> None:
+        """Stop reading from the socket while ``is_full()`` is true, so that further messages stay in the broker.
+
+        A little data is still read, because pika closes a connection that is silent for its heartbeat plus 5 seconds.
+        """
+        connection, loop = self.connection, asyncio.get_running_loop()
+        if not connection.is_open:
+            return
+        keepalive_seconds = min(connection.params.heartbeat + 3, _MAX_KEEPALIVE_SECONDS)
+        loop.remove_reader(self.fileno)
+        self.transport._on_socket_readable = lambda: None  # With TLS, each read schedules this for the next read.
+        last_read_at = time.monotonic()
+        while is_full() and connection.is_open:
+            if time.monotonic() - last_read_at > keepalive_seconds:
+                self.read()
+                last_read_at = time.monotonic()
+            await asyncio.sleep(_PAUSE_CHECK_SECONDS)
+        self.transport._on_socket_readable = self.read
+        if not connection.is_closed:
+            loop.add_reader(self.fileno, self.read)
+            self.read()  # The TLS layer may already have buffered data.

@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final
 
-from pika.adapters.select_connection import IOLoop
+from pika.adapters.select_connection import IOLoop, SelectConnection
 from pika.exceptions import AMQPError
 
 from pillarbox.brokers.loop_thread import ThreadedPublisher
@@ -17,7 +17,7 @@ from pillarbox.brokers.publishing import BrokerIdentity, Outcome, PublisherCapab
 from pillarbox.brokers.rabbitmq.channel import ExchangeChannel, Topology
 from pillarbox.brokers.rabbitmq.encoding import routing_key_of
 from pillarbox.brokers.rabbitmq.errors import describe_error, translate_connect_error
-from pillarbox.brokers.rabbitmq.private_pika import CorkedConnection, abort_connection
+from pillarbox.brokers.rabbitmq.private_pika import abort_connection
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.events.message import Message
 from pillarbox.process.background_work import create_thread
@@ -58,7 +58,7 @@ class PublisherSession:
         self._batch = ChainedBatch([])  # sends a key's next message only after the previous one is confirmed
         self._blocked_reason: str | None = None
         self._node_responded = False
-        self._timers: list[object] = []
+        self._timers: list[Any] = []
         self._thread.start()
 
     # Called from other threads
@@ -204,7 +204,7 @@ class PublisherSession:
 
     def _try_node(self, nodes_left: int) -> None:
         parameters = self._url.nodes[self._node_index % len(self._url.nodes)]
-        self._connection = CorkedConnection(
+        self._connection = SelectConnection(
             parameters,
             on_open_callback=self._on_open,
             on_open_error_callback=partial(self._on_open_error, nodes_left - 1),

@@ -1,4 +1,4 @@
-"""Receives a consumer's messages from RabbitMQ. Each message is acknowledged on the channel that delivered it.
+"""Receives a consumer's messages from RabbitMQ. Each queue has its own channel.
 
 A queue keeps the order only while it has one active consumer. If RabbitMQ does not ensure that, a lease does.
 """
@@ -16,10 +16,9 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.loop_thread import LEASE_CHECK_SECONDS, ThreadedSource
 from pillarbox.brokers.rabbitmq.connection import Channel, Connection, connect, make_resolver
-from pillarbox.brokers.rabbitmq.encoding import text_headers, text_properties
+from pillarbox.brokers.rabbitmq.encoding import DECODE_ERROR, RAW_PROPERTIES, text_headers, text_properties
 from pillarbox.brokers.rabbitmq.errors import ACCESS_REFUSED, NOT_FOUND, describe_error, translate_connect_error
 from pillarbox.brokers.rabbitmq.inspection import SINGLE_ACTIVE_ARGUMENT, check_queue, find_discards
-from pillarbox.brokers.rabbitmq.private_pika import consume_nowait, pause_reading_while_full, read_in_larger_chunks
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.errors import (
     AccessDeniedError,
@@ -43,7 +42,8 @@ MAX_PREFETCH = 65_535
 class RabbitDelivery(NamedTuple):
     """What is needed to acknowledge a message. It is stored in ``IncomingMessage.position``."""
 
-    generation: int  # identifies the channel on which ``tag`` is valid
+    generation: int  # identifies the connection
+    queue: str  # identifies the channel on which ``tag`` is valid
     tag: int
 
 
@@ -106,12 +106,12 @@ class RabbitSource(ThreadedSource):
         self._queues = list(dict.fromkeys(sources))
         self._lease_names: dict[str, str] = {}  # for the queues that need a lease
         self._subscribed: set[str] = set()
-        self._generation = 0  # incremented for each channel, because delivery tags are only valid on their own channel
-        self._tags = DeliveryTags()
+        self._generation = 0  # changes with each connection, because delivery tags are only valid on their own channel
         self._connection: Connection | None = None
-        self._channel: Channel | None = None
+        self._channels: dict[str, Channel] = {}  # by queue
+        self._tags: dict[str, DeliveryTags] = {}  # by queue
         self._cancel_reason: asyncio.Future[str] | None = None
-        self._consume_ok: asyncio.Future[object] | None = None
+        self._consume_replies: dict[str, asyncio.Future[object]] = {}
         self._pause_task: asyncio.Future[None] | None = None
 
     def fit_prefetch(self, messages: int) -> None:
@@ -123,18 +123,21 @@ class RabbitSource(ThreadedSource):
         return bool(incoming.position.generation == self._generation)
 
     def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
-        """Acknowledge the messages of the current channel. The broker redelivers those of a closed channel."""
+        """Acknowledge the messages of the current channels. The broker redelivers those of a closed channel."""
         self.run_in_loop(self._acknowledge([incoming.position for incoming in done]))
 
     # The following methods run on the event loop's thread.
 
     async def _acknowledge(self, deliveries: Sequence[RabbitDelivery]) -> None:
-        channel = self._channel
-        if channel is None or not channel.raw.is_open:
+        if not self._channels or not all(channel.raw.is_open for channel in self._channels.values()):
             raise BrokerUnavailableError("The connection to RabbitMQ was lost before the acknowledgement.")
-        tags = {delivery.tag for delivery in deliveries if delivery.generation == self._generation}
-        for tag, multiple in self._tags.plan_acks(tags):
-            channel.raw.basic_ack(tag, multiple)
+        tags_by_queue: dict[str, set[int]] = {}
+        for delivery in deliveries:
+            if delivery.generation == self._generation:
+                tags_by_queue.setdefault(delivery.queue, set()).add(delivery.tag)
+        for queue, tags in tags_by_queue.items():
+            for tag, multiple in self._tags[queue].plan_acks(tags):
+                self._channels[queue].raw.basic_ack(tag, multiple)
 
     async def subscribe(self) -> None:
         if self._generation == 0:  # the first connection
@@ -142,13 +145,14 @@ class RabbitSource(ThreadedSource):
         self._connection = self._connection or await self._connect()
         await self._inspect_queues(self._connection)
         await self.request_leases(self._lease_names.values())
-        self._channel = channel = await self._connection.channel()
         self._generation += 1
-        self._tags = DeliveryTags()
         self._cancel_reason = asyncio.get_running_loop().create_future()
-        channel.raw.add_on_cancel_callback(self._on_cancel)
-        await channel.call(channel.raw.basic_qos, prefetch_count=self._prefetch or DEFAULT_PREFETCH)
-        await self._consume_available(channel)
+        for queue in self._queues:
+            self._channels[queue] = channel = await self._connection.channel()
+            self._tags[queue] = DeliveryTags()
+            channel.raw.add_on_cancel_callback(self._on_cancel)
+            await channel.call(channel.raw.basic_qos, prefetch_count=self._prefetch or DEFAULT_PREFETCH)
+        await self._consume_available()
 
     async def _inspect_queues(self, connection: Connection) -> None:
         descriptions = await asyncio.gather(*(check_queue(connection, self._url, queue) for queue in self._queues))
@@ -166,11 +170,11 @@ class RabbitSource(ThreadedSource):
         location = f"virtual host {self._url.nodes.virtual_host}"
         self._lease_names = {queue: f"{queue} ({location})" for queue in self._queues if self.traits[queue].leased}
 
-    async def _consume_available(self, channel: Channel) -> None:
+    async def _consume_available(self) -> None:
         waiting = [queue for queue in self._queues if queue not in self._subscribed]
-        if queues := [queue for queue in waiting if await self._may_consume(channel, queue)]:
+        if queues := [queue for queue in waiting if await self._may_consume(self._channels[queue], queue)]:
             self._subscribed.update(queues)
-            await self._consume(channel, queues)
+            await self._consume(queues)
 
     async def _may_consume(self, channel: Channel, queue: str) -> bool:
         """A lease is not enough: a frozen process keeps its messages until RabbitMQ closes its connection."""
@@ -194,19 +198,18 @@ class RabbitSource(ThreadedSource):
             )
             _log.warning("consumer %s: %s", self.consumer, self.blocked[queue])
 
-    async def _consume(self, channel: Channel, queues: Sequence[str]) -> None:
-        """Start consuming all queues at once, and wait only for the last Basic.ConsumeOk.
+    async def _consume(self, queues: Sequence[str]) -> None:
+        """Start consuming all queues at once. On a shared channel, pika would wait for each Basic.ConsumeOk in turn.
 
-        Messages can fill the buffer before that reply arrives. Reading from the socket then pauses, so the reply would
+        Messages can fill the buffer before a reply arrives. Reading from the socket then pauses, so the reply would
         never be read. In that case `deliver` ends the wait, because the messages show that consuming has started.
         """
-        *other_queues, last_queue = queues
-        callbacks = {queue: partial(self._on_message, self._generation, queue) for queue in queues}
-        for queue in other_queues:
-            consume_nowait(channel.raw, queue, callbacks[queue])
-        self._consume_ok = consume_ok = asyncio.get_running_loop().create_future()
-        channel.raw.basic_consume(last_queue, callbacks[last_queue], callback=make_resolver(consume_ok))
-        await self._await_queue_request(last_queue, channel.wait_for(consume_ok))
+        self._consume_replies = {queue: asyncio.get_running_loop().create_future() for queue in queues}
+        for queue, reply in self._consume_replies.items():
+            on_message = partial(self._on_message, self._generation, queue)
+            self._channels[queue].raw.basic_consume(queue, on_message, callback=make_resolver(reply))
+        for queue, reply in self._consume_replies.items():
+            await self._await_queue_request(queue, self._channels[queue].wait_for(reply))
 
     async def _connect_and_check_queues(self) -> None:
         self._connection = await self._connect()
@@ -216,16 +219,12 @@ class RabbitSource(ThreadedSource):
         channel.raw.close()
 
     async def _connect(self) -> Connection:
-        connection = await connect(self._url.nodes, f"pillarbox consumer {self.consumer}")
-        read_in_larger_chunks(connection.raw)
-        return connection
+        return await connect(self._url.nodes, f"pillarbox consumer {self.consumer}")
 
     async def _await_queue_request(self, queue: str, request: Awaitable[object]) -> None:
         try:
             await request
         except ChannelClosedByBroker as error:
-            # `_consume` sends requests for several queues at once, so the error may be about another queue.
-            queue = next((name for name in self._queues if f"'{name}'" in error.reply_text), queue)
             if error.reply_code == NOT_FOUND:
                 raise SourceMissingError(
                     f"RabbitMQ at {self._url.redacted} has no queue {queue!r}: {error.reply_text}."
@@ -237,25 +236,23 @@ class RabbitSource(ThreadedSource):
             raise
 
     async def receive_until_lost(self) -> str:
-        assert self._channel is not None
         assert self._cancel_reason is not None
-        futures: list[asyncio.Future[Any]] = [self._channel.closed, self._cancel_reason]
+        futures: list[asyncio.Future[Any]] = [channel.closed for channel in self._channels.values()]
+        futures.append(self._cancel_reason)
         timeout = LEASE_CHECK_SECONDS if self._lease_names else None
         while not any(future.done() for future in futures):
             for queue in self._subscribed & self._lease_names.keys():
                 if self.leases and self.leases.is_taken(self._lease_names[queue]):
                     return f"another process has taken over {queue!r}"
             if not self._is_full():  # Otherwise reading is paused, and no reply would arrive.
-                await self._consume_available(self._channel)
+                await self._consume_available()
             await asyncio.wait(futures, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-        return (
-            describe_error(self._channel.closed.result())
-            if self._channel.closed.done()
-            else self._cancel_reason.result()
-        )
+        reason = next(future.result() for future in futures if future.done())
+        return reason if isinstance(reason, str) else describe_error(reason)
 
     async def disconnect(self) -> None:
-        connection, self._connection, self._channel = self._connection, None, None
+        connection, self._connection = self._connection, None
+        self._channels.clear()
         self._generation += 1
         self._subscribed.clear()
         self.drop_buffered()
@@ -267,11 +264,14 @@ class RabbitSource(ThreadedSource):
     ) -> None:
         if generation != self._generation:
             return
-        delivery = RabbitDelivery(generation, method.delivery_tag)
+        delivery = RabbitDelivery(generation, queue, method.delivery_tag)
         headers, origin = text_headers(properties.headers), f"{method.exchange}/{method.routing_key}"
         incoming = IncomingMessage(
             queue, headers, body, headers.get(KEY), delivery, bool(method.redelivered), origin=origin
         )
+        if DECODE_ERROR in headers:
+            template = "consumer %s: the properties of a message on %r cannot be decoded (%s); see its header %s"
+            _log.error(template, self.consumer, queue, headers[DECODE_ERROR], RAW_PROPERTIES)
         if not is_native(headers):
             incoming = incoming._replace(properties=text_properties(method, properties))
         self.deliver(incoming)
@@ -284,11 +284,12 @@ class RabbitSource(ThreadedSource):
     def deliver(self, incoming: IncomingMessage) -> None:
         """Buffer a message, and pause reading if the buffer is full. RabbitMQ's prefetch does not limit bytes."""
         super().deliver(incoming)
-        if self._connection is None or self._consume_ok is None or not self._is_full():
+        if self._connection is None or not self._is_full():
             return
-        make_resolver(self._consume_ok)(None)  # stop `_consume` from waiting for Basic.ConsumeOk
+        for reply in self._consume_replies.values():
+            make_resolver(reply)(None)  # stop `_consume` from waiting for Basic.ConsumeOk
         if self._pause_task is None or self._pause_task.done():
-            self._pause_task = asyncio.ensure_future(pause_reading_while_full(self._connection.raw, self._is_full))
+            self._pause_task = asyncio.ensure_future(self._connection.reader.pause_while(self._is_full))
 
     def _is_full(self) -> bool:
         return self.buffered_bytes >= self._prefetch_bytes

@@ -66,6 +66,8 @@ class Nodes(Sequence[Any]):
             credentials=pika.PlainCredentials(self._parts.user or "guest", "guest" if password is None else password),
             heartbeat=self._heartbeat,
             ssl_options=pika.SSLOptions(context, host) if context else None,
+            # With pika's lower default, a large message would close the connection each time it is delivered.
+            max_inbound_message_body_size=pika.ConnectionParameters.MAX_INBOUND_MESSAGE_BODY_SIZE_LIMIT,
             connection_attempts=1,
             socket_timeout=self._connect_timeout,
             stack_timeout=self._connect_timeout,
