@@ -7,7 +7,9 @@ from importlib.util import find_spec
 
 from pillarbox.errors import MissingDependencyError
 
-if _missing := [name for name in ("babel", "jinja2", "starlette", "uvicorn") if find_spec(name) is None]:
+if _missing := [
+    name for name in ("babel", "itsdangerous", "jinja2", "starlette", "uvicorn") if find_spec(name) is None
+]:
     raise MissingDependencyError(
         f"The dashboard needs {', '.join(_missing)}.", fix="pip install 'pillarbox[dashboard]'"
     )

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import hmac
+import hashlib
 import time
-from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlencode
 
 import msgspec
+from itsdangerous import BadData, URLSafeTimedSerializer
 
 from pillarbox.dashboard.options import User
 from pillarbox.errors import ConfigError
@@ -116,27 +116,28 @@ class Ticket:
 class TicketSigner:
     """Signs and verifies tickets. Any process with the same secret can verify a ticket."""
 
-    def __init__(self, secret: str, now: Callable[[], float] = time.time) -> None:
+    def __init__(self, secret: str) -> None:
         if not isinstance(secret, str) or len(secret) < 16:
             fix = "Generate one with secrets.token_hex(), and use it in all processes."
             raise ConfigError("The dashboard's secret must have at least 16 characters.", fix=fix)
-        self._key = hmac.digest(secret.encode(), b"pillarbox.dashboard.tickets", "sha256")
-        self._now = now
+        signing = {"key_derivation": "hmac", "digest_method": hashlib.sha256}
+        self._serializer = URLSafeTimedSerializer(secret, signer_kwargs=signing)
 
     def sign(self, ticket: Ticket, *scope: str) -> str:
         """Encode a ticket. It is valid only with the same `scope`, which names the outbox, the user and the action."""
-        body = urlsafe_b64encode(msgspec.json.encode((self._now() + FORM_TOKEN_SECONDS, ticket))).decode()
-        return f"{body}.{self._signature(body, scope)}"
+        return self._serializer.dumps(msgspec.to_builtins(ticket), salt=_make_salt(scope))
 
     def verify(self, signed: str, *scope: str) -> Ticket:
         """Decode a ticket. Raises HttpError if it is forged, expired, or was signed for another scope."""
-        body, _, signature = signed.partition(".")
-        if not hmac.compare_digest(signature.encode(), self._signature(body, scope).encode()):
-            raise HttpError(403, INVALID_FORM)
-        expires_at, ticket = msgspec.json.decode(urlsafe_b64decode(body), type=tuple[float, Ticket])
-        if self._now() > expires_at:
+        try:
+            fields, signed_at = self._serializer.loads(signed, return_timestamp=True, salt=_make_salt(scope))
+        except BadData as error:
+            raise HttpError(403, INVALID_FORM) from error
+        # The `max_age` of itsdangerous would also reject a new ticket from a server whose clock is slightly ahead.
+        if time.time() - signed_at.timestamp() > FORM_TOKEN_SECONDS:
             raise HttpError(403, gettext("This form is more than half an hour old. Nothing was changed."))
-        return ticket
+        return msgspec.convert(fields, Ticket)
 
-    def _signature(self, body: str, scope: tuple[str, ...]) -> str:
-        return hmac.digest(self._key, msgspec.json.encode([body, *scope]), "sha256").hex()
+
+def _make_salt(scope: tuple[str, ...]) -> bytes:
+    return msgspec.json.encode(["pillarbox.dashboard.tickets", *scope])

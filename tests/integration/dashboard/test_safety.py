@@ -41,8 +41,13 @@ def test_form_is_accepted_only_for_its_user_action_and_origin(dashboard: Dashboa
     form.send({"origin": "http://testserver"}).assert_text("Replayed 2 events")
 
 
-def test_a_ticket_expires() -> None:
-    signed = TicketSigner(SECRET, lambda: time.time() - FORM_TOKEN_SECONDS - 1).sign(Ticket("turn", "", 1, None))
+def test_a_ticket_expires_but_may_come_from_a_clock_that_is_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
+    ticket, now = Ticket("turn", "", 1, None), time.time()
+    monkeypatch.setattr(time, "time", lambda: now)
+    signed = TicketSigner(SECRET).sign(ticket)
+    now -= 60
+    assert TicketSigner(SECRET).verify(signed) == ticket
+    now += 61 + FORM_TOKEN_SECONDS
     with pytest.raises(HttpError, match="half an hour"):
         TicketSigner(SECRET).verify(signed)
 
