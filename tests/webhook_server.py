@@ -45,10 +45,10 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_CONNECT(self) -> None:
         """Act as a proxy. The tunnel leads to the requested port on this machine, whatever the host is."""
-        request, self.close_connection = Request(dict(self.headers), b"", self.path), True
+        request, self.close_connection = Request(self._read_headers(), b"", self.path), True
         self.server.requests["CONNECT"].append(request)
         status = self.server.behaviors["CONNECT"](request)
-        self.wfile.write(b"HTTP/1.1 %d X\r\n\r\n" % status)
+        self.wfile.write(b"HTTP/1.1 %d X\r\n\r\n" % (200 if status == 204 else status))
         if status != 204:
             return
         with socket.create_connection(("127.0.0.1", int(self.path.rpartition(":")[2]))) as upstream:
@@ -62,7 +62,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.close_connection = True
             return
         name = urlsplit(self.path).path.split("/")[1]
-        request = Request(dict(self.headers), body, self.path)
+        request = Request(self._read_headers(), body, self.path)
         self.server.requests[name].append(request)
         response = self.server.behaviors[name](request)
         if isinstance(response, int):
@@ -73,6 +73,9 @@ class _Handler(BaseHTTPRequestHandler):
         self.close_connection = True
         for piece in [response] if isinstance(response, bytes) else response:
             self.wfile.write(piece)
+
+    def _read_headers(self) -> dict[str, str]:
+        return {name.lower(): value for name, value in self.headers.items()}
 
     def log_message(self, *_: Any) -> None: ...
 

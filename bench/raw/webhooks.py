@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-import h11
+import aiohttp
 
 from bench.job import Job
 from bench.raw.loop import Position, Row, headers_of
@@ -56,9 +56,8 @@ class RawSender:
 
     def __init__(self, port: int) -> None:
         self._loop = asyncio.new_event_loop()
-        connect = (asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS))
-        self._connections = [(*self._loop.run_until_complete(call), h11.Connection(h11.CLIENT)) for call in connect]
-        self._host = f"127.0.0.1:{port}"
+        self._url = f"http://127.0.0.1:{port}/"
+        self._session = self._loop.run_until_complete(self._create_session())
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
     def start(self, rows: Sequence[Row]) -> None:
@@ -70,15 +69,15 @@ class RawSender:
         return [(None, None)] * self._count
 
     def close(self) -> None:
-        for _, writer, _ in self._connections:
-            self._loop.call_soon_threadsafe(writer.close)
+        asyncio.run_coroutine_threadsafe(self._session.close(), self._loop).result(10)
+
+    async def _create_session(self) -> aiohttp.ClientSession:
+        return aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar())
 
     async def _post_all(self, rows: Iterator[Row]) -> None:
-        await asyncio.gather(*(self._post(rows, *connection) for connection in self._connections))
+        await asyncio.gather(*(self._post(rows) for _ in range(CONNECTIONS)))
 
-    async def _post(
-        self, rows: Iterator[Row], reader: asyncio.StreamReader, writer: asyncio.StreamWriter, protocol: h11.Connection
-    ) -> None:
+    async def _post(self, rows: Iterator[Row]) -> None:
         for row in rows:
             envelope = b'{"type":%b,"timestamp":"%b","schemaVersion":%d,"data":%b}'
             body, timestamp = (
@@ -87,23 +86,15 @@ class RawSender:
             )
             signature = hmac.digest(KEY, f"{row[2]}.{timestamp}.".encode() + body, "sha256")
             headers = [
-                ("host", self._host),
                 ("user-agent", "raw"),
                 ("content-type", row[10]),
-                ("content-length", str(len(body))),
                 ("webhook-id", row[2]),
                 ("webhook-timestamp", str(timestamp)),
                 ("webhook-signature", "v1," + base64.b64encode(signature).decode()),
                 ("pillarbox-event", json.dumps({**headers_of(row), "key": row[7]})),
             ]
-            request = h11.Request(method="POST", target="/", headers=headers)
-            writer.write(b"".join(protocol.send(event) for event in (request, h11.Data(data=body), h11.EndOfMessage())))
-            while not isinstance(event := protocol.next_event(), h11.EndOfMessage):
-                if event is h11.NEED_DATA:
-                    protocol.receive_data(await reader.read(65_536))
-                elif isinstance(event, h11.Response) and event.status_code != 204:
-                    raise RuntimeError(f"HTTP {event.status_code}")
-            protocol.start_next_cycle()
+            async with self._session.post(self._url, data=body, headers=headers) as response:
+                response.raise_for_status()
 
 
 def _count_requests(port: int) -> int:
@@ -119,7 +110,7 @@ async def _serve() -> None:
         nonlocal count
         with suppress(asyncio.IncompleteReadError, ConnectionError):
             while (head := await reader.readuntil(b"\r\n\r\n")).startswith(b"POST"):
-                await reader.readexactly(int(head.partition(b"content-length: ")[2].partition(b"\r")[0]))
+                await reader.readexactly(int(head.lower().partition(b"content-length: ")[2].partition(b"\r")[0]))
                 count += 1
                 writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
             writer.write(b"%d" % count)

@@ -3,7 +3,10 @@
 import base64
 import json
 import resource
+import socket
 import ssl
+import subprocess
+import sys
 import threading
 import time
 import zlib
@@ -120,6 +123,35 @@ def test_custom_headers_of_an_event_are_not_sent(server: WebhookServer, make_pub
     assert "ann@example.com" not in repr(server.requests)
 
 
+def test_neither_cookies_nor_netrc_credentials_are_sent(
+    server: WebhookServer, make_publisher: MakePublisher, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "netrc").write_text("default login ann password secret\n")
+    monkeypatch.setenv("NETRC", str(tmp_path / "netrc"))
+    server.behaviors["shop"] = lambda request: b"HTTP/1.1 200 X\r\nset-cookie: a=b\r\n\r\n"
+    publisher = make_publisher(url=f"http://localhost:{server.server_port}")  # An IP address never gets cookies.
+    assert post(publisher) == post(publisher) == Confirmed()
+    assert not server.requests["shop"][1].headers.keys() & {"cookie", "authorization"}
+
+
+def test_path_and_query_are_not_normalized(server: WebhookServer, make_publisher: MakePublisher) -> None:
+    post(make_publisher(url=f"{server.url}/shop/../%7e?signature=%2f%3A+"))
+    assert server.requests["shop"][0].target == f"/shop/../%7e?signature=%2f%3A+/shop/{TOKEN}"
+
+
+@pytest.mark.long
+def test_sentry_neither_records_the_url_nor_adds_headers(server: WebhookServer) -> None:
+    script = f"""
+import sentry_sdk
+from tests.integration.brokers.test_webhooks import Config, WebhookPublisher, closing, post
+sentry_sdk.init(before_breadcrumb=print)
+with closing(WebhookPublisher(Config(webhooks={server.endpoints("shop")}).webhooks, timeout=60)) as publisher:
+    post(publisher)
+"""
+    assert TOKEN not in subprocess.check_output([sys.executable, "-c", script], text=True, timeout=100)
+    assert "sentry-trace" not in server.requests["shop"][0].headers
+
+
 def test_signed_id_has_no_dot(server: WebhookServer, make_publisher: MakePublisher) -> None:
     post(make_publisher(), event_id="order.1700000000")
     assert server.requests["shop"][0].headers["webhook-id"] == "order%2E1700000000"
@@ -163,7 +195,14 @@ def test_https_request_uses_a_tunnel_through_the_proxy(
         assert headers["proxy-authorization"] == "Basic " + base64.b64encode(b"user:p@ss").decode()
         assert "proxy-authorization" not in partner.requests["shop"][0].headers
         assert "CERTIFICATE_VERIFY_FAILED" in post(make_publisher(url=url.replace("hooks", "other"))).reason
+        assert make_publisher(url=url).check_connections() == {"shop": ""}
+        assert len(partner.requests["shop"]) == 2
+        partner.behaviors["shop"] = endless(b"HTTP/1.1 200 X\r\n", b"invalid\r\n")
+        assert classify(post(make_publisher(url=url))) == "unknown"
+        partner.behaviors["shop"] = endless(b"HTTP/1.1 200 X\r\n\r\n", b"x" * 9_000)
+        assert post(make_publisher(url=url)) == Confirmed()
         server.behaviors["CONNECT"] = lambda request: 407
+        assert "HTTP 407" in make_publisher(url=url).check_connections()["shop"]
         refusal = post(make_publisher(url=url))
     assert isinstance(refusal, Unavailable)
     assert "did not open a tunnel: HTTP 407" in refusal.reason
@@ -172,11 +211,14 @@ def test_https_request_uses_a_tunnel_through_the_proxy(
 def test_http_request_goes_to_the_proxy_unless_its_host_is_exempt(
     server: WebhookServer, make_publisher: MakePublisher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("HTTP_PROXY", server.url)
+    monkeypatch.setenv("HTTP_PROXY", server.url.replace("//", "//user:password@"))
     monkeypatch.setenv("NO_PROXY", "internal.invalid")
     assert post(make_publisher(url="http://hooks.invalid")) == post(make_publisher()) == Confirmed()
     targets = [request.target for request in server.requests["shop"]]
     assert targets == [f"http://hooks.invalid/shop/{TOKEN}", f"/shop/{TOKEN}"]
+    assert ["proxy-authorization" in request.headers for request in server.requests["shop"]] == [True, False]
+    assert post(make_publisher(url="http://[2001:db8::1]:81")) == Confirmed()
+    assert server.requests["shop"][-1].headers["host"] == "[2001:db8::1]:81"
     assert make_publisher(url="http://hooks.internal.invalid").endpoints["shop"].proxy is None
 
 
@@ -202,6 +244,53 @@ def test_idle_connections_are_closed(
         assert publisher.publish(messages(SHOP, 8, keys=8)) == [Confirmed()] * 8
     assert len(server.requests["shop"]) == 16
     wait_until(lambda: not server.connections, 10)
+
+
+def test_response_on_an_idle_connection_does_not_confirm_the_next_event(
+    server: WebhookServer, make_publisher: MakePublisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http, "_MAX_IDLE_SECONDS", FOREVER)
+    publisher = make_publisher()
+    assert post(publisher) == Confirmed()
+    (connection,) = server.connections
+    connection.wfile.write(b"HTTP/1.1 204 X\r\n\r\n")
+    wait_until(lambda: not server.connections, 10)
+    server.behaviors["shop"] = lambda request: 422
+    assert classify(post(publisher)) == "permanent"
+
+
+def test_surplus_response_after_a_body_does_not_confirm_the_next_event(
+    server: WebhookServer, make_publisher: MakePublisher
+) -> None:
+    publisher, finished = make_publisher(), threading.Event()
+
+    def respond_twice(request: Request) -> Iterator[bytes]:
+        yield b"HTTP/1.1 200 X\r\ncontent-length: 2\r\n\r\n"
+        time.sleep(0.05)  # The body must arrive in a packet of its own.
+        yield b"OK" + b"HTTP/1.1 204 X\r\n\r\n"
+        finished.wait(60)
+
+    server.behaviors["shop"] = respond_twice
+    first = post(publisher)
+    server.behaviors["shop"] = lambda request: 422
+    second = post(publisher)
+    finished.set()
+    assert (classify(first), classify(second)) == ("confirmed", "permanent")
+
+
+@pytest.mark.parametrize(("response", "reason"), [(b"", "no response"), (b"HTTP/1.1 413 X\r\n\r\n", "HTTP 413")])
+def test_unsent_data_is_dropped_if_the_server_does_not_read_the_request(
+    make_publisher: MakePublisher, response: bytes, reason: str
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        publisher, size = make_publisher(url=url, timeout=FOREVER if response else 1), 15_000_000
+        wait = publisher.begin([message(SHOP, payload=bytes(size))], always_wait=True)
+        with listener.accept()[0] as connection, connection.makefile("rb") as request:
+            request.readline()
+            connection.sendall(response)
+            assert reason in wait(FOREVER)[0].reason
+            assert len(request.read()) < size
 
 
 def test_endpoints_together_use_at_most_half_of_the_file_limit(
@@ -242,23 +331,34 @@ def test_only_an_invalid_event_is_rejected_at_once(
     assert classify(post(make_publisher())) == kind
 
 
-@pytest.mark.parametrize(
-    "rest",
-    [
-        b"X Powered By: legacy\r\n\r\n",
-        b"content-length: many\r\n\r\n",
-        b"transfer-encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
-        b"content-length: 0\r\n",
-    ],
-)
-def test_status_of_a_malformed_response_decides_the_outcome(
+@pytest.mark.parametrize("rest", [b"content-length: many\r\n\r\n", b"no colon\r\n\r\n", b"content-length: 0\r\n"])
+def test_response_that_cannot_be_parsed_uses_an_attempt_and_is_not_repeated_at_once(
     server: WebhookServer, make_publisher: MakePublisher, rest: bytes
 ) -> None:
-    starts = iter([b"HTTP/1.1 200 OK", b"HTTP/1.1 100 X\r\n\r\nHTTP/1.1 204", b"HTTP/1.1 500 X"])
-    server.behaviors["shop"] = lambda request: next(starts) + b"\r\n" + rest
     publisher = make_publisher()
-    assert post(publisher) == post(publisher) == Confirmed()
-    assert "HTTP 500" in post(publisher).reason
+    assert post(publisher) == Confirmed()
+    server.behaviors["shop"] = lambda request: b"HTTP/1.1 200 OK\r\n" + rest
+    assert set(map(classify, publisher.publish(messages(SHOP, 5, keys=5)))) == {"unknown"}
+    assert len(server.requests["shop"]) == 6
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        pytest.param(b"204 X\r\ncontent-length: 2\r\n\r\nOK", id="204-with-body"),
+        pytest.param(b"200 X\r\ncontent-length: 1\r\n\r\nlonger", id="long-body"),
+        pytest.param(b"200 X\r\ncontent-length: 9\r\n\r\nshort", id="short-body"),
+        pytest.param(b"200 X\r\ntransfer-encoding: chunked\r\n\r\nno chunk\r\n", id="invalid-chunk"),
+        pytest.param(b"200 X\r\ncontent-encoding: br\r\n\r\nplain", id="invalid-compression"),
+        pytest.param(b"200 X\r\npolicy: %b\r\n%b\r\n" % (b"x" * 20_000, b"server: a\r\n" * 200), id="large-headers"),
+        pytest.param(b"100 X\r\n\r\nHTTP/1.1 200\r\n\r\n", id="continue"),
+    ],
+)
+def test_valid_headers_decide_the_outcome(
+    server: WebhookServer, make_publisher: MakePublisher, response: bytes
+) -> None:
+    server.behaviors["shop"] = lambda request: b"HTTP/1.1 " + response
+    assert post(make_publisher()) == Confirmed()
 
 
 def test_endpoint_that_is_gone_gets_no_requests_during_a_pause(
@@ -332,7 +432,7 @@ def endless(start: bytes, piece: bytes, pause: float = 0) -> Callable[[Request],
             Confirmed,
             id="compressed",
         ),
-        pytest.param(endless(b"HTTP/1.1 200 X\r\n", b"a: b\r\n" * 500), Confirmed, id="endless-headers"),
+        pytest.param(endless(b"HTTP/1.1 200 X\r\n", b"a: b\r\n" * 500), Unknown, id="endless-headers"),
         pytest.param(endless(b"", b"HTTP/1.1 103 X\r\n\r\n" * 99), Unknown, id="endless-early-hints"),
         pytest.param(lambda request: f"{request.target}\r\n\r\n".encode(), Unknown, id="not-http"),
         pytest.param(

@@ -279,6 +279,16 @@ def test_outage_of_an_endpoint_uses_no_attempts(
     assert_once_and_in_order(server.accepted["shop"], 60)
 
 
+def test_responses_that_cannot_be_parsed_cause_a_limited_number_of_duplicates(
+    shop: Shop, server: WebhookServer
+) -> None:
+    server.behaviors["shop"] = lambda request: b"HTTP/1.1 200 OK\r\ncontent-length: many\r\n\r\n"
+    shop.add("webhook:shop", range(20), keys=20)
+    with shop.relay(server.endpoints("shop"), retry=RetryPolicy(max_attempts=1), poll_max=0.02).started():
+        shop.wait_for("webhook:shop", DEAD=20)
+    assert len(server.requests["shop"]) == 20
+
+
 def check_waiting_events_can_be_discarded(shop: Shop, server: WebhookServer) -> None:
     """Events 0 and 10 are parked, because their endpoint fails. Event 1 is pending, because the broker is down."""
     server.behaviors["shop"] = lambda request: 503 if request.data == 0 else 200

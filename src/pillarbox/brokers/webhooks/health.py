@@ -62,6 +62,11 @@ class EndpointHealth:
     def record(self, event_id: str, result: Response | NoResponse, *, monotonic: float, unix_time: float) -> Outcome:
         """Record the result of a request, and return the outcome of its message."""
         if isinstance(result, NoResponse):
+            if result.malformed:
+                # The endpoint may have processed the event. As an outage, this would cause duplicates without end.
+                if monotonic >= self.paused_until:
+                    self.outage = None
+                return Unknown(result.reason, destination_healthy=True)
             if not result.sent:
                 return self._start_outage(result.reason, monotonic)
             is_down = self._record_failure(event_id, result.reason, monotonic)

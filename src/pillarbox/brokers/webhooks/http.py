@@ -1,7 +1,4 @@
-"""Builds a signed request, and sends it over HTTP/1.1.
-
-This module uses h11 instead of a complete client. httpx logs the URL, which can contain a token, and has no timeout for
-a whole request. aiohttp does not return the status of a malformed response, so an accepted event would be sent forever.
+"""Builds a signed request, and sends it with aiohttp.
 
 No text from the URL's path or from a response appears in an error, because a server may repeat the URL or the payload.
 """
@@ -10,16 +7,20 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import io
 import json
 import ssl
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import SplitResult, quote, unquote, urlsplit
 from urllib.request import getproxies_environment, proxy_bypass_environment  # type: ignore[attr-defined]
 
-import h11
+import aiohttp
+from aiohttp.http import HttpProcessingError
+from yarl import URL
 
 from pillarbox.config.models import WebhookConfig
 from pillarbox.errors import ConfigError
@@ -35,7 +36,7 @@ MAX_RESPONSE_BYTES: Final = 65_536
 
 _BODY_TIMEOUT: Final = 1.0  # Seconds to spend on discarding a body, which only serves to keep the connection usable.
 _MAX_IDLE_SECONDS: Final = 4.0  # Many servers close an idle connection after 5 seconds.
-_STATUS_LINE_PREFIX: Final = len("HTTP/1.1 200 ")
+_MAX_RESPONSE_HEADERS: Final = 1_000
 _REQUEST_TIMEOUT: Final = 408
 _MIN_SECRET_BYTES: Final = 24  # Required by Standard Webhooks.
 _URL_CHARACTERS: Final = "%/:?=&@!$'()*+,;[]"
@@ -49,29 +50,29 @@ class Response(NamedTuple):
 
 
 class NoResponse(NamedTuple):
-    """A request failed. ``sent`` is False if no connection could be made."""
+    """A request failed. ``sent`` is False if no connection could be made.
+
+    ``malformed`` is True if the server answered, but its status line or headers are invalid or incomplete.
+    """
 
     reason: str
     sent: bool
+    malformed: bool = False
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Proxy:
     """An HTTP proxy. ``headers`` has its credentials, if there are any."""
 
-    host: str
-    port: int
+    url: URL
     headers: list[tuple[str, str]]
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Endpoint:
-    """The parsed settings of one endpoint. ``target`` is what a request's first line names, usually a path."""
+    """The parsed settings of one endpoint. Its credentials are in ``headers``, not in ``url``."""
 
-    host: str
-    port: int
-    tls: bool
-    target: str
+    url: URL
     headers: list[tuple[str, str]]
     keys: list[bytes]
     timeout: float
@@ -88,8 +89,7 @@ def parse_endpoint(name: str, config: WebhookConfig) -> Endpoint:
             f"The URL of the webhook endpoint {name!r} is invalid.", fix="Use a URL such as https://example.com/hooks."
         ) from None
     tls = url.scheme == "https"
-    port, authority = url.port or (443 if tls else 80), _format_authority(host, url.port)
-    headers = [("host", authority), ("user-agent", "Pillarbox"), *_basic_authentication("authorization", url)]
+    headers = [("user-agent", "Pillarbox"), *_basic_authentication("authorization", url)]
     if config.authorization is not None:
         value = config.authorization.strip()
         if url.username is not None or not (value and value.isascii() and value.isprintable()):
@@ -99,11 +99,11 @@ def parse_endpoint(name: str, config: WebhookConfig) -> Endpoint:
             )
         headers.append(("authorization", value))
     target = quote((url.path or "/") + (url.query and f"?{url.query}"), safe=_URL_CHARACTERS)
-    proxy = _find_proxy(name, url.scheme, host, port)
+    proxy = _find_proxy(name, url.scheme, host, url.port or (443 if tls else 80))
     if proxy is not None and not tls:  # With TLS, the proxy sees only the CONNECT request.
-        target, headers = f"http://{authority}{target}", headers + proxy.headers
+        headers += proxy.headers
     keys = decode_secrets(config.secret, f"the webhook endpoint {name!r}", min_bytes=_MIN_SECRET_BYTES)
-    return Endpoint(host, port, tls, target, headers, keys, config.timeout, config.concurrency, proxy)
+    return Endpoint(_build_url(url, host, target), headers, keys, config.timeout, config.concurrency, proxy)
 
 
 def _parse_url(text: str, schemes: tuple[str, ...]) -> tuple[SplitResult, str]:
@@ -115,8 +115,10 @@ def _parse_url(text: str, schemes: tuple[str, ...]) -> tuple[SplitResult, str]:
     return url, url.hostname.encode("idna").decode()
 
 
-def _format_authority(host: str, port: int | None) -> str:
-    return (f"[{host}]" if ":" in host else host) + (f":{port}" if port else "")
+def _build_url(url: SplitResult, host: str, target: str = "") -> URL:
+    """Return a URL without credentials. aiohttp must not normalize ``target``, which may contain a signed token."""
+    authority = (f"[{host}]" if ":" in host else host) + (f":{url.port}" if url.port else "")
+    return URL(f"{url.scheme}://{authority}{target}", encoded=True)
 
 
 def _basic_authentication(header: str, url: SplitResult) -> list[tuple[str, str]]:
@@ -142,11 +144,11 @@ def _find_proxy(name: str, scheme: str, host: str, port: int) -> Proxy | None:
             f"The webhook endpoint {name!r} cannot use the proxy in {variable.upper()}_PROXY.",
             fix=f"Use a URL such as http://proxy.example.com:3128, or add {host} to NO_PROXY.",
         ) from None
-    return Proxy(proxy_host, url.port or 80, _basic_authentication("proxy-authorization", url))
+    return Proxy(_build_url(url, proxy_host), _basic_authentication("proxy-authorization", url))
 
 
-def build_request(endpoint: Endpoint, message: Message, now: float) -> tuple[h11.Request, bytes]:
-    """Return the head and the body of a request that is signed with the Unix time ``now``.
+def build_request(endpoint: Endpoint, message: Message, now: float) -> tuple[list[tuple[str, str]], bytes]:
+    """Return the headers and the body of a request that is signed with the Unix time ``now``.
 
     An event never determines the name of an HTTP header. Its type, key and so on are sent as JSON in one header.
     Its custom headers are not sent: they are meant for the application's own consumers, and would not be signed.
@@ -166,25 +168,12 @@ def build_request(endpoint: Endpoint, message: Message, now: float) -> tuple[h11
     headers = [
         *endpoint.headers,
         ("content-type", content_type),
-        ("content-length", str(len(body))),
         ("webhook-id", webhook_id),
         ("webhook-timestamp", timestamp),
         ("webhook-signature", " ".join(sign(endpoint.keys, webhook_id, timestamp, body))),
         ("pillarbox-event", _to_ascii_json(metadata)),
     ]
-    return h11.Request(method="POST", target=endpoint.target, headers=headers), body
-
-
-def _parse_status(response: bytes) -> int | None:
-    r"""Return the final status with which a response starts, or None.
-
-    >>> _parse_status(b"HTTP/1.1 204\r\n"), _parse_status(b"HTTP/1.1 100 Continue"), _parse_status(b"HTTP/1.1 2000")
-    (204, None, None)
-    """
-    words = response[:_STATUS_LINE_PREFIX].split()
-    if len(words) < 2 or not words[0].startswith(b"HTTP/") or not words[1].isdigit():
-        return None
-    return status if 200 <= (status := int(words[1])) < 600 else None
+    return headers, body
 
 
 @cache
@@ -192,132 +181,199 @@ def _tls_context() -> ssl.SSLContext:
     return ssl.create_default_context()
 
 
+class _ResponseLimiter(asyncio.Protocol):
+    """Passes a connection's data to aiohttp, and closes the connection if the server sends too much.
+
+    By itself, aiohttp reads any number of 1xx responses. It also stores all responses that arrive while a connection is
+    idle, and returns them for later requests. Flow control is not passed on, because a request is already in memory.
+    """
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self.transport = transport
+        self.is_open = True
+        self.is_idle = False
+        self.received = 0  # Bytes of the current response.
+        self._protocol: Any = transport.get_protocol()
+        transport.set_protocol(self)
+
+    def data_received(self, data: bytes) -> None:
+        allowed = 0 if self.is_idle else MAX_RESPONSE_BYTES - self.received
+        self.received += min(len(data), allowed)
+        # aiohttp discards valid headers if it gets them together with an invalid body, such as any body after a 204.
+        head, blank_line, body = data[:allowed].partition(b"\r\n\r\n")
+        for part in (head + blank_line, body):
+            if part and not self.transport.is_closing():
+                self._protocol.data_received(part)
+        if len(data) > allowed or self.transport.is_closing():
+            self.abort()
+
+    def end_response(self) -> None:
+        """Keep the connection only if it has neither unsent data nor a surplus response."""
+        self.is_idle = True
+        if self.transport.is_closing() or self.transport.get_write_buffer_size() or self._protocol.should_close:
+            self.abort()
+
+    def abort(self) -> None:
+        """Close the socket now. aiohttp would keep it open until the server has read the whole request."""
+        if self.is_open:
+            self.is_open = False
+            self.transport.abort()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.is_open = False
+        self._protocol.connection_lost(error)
+
+
+class _Connector(aiohttp.TCPConnector):
+    """Calls ``on_connected`` with a request's connection, whether new or reused, before the request is sent."""
+
+    def __init__(self, url: URL, on_connected: Callable[[asyncio.Transport], None]) -> None:
+        # Resolve names like the rest of the process: without a cache, and without aiodns even if it is installed.
+        super().__init__(
+            resolver=aiohttp.ThreadedResolver(),
+            use_dns_cache=False,
+            keepalive_timeout=_MAX_IDLE_SECONDS,
+            ssl=_tls_context() if url.scheme == "https" else True,
+        )
+        self._on_connected = on_connected
+
+    async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*args, **kwargs)
+        if connection.transport is not None:
+            self._on_connected(connection.transport)
+        return connection
+
+
 class Connection:
     """A connection to an endpoint that sends one request at a time. It reconnects when necessary."""
 
-    _reader: asyncio.StreamReader
-    _protocol: h11.Connection
-
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
-        self._writer: asyncio.StreamWriter | None = None
-        self._idle_timer: asyncio.TimerHandle | None = None
-        self._response_start = b""
-        self._received = 0  # Bytes of the current response.
+        self._session: aiohttp.ClientSession | None = None
+        self._limiter: _ResponseLimiter | None = None
+        self._has_connected = False  # for the current request
+        self._is_check = False
 
-    async def post(self, request: h11.Request, body: bytes) -> Response | NoResponse:
+    async def post(self, headers: list[tuple[str, str]], body: bytes) -> Response | NoResponse:
         """Send a request. The endpoint's timeout covers everything from the DNS lookup to the response's headers."""
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
-        sent, response, self._response_start = False, None, b""
+        self._has_connected = False
         timeout = asyncio.timeout(self._endpoint.timeout)
         try:
             async with timeout:
-                if self._writer and not self._reader.at_eof():
-                    sent = True
-                    response = await self._exchange_on_idle_connection(request, body)
-                if response is None:
-                    await self.connect()
-                    sent = True
-                    response = await self._exchange(request, body)
-        except (OSError, h11.RemoteProtocolError) as error:
-            self.close()
-            if (status := _parse_status(self._response_start)) is not None:
-                return Response(status)  # The server has decided, even if the rest of its response is malformed.
-            if timeout.expired():
-                reason = f"no {'response' if sent else 'connection'} within {self._endpoint.timeout:g} s"
-            elif isinstance(error, OSError):
-                reason = f"{type(error).__name__}: {error}"
-            else:
-                reason = "the response is invalid or too long" if self._received else "closed without a response"
-            return NoResponse(reason, sent)
-        await self._discard_body()
-        return response
+                response = await self._request_on_idle_connection(headers, body) or await self._request(headers, body)
+        except (OSError, aiohttp.ClientError) as error:
+            self.abort()
+            return self._describe_failure(error, timed_out=timeout.expired())
+        await self._discard_body(response)
+        return Response(response.status, response.headers.get("retry-after", ""))
 
-    async def connect(self) -> None:
-        """Replace the connection with a new one. Raise OSError if that fails. The caller must set a timeout."""
-        self.close()
-        endpoint, tls = self._endpoint, _tls_context() if self._endpoint.tls else None
-        server = endpoint.proxy or endpoint
-        self._reader, self._writer = await asyncio.open_connection(
-            server.host, server.port, ssl=None if endpoint.proxy else tls, happy_eyeballs_delay=0.25
-        )
-        if endpoint.proxy and tls:
-            await self._open_tunnel(endpoint.proxy)
-            await self._writer.start_tls(tls, server_hostname=endpoint.host)
-        self._protocol = h11.Connection(h11.CLIENT, max_incomplete_event_size=MAX_RESPONSE_BYTES)
-
-    def close(self) -> None:
-        if self._writer is not None:
-            self._writer.transport.abort()
-            self._writer = None
-
-    def close_when_idle(self) -> None:
-        """Close the connection soon, unless it gets another request."""
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
-        self._idle_timer = asyncio.get_running_loop().call_later(_MAX_IDLE_SECONDS, self.close)
-
-    async def _open_tunnel(self, proxy: Proxy) -> None:
-        assert self._writer is not None
-        authority = _format_authority(self._endpoint.host, self._endpoint.port)
-        request = h11.Request(method="CONNECT", target=authority, headers=[("host", authority), *proxy.headers])
-        self._writer.write(h11.Connection(h11.CLIENT).send(request))
+    async def check(self) -> str:
+        """Connect as `post` does, but close without sending a request. Return the error message, or an empty string."""
+        self._is_check = True
         try:
-            status = _parse_status(await self._reader.readuntil(b"\r\n\r\n"))
-        except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-            status = None
-        if status is None or status >= 300:
-            answer = f"HTTP {status}" if status else "no valid response"
-            raise ConnectionError(f"the proxy {proxy.host}:{proxy.port} did not open a tunnel: {answer}")
+            result = await self.post([], b"")
+        finally:
+            await self.close()
+        return result.reason if isinstance(result, NoResponse) and not result.sent else ""
 
-    async def _exchange_on_idle_connection(self, request: h11.Request, body: bytes) -> Response | None:
-        """Return None if the server has closed the idle connection, either silently or with the status 408."""
-        try:
-            response = await self._exchange(request, body)
-        except (OSError, h11.RemoteProtocolError):
-            if self._received:
-                raise
+    def abort(self) -> None:
+        """Close the socket. The next request opens a new one."""
+        if self._limiter is not None:
+            self._limiter.abort()
+
+    async def close(self) -> None:
+        self.abort()
+        if self._session is not None:
+            await self._session.close()
+
+    @property
+    def _received_bytes(self) -> int:
+        return self._limiter.received if self._limiter else 0
+
+    def _on_connected(self, transport: asyncio.Transport) -> None:
+        if self._limiter is None or self._limiter.transport is not transport:
+            self.abort()
+            self._limiter = _ResponseLimiter(transport)
+        self._limiter.is_idle = False
+        self._has_connected = True
+        if self._is_check:
+            self.abort()
+
+    async def _request_on_idle_connection(
+        self, headers: list[tuple[str, str]], body: bytes
+    ) -> aiohttp.ClientResponse | None:
+        """Return None if there is no idle connection, or if the server has closed it silently or with the status 408.
+
+        aiohttp never repeats a POST request by itself.
+        """
+        if self._limiter is None or not self._limiter.is_open:
             return None
-        self._response_start = b""
-        return None if response.status == _REQUEST_TIMEOUT else response
+        try:
+            response = await self._request(headers, body)
+            if response.status != _REQUEST_TIMEOUT:
+                return response
+            response.close()
+        except aiohttp.ClientConnectionError:
+            if self._received_bytes:
+                raise
+        self.abort()
+        return None
 
-    async def _exchange(self, request: h11.Request, body: bytes) -> Response:
-        assert self._writer is not None
-        self._received = 0
-        events = (request, h11.Data(data=body), h11.EndOfMessage())
-        # Do not wait until the body is sent, because the server may reject it without reading it.
-        self._writer.write(b"".join([self._protocol.send(event) or b"" for event in events]))
-        while not isinstance(response := await self._next_event(), h11.Response):
-            # Skip an informational response, such as 103 Early Hints.
-            self._response_start = self._protocol.trailing_data[0][:_STATUS_LINE_PREFIX]
-        retry_after = next((value for name, value in response.headers if name == b"retry-after"), b"")
-        return Response(response.status_code, retry_after.decode("latin-1"))
+    async def _request(self, headers: list[tuple[str, str]], body: bytes) -> aiohttp.ClientResponse:
+        if self._session is None:
+            self._session = _create_session(_Connector(self._endpoint.url, self._on_connected))
+        if self._limiter is not None:
+            self._limiter.received = 0
+        proxy = self._endpoint.proxy
+        return await self._session.post(
+            self._endpoint.url,
+            headers=headers,
+            data=io.BytesIO(body),  # aiohttp warns about a large `bytes` object.
+            allow_redirects=False,
+            proxy=proxy.url if proxy else None,
+            proxy_headers=proxy.headers if proxy else None,
+        )
 
-    async def _discard_body(self) -> None:
+    async def _discard_body(self, response: aiohttp.ClientResponse) -> None:
         """Prepare the connection for the next request, or close it. The status has already decided the outcome."""
-        assert self._writer is not None
-        with suppress(OSError, h11.ProtocolError):
-            while isinstance(event := self._protocol.next_event(), h11.Data):
-                pass  # Most bodies arrive together with the headers, and need no timer.
-            if not isinstance(event, h11.EndOfMessage):
-                async with asyncio.timeout(_BODY_TIMEOUT):
-                    while not isinstance(await self._next_event(), h11.EndOfMessage):
-                        pass
-            # Surplus bytes would be mistaken for the response to the next request.
-            if not self._protocol.trailing_data[0] and not self._writer.transport.get_write_buffer_size():
-                self._protocol.start_next_cycle()
-                return
-        self.close()
+        with suppress(OSError, aiohttp.ClientError, HttpProcessingError):
+            async with asyncio.timeout(_BODY_TIMEOUT), response:
+                await response.read()
+        if self._limiter is not None:
+            self._limiter.end_response()
 
-    async def _next_event(self) -> object:
-        while (event := self._protocol.next_event()) is h11.NEED_DATA:
-            if self._received >= MAX_RESPONSE_BYTES:
-                raise h11.RemoteProtocolError("The response is too long.")
-            data = await self._reader.read(MAX_RESPONSE_BYTES - self._received)
-            self._received += len(data)
-            self._response_start += data[: _STATUS_LINE_PREFIX - len(self._response_start)]
-            self._protocol.receive_data(data)
-        if event is h11.PAUSED or isinstance(event, h11.ConnectionClosed):
-            raise h11.RemoteProtocolError("The response is incomplete.")
-        return event
+    def _describe_failure(self, error: Exception, *, timed_out: bool) -> NoResponse:
+        """Describe an error without aiohttp's message, which can contain the URL or the response."""
+        sent, cause = self._has_connected, error.__cause__ or error
+        # A connection that fails before the status has arrived is an outage, not a malformed response.
+        has_status = self._received_bytes >= len("HTTP/1.1 200")
+        malformed = has_status or (self._received_bytes > 0 and isinstance(error, aiohttp.ClientResponseError))
+        if timed_out:
+            reason = f"no {'response' if sent else 'connection'} within {self._endpoint.timeout:g} s"
+        elif malformed:
+            reason = "the response is invalid or too long"
+        elif isinstance(cause, OSError) and not isinstance(cause, aiohttp.ClientError):
+            reason = f"{type(cause).__name__}: {cause}"
+        elif sent:
+            reason = "closed without a response"
+        elif self._endpoint.proxy is not None:
+            answer = f"HTTP {error.status}" if isinstance(error, aiohttp.ClientHttpProxyError) else "no valid response"
+            reason = f"the proxy {self._endpoint.proxy.url} did not open a tunnel: {answer}"
+        else:
+            reason = f"cannot connect: {type(error).__name__}"
+        return NoResponse(reason, sent, malformed)
+
+
+def _create_session(connector: _Connector) -> aiohttp.ClientSession:
+    session = aiohttp.ClientSession(
+        connector=connector,
+        timeout=aiohttp.ClientTimeout(total=None),  # `Connection.post` has its own timeout.
+        trust_env=False,  # Otherwise aiohttp would send the credentials in ~/.netrc.
+        cookie_jar=aiohttp.DummyCookieJar(),
+        auto_decompress=False,
+        skip_auto_headers=["accept-encoding"],
+        max_field_size=MAX_RESPONSE_BYTES,
+        max_headers=_MAX_RESPONSE_HEADERS,
+    )
+    session.trace_configs.clear()  # Sentry adds hooks to every session. They record the URL, and add trace headers.
+    return session

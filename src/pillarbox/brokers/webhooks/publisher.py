@@ -85,21 +85,11 @@ class _Session:
         return outcomes
 
     async def check_connections(self, endpoints: Mapping[str, Endpoint], timeout: float) -> dict[str, str]:
-        async def check(endpoint: Endpoint) -> str:
-            connection = Connection(endpoint)
-            try:
-                await asyncio.wait_for(connection.connect(), timeout)
-            except OSError as error:
-                return str(error) or f"no connection within {timeout:g} s"
-            finally:
-                connection.close()
-            return ""
-
-        return dict(zip(endpoints, await asyncio.gather(*map(check, endpoints.values())), strict=True))
+        checks = [Connection(replace(endpoint, timeout=timeout)).check() for endpoint in endpoints.values()]
+        return dict(zip(endpoints, await asyncio.gather(*checks), strict=True))
 
     async def _close_queues(self) -> None:
-        for queue in self._queues.values():
-            queue.close()
+        await asyncio.gather(*(queue.close() for queue in self._queues.values()))
 
 
 class WebhookPublisher(ThreadedPublisher[_Session]):

@@ -113,12 +113,11 @@ class EndpointQueue:
         now = time.monotonic()
         return [self._take_outcome(entry, now) if isinstance(entry, _Request) else entry for entry in entries]
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Abandon the unfinished requests. Their events are still in the outbox."""
         for worker in self._workers:
             worker.cancel()
-        for connection in self._connections:
-            connection.close()
+        await asyncio.gather(*(connection.close() for connection in self._connections))
 
     def _admit(self, messages: Sequence[tuple[Message, OrderingKey | None]], now: float) -> list[_Request | Outcome]:
         """Return the existing or new request for each message, or the reason why the message is not sent."""
@@ -202,7 +201,6 @@ class EndpointQueue:
             self._finished[request.message.event_id] = request
             while self._ready and self._health.outage is not None:
                 self._finish(self._ready.popleft(), self._health.outage)
-        connection.close_when_idle()
         self._idle_connections.append(connection)
 
     async def _send(self, connection: Connection, message: Message) -> Outcome:
@@ -210,7 +208,7 @@ class EndpointQueue:
         try:
             result = await connection.post(*build_request(self._endpoint, message, time.time()))
         except Exception as error:  # noqa: BLE001 - An invalid row must not end the worker and block its key forever.
-            connection.close()
+            connection.abort()
             return Rejected(f"the request could not be sent: {type(error).__name__}", permanent=False)
         now = time.monotonic()
         self._responses += 1

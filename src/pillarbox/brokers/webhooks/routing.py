@@ -29,7 +29,7 @@ def make_webhook_publisher(endpoints: Mapping[str, WebhookConfig], timeout: floa
     """
     if not endpoints:
         return None
-    with explain_missing_module("h11", "The `webhooks` setting", "pillarbox[webhooks]"):
+    with explain_missing_module("aiohttp", "The `webhooks` setting", "pillarbox[webhooks]"):
         from pillarbox.brokers.webhooks.publisher import WebhookPublisher
     return WebhookPublisher(endpoints, timeout=timeout)
 

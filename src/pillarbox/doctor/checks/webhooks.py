@@ -39,7 +39,7 @@ def webhook_endpoints(context: CheckContext) -> Iterator[Evidence]:
     for name, endpoint in publisher.endpoints.items():
         if errors[name]:
             yield failed(f"cannot connect to {name!r}: {errors[name]}", f"Check webhooks.{name}.url and the server.")
-        elif not endpoint.tls and endpoint.host not in LOCAL_HOSTS:
+        elif endpoint.url.scheme == "http" and endpoint.url.host not in LOCAL_HOSTS:
             yield warned(f"{name!r} accepts connections, but without TLS", f"Use https:// in webhooks.{name}.url.")
         else:
             yield passed(f"{name!r} accepts connections")
