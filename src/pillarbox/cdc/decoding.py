@@ -14,7 +14,7 @@ new_tuple: Any = tuple.__new__  # This is faster than the constructor of a named
 
 
 def decode_columns(values: list[Any], int4: Unpack, int8: Unpack, occurred_at: datetime, xid: int = 0) -> LoggedEvent:
-    """Build an event from the raw bytes of its columns (None for NULL). This is the slow path.
+    """Build an event from the raw bytes of its columns (None for NULL).
 
     ``int4`` and ``int8`` unpack 4-byte and 8-byte integers. ``xid`` is PostgreSQL's transaction ID, or 0 on MySQL.
     """
