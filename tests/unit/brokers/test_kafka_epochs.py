@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from pillarbox.brokers.kafka.client import ProducerKind
@@ -15,8 +14,6 @@ from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unknown, 
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import messages
 from tests.unit.brokers.test_kafka_outcomes import TOPIC, Answer, ScriptedClient, ScriptedProducer, fails
-
-pytestmark = pytest.mark.usefixtures("both_report_modes")
 
 
 class GaplessProducer(ScriptedProducer):

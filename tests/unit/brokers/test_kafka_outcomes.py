@@ -26,8 +26,6 @@ Answer = Callable[[bytes], KafkaError | None]
 class ScriptedProducer:
     """Queues messages and, at the next flush, reports each one with the error that ``answer`` returns."""
 
-    reports_only_errors = False
-
     def __init__(self, answer: Answer, isrs: int = 3) -> None:
         self.answer = answer
         self.isrs = isrs
@@ -39,11 +37,7 @@ class ScriptedProducer:
         return len(self.queue)
 
     def produce(self, topic: str, value: bytes, key: str | None, partition: int, report: Any, *rest: object) -> None:
-        def report_if_wanted(error: KafkaError | None, details: Any) -> None:
-            if error is not None or not self.reports_only_errors:
-                report(error, details)
-
-        self.queue.append((value, report_if_wanted))
+        self.queue.append((value, report))
 
     def flush(self, timeout: float) -> int:
         queue, self.queue = ([], self.queue) if self.stuck else (self.queue, [])

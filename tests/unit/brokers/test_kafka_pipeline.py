@@ -17,8 +17,6 @@ from pillarbox_lab.conformance.publisher_harness import messages
 from tests.unit.brokers.test_kafka_epochs import ClientByKind, GaplessProducer, kinds
 from tests.unit.brokers.test_kafka_outcomes import TOPIC, fails
 
-pytestmark = pytest.mark.usefixtures("both_report_modes")
-
 LARGE = fails(KafkaError.MSG_SIZE_TOO_LARGE, b"large")
 
 

@@ -34,7 +34,7 @@ _RESERVED_OPTIONS: Final = {
     "enable.idempotence": "it is always enabled, because otherwise the client's retries duplicate and reorder messages",
     "bootstrap.servers": "the brokers are taken from the URL's hosts",
     "metadata.broker.list": "the brokers are taken from the URL's hosts",
-    "delivery.report.only.error": "the publisher chooses which delivery reports it needs",
+    "delivery.report.only.error": "the publisher needs a delivery report for every message",
     "transactional.id": "this publisher does not use transactions",
 }
 
