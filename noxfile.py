@@ -1,5 +1,6 @@
 """The tasks that need their own environments: `make test-matrix`, `make dist` and a part of `make long`."""
 
+import re
 import shutil
 import sys
 import tempfile
@@ -35,11 +36,30 @@ def lowest(session: nox.Session) -> None:
         session,
         # These import FastStream or RocketMQ: see requirements/lowest-excludes.in.
         f"--deselect={doctests}[pillarbox.frameworks.faststream]",
+        f"--deselect={doctests}[pillarbox.frameworks.private_faststream]",
         f"--deselect={doctests}[pillarbox_lab.clients.rocketmq]",
         "--ignore=tests/docs/test_public_api.py",
         "--ignore=tests/integration/frameworks/test_faststream.py",
         "--ignore=tests/unit/consumer/test_lazy_annotations.py",
     )
+
+
+@nox.session(python=PYTHONS[-2], default=False)  # A new release often lacks wheels for the newest Python.
+def newest(session: nox.Session) -> None:
+    """Run the tests with the newest releases and pre-releases, ignoring the upper bounds in pyproject.toml.
+
+    By default, this runs the tests of `make test`. Arguments for pytest can select others.
+    """
+    # The overrides also remove the bounds that test tools have. FastStream, for example, limits the broker clients.
+    groups = [PROJECT["project"]["dependencies"], *PROJECT["project"]["optional-dependencies"].values()]
+    uncapped = [re.sub(r",<[\d.]+", "", item) for group in groups for item in group if not item.startswith("pillarbox")]
+    overrides = Path(session.create_tmp(), "overrides.txt")
+    overrides.write_text("\n".join(uncapped))
+    options = ["--upgrade", "--prerelease=allow", f"--overrides={overrides}"]
+    install(session, *options, "--requirement", "requirements/dev.in")
+    install(session, "--no-deps", "--no-build-isolation", "--editable", ".", "--editable", "lab")
+    run_uv(session, "pip", "list", "--python", f"{session.bin}/python")
+    run_tests(session)
 
 
 @nox.session(python="3.14", default=False)
