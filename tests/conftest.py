@@ -5,8 +5,10 @@ import logging
 import os
 import signal
 from collections.abc import Iterator
+from functools import cache
 
 import hypothesis
+import pymysql
 import pytest
 
 from tests.paths import python_path
@@ -28,6 +30,14 @@ hypothesis.settings.load_profile("untimed")
 def pytest_configure() -> None:
     # A background job starts with SIGINT ignored, and the processes that a test interrupts would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    _reuse_pymysql_tls_context()
+
+
+def _reuse_pymysql_tls_context() -> None:
+    """Without TLS options, PyMySQL loads all CA certificates for each connection, and then verifies nothing."""
+    if create := getattr(pymysql.Connection, "_create_ssl_ctx", None):
+        get_default = cache(lambda: create(None, {}))
+        pymysql.Connection._create_ssl_ctx = lambda self, options: create(self, options) if options else get_default()
 
 
 def pytest_collection_finish() -> None:

@@ -27,7 +27,6 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from pika.exceptions import AMQPError
 from sqlalchemy import URL, make_url
 
-from pillarbox.db.drivers.private_pymysql import build_connection_class
 from services import mosquitto
 
 ENV_FILE = Path(__file__).resolve().parent.parent / ".services" / "env"
@@ -219,8 +218,7 @@ def _connect(url: URL) -> "psycopg.Connection | pymysql.Connection":
     if url.get_backend_name() == "postgresql":
         plain = url.set(drivername="postgresql").render_as_string(hide_password=False)
         return psycopg.connect(plain, autocommit=True, connect_timeout=5)
-    # A plain PyMySQL connection loads all CA certificates first, which takes longer than most statements of a test.
-    connection: pymysql.Connection = build_connection_class()(
+    connection: pymysql.Connection = pymysql.connect(
         host=url.host,
         port=url.port or 3306,
         user=url.username,

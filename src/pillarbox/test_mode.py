@@ -3,16 +3,14 @@
 The pytest plugin and Django's ``test`` command turn the switch on.
 """
 
-import sys
-
 enabled = False
 
 
 def is_enabled() -> bool:
     """Return whether this process runs tests."""
-    # unittest has no plugin hook that could turn the switch on, so detect it here. Its runners add their TestResult to
-    # `unittest.signals._results` before the first test starts. Merely importing unittest leaves `_results` empty.
-    return enabled or bool(getattr(sys.modules.get("unittest.signals"), "_results", None))
+    from pillarbox.process.private_unittest import is_unittest_running  # The pytest plugin must load quickly.
+
+    return enabled or is_unittest_running()
 
 
 def enable_test_mode() -> None:

@@ -1,7 +1,6 @@
 """FastStream integration: publish in a database transaction, and process each event once.
 
-See docs/guides/faststream.md. This is the only module that uses FastStream's private classes. Because they can change,
-`pyproject.toml` sets an upper bound on the FastStream version.
+See docs/guides/faststream.md.
 """
 
 from __future__ import annotations
@@ -38,9 +37,9 @@ from pillarbox.outbox.outbox import run_in_session
 
 with importing("faststream"):
     from faststream import AckPolicy, StreamMessage
-    from faststream._internal.configs import BrokerConfig
-    from faststream._internal.endpoint.call_wrapper import HandlerCallWrapper
     from faststream.exceptions import AckMessage, IgnoredException
+
+    from pillarbox.frameworks.private_faststream import CallWrapper
 
 __all__ = ["BrokerOutbox", "once"]
 
@@ -238,14 +237,11 @@ def once(
     return decorate
 
 
-class _OnceCallWrapper(HandlerCallWrapper[..., Any]):
-    """Extends the private class that FastStream uses to wrap each handler.
-
-    This is necessary because no public hook can inspect a handler's subscribers before the first message is consumed.
-    """
+class _OnceCallWrapper(CallWrapper):
+    """Checks a handler's subscribers, reads the event IDs of each message, and acknowledges it after the commit."""
 
     def __init__(self, function: Function, retry_delay: float | None) -> None:
-        super().__init__(function, BrokerConfig())
+        super().__init__(function)
         self._name = function.__name__
         self._retry_delay = retry_delay
 
@@ -259,7 +255,7 @@ class _OnceCallWrapper(HandlerCallWrapper[..., Any]):
         raise self._no_subscriber_error()
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        if not self._subscribers:
+        if not self.list_subscribers():
             raise self._no_subscriber_error()
         return super().__call__(*args, **kwargs)
 
@@ -270,8 +266,7 @@ class _OnceCallWrapper(HandlerCallWrapper[..., Any]):
         )
 
     def set_wrapped(self, **options: Any) -> Any:
-        for subscriber in self._subscribers:
-            self._recorder._outer_config = subscriber._outer_config  # test brokers need this config's codec
+        for subscriber in self.list_subscribers():
             if subscriber.ack_policy is AckPolicy.ACK_FIRST:
                 raise InvalidConsumerError(
                     f"{self._name} uses ACK_FIRST (the default on Kafka),"
@@ -281,7 +276,7 @@ class _OnceCallWrapper(HandlerCallWrapper[..., Any]):
         return super().set_wrapped(**options)
 
     async def call_wrapped(self, message: StreamMessage[Any]) -> Any:
-        manual_ack = any(subscriber.ack_policy is AckPolicy.MANUAL for subscriber in self._subscribers)
+        manual_ack = any(subscriber.ack_policy is AckPolicy.MANUAL for subscriber in self.list_subscribers())
         try:
             result = await self._call_with_event_ids(message)
         except AckMessage:

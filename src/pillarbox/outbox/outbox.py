@@ -37,7 +37,7 @@ from pillarbox.outbox import guards
 from pillarbox.outbox.cancel import CANCELED_IN_KEY, CancelResult, cancel_scheduled
 from pillarbox.outbox.drafts import Drafter, Routes
 from pillarbox.outbox.sql.insert import ConnectionExecutor
-from pillarbox.outbox.tracking import check_process, install_listeners, track_connection
+from pillarbox.outbox.tracking import check_process, install_listeners
 from pillarbox.process.clock import Clock, SystemClock
 
 MAX_EVENTS: Final = 1_000
@@ -192,7 +192,6 @@ class Outbox:
         connection = connection_of(session, self._bind, _SYNC_API)
         check_process(connection, self._inherited_connections)
         tables = self._table_info.get(connection.dialect) or self._set_up_engine(connection)
-        track_connection(connection)
         if self._on_engine is not None:
             self._on_engine(connection.engine)
         rows = [draft.row(tables.partitions, due) for draft in drafts]

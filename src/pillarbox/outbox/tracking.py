@@ -3,9 +3,6 @@
 SQLAlchemy event listeners follow each transaction, and refuse the commit if an event was only partly written or the
 server has already ended the transaction. They are never removed. All their state is in ``Connection.info``, so they
 keep no reference to an Outbox.
-
-Any listener on an engine makes SQLAlchemy do more work for each statement. So where possible, a ``Connection`` gets the
-transaction listeners only when it adds an event.
 """
 
 from __future__ import annotations
@@ -16,22 +13,16 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Engine
 from sqlalchemy.engine import ExceptionContext
-from sqlalchemy.engine.interfaces import ConnectionEventsTarget
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox import faultpoints
 from pillarbox.db import modes
 from pillarbox.db.application import sessions
 from pillarbox.db.application.transaction_state import DRIVERS, driver_of
-from pillarbox.db.dialects import POSTGRES, dialect_of
-from pillarbox.db.drivers.private_sqlalchemy import (
-    get_pool_entry,
-    get_root_engine,
-    listen_while_in_use,
-    share_listeners,
-)
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry, get_root_engine, listen_while_in_use
 from pillarbox.db.errors import ErrorKind, classify_error, is_mysql_rollback_error, sqlstate_of
 from pillarbox.db.naming import PLAIN, Naming
 from pillarbox.errors import ImplicitCommitError, PillarboxError, TransactionAbortedError, UsedAfterForkError
@@ -221,36 +212,11 @@ def _detach_silently(connection: Connection) -> object:
 def install_listeners(engine: Engine) -> None:
     """Install the listeners on an engine and its ``execution_options()`` copies, unless they are already installed."""
     engine = get_root_engine(engine)
-    listeners = dict(_ENGINE_LISTENERS)
-    if not _is_tracked_on_demand(engine):
-        listeners |= _TRANSACTION_LISTENERS
+    listeners = dict(_LISTENERS)
     if not dialect_of(engine).has_transactional_ddl and engine.dialect.driver in DRIVERS:
         listeners["after_cursor_execute"] = _after_statement
     for name, listener in listeners.items():
         listen_while_in_use(engine, name, listener)
-
-
-def track_connection(connection: Connection) -> None:
-    """Make sure that a connection has the transaction listeners. Call this before adding an event."""
-    if _is_tracked_on_demand(connection.engine) and share_listeners(_LISTENER_SOURCE, connection):
-        # Any state is from an earlier user of the pooled connection, which was garbage collected in a transaction.
-        _stop_tracking(connection)
-
-
-def _is_tracked_on_demand(engine: Engine) -> bool:
-    """Return True if the guards do not need to see what a transaction does before its first event.
-
-    On MySQL they must see deadlocks and USE statements, and on SQLite savepoints. With an async driver they must
-    refuse the commit of a transaction whose only ``add`` was never awaited.
-    """
-    return dialect_of(engine) is POSTGRES and not engine.dialect.is_async
-
-
-def _create_listener_source() -> ConnectionEventsTarget:
-    target = ConnectionEventsTarget()
-    for name, listener in _TRANSACTION_LISTENERS.items():
-        event.listen(target, name, listener)
-    return target
 
 
 def _on_begin(connection: Connection, *_xid: object) -> None:
@@ -385,7 +351,7 @@ def _run_after_commit(info: dict[str, Any]) -> None:
         faultpoints.reach("outbox.after-commit")
 
 
-_TRANSACTION_LISTENERS: Final[Mapping[str, Callable[..., None]]] = {
+_LISTENERS: Final[Mapping[str, Callable[..., None]]] = {
     "begin": _on_begin,
     "begin_twophase": _on_begin,
     "commit": _on_commit,
@@ -395,11 +361,8 @@ _TRANSACTION_LISTENERS: Final[Mapping[str, Callable[..., None]]] = {
     "savepoint": _on_savepoint,
     "rollback_savepoint": _on_rollback_savepoint,
     "release_savepoint": _on_release_savepoint,
-}
-_ENGINE_LISTENERS: Final[Mapping[str, Callable[..., None]]] = {
     "connect": _on_connect,
     "reset": _on_reset,
     "checkin": _on_checkin,
     "handle_error": _on_error,
 }
-_LISTENER_SOURCE: Final = _create_listener_source()

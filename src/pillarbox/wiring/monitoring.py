@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from pillarbox.db.connections.credentials import Database, url_of
 from pillarbox.db.connections.engines import relay_engine
-from pillarbox.db.drivers.private_sqlalchemy import SharedCompiledCache
 from pillarbox.db.errors import require_sqlite_file
 from pillarbox.errors import DatabaseError
 from pillarbox.wiring.brokers import resolve_consumer_broker
@@ -19,9 +18,6 @@ if TYPE_CHECKING:
     from pillarbox.ops.facts import Backlog
     from pillarbox.ops.status import Monitor
 
-_MONITOR_STATEMENTS: Final = SharedCompiledCache()
-"""The monitors of all outboxes run the same statements, and compiling them takes longer than running them."""
-
 
 @contextmanager
 def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[Monitor]:
@@ -30,7 +26,6 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
 
     require_sqlite_file(url_of(resolve_database(config)))
     with open_engine(config, pool_size=2, timeouts=MONITOR_TIMEOUTS) as engine, ExitStack() as stack:
-        engine.update_execution_options(compiled_cache=_MONITOR_STATEMENTS)
         inbox_engines = [relay_engine(inbox, pool_size=1, timeouts=MONITOR_TIMEOUTS) for inbox in inboxes]
         for inbox_engine in inbox_engines:
             stack.callback(inbox_engine.dispose)

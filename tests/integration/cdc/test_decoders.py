@@ -161,7 +161,7 @@ def test_every_event_round_trips_and_a_wrong_length_raises_an_error(harness: Cdc
 
 @pytest.mark.parametrize("database_name", ["mysql"], indirect=True)
 def test_a_row_does_not_get_the_values_of_a_similar_earlier_row(harness: CdcHarness) -> None:
-    """The decoder reuses the format of earlier rows. Each variant differs from the usual row in a single column."""
+    """Each variant differs from the usual row in a single column."""
     when = datetime(2026, 1, 1, tzinfo=UTC)
     usual = Message("", "aa", 1, "bb", "cc", "cc", when, '{"d":"d"}', "ee", b"ff", "gg", "hh")
     names = ("event_type", "aggregate_type", "aggregate_id", "key", "content_type", "destination", "routing_key")

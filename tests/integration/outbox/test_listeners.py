@@ -7,10 +7,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from sqlalchemy import Engine, event, text
+from sqlalchemy import Engine, event
 
 from pillarbox.outbox import Outbox
-from pillarbox.outbox.tracking import find_transaction_state
 from tests.deadlines import FOREVER
 from tests.integration.shop import count_events, on_drivers, order_created, unique_order_name
 
@@ -33,16 +32,6 @@ def test_the_first_add_does_not_break_a_thread_that_is_connecting(engine: Engine
         finally:
             added.set()
         other_thread.result()
-
-
-@on_drivers("postgres-psycopg")
-def test_a_postgresql_connection_is_tracked_only_after_it_adds_an_event(engine: Engine) -> None:
-    with engine.begin() as connection:
-        Outbox(engine).add(connection, order_created(unique_order_name()), to="orders")
-        assert find_transaction_state(connection) is not None
-    with engine.begin() as connection:
-        connection.execute(text("SELECT 1"))
-        assert find_transaction_state(connection) is None
 
 
 @on_drivers("postgres-psycopg", "mysql-pymysql")

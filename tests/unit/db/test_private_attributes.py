@@ -5,17 +5,18 @@ If one of these tests fails after a library upgrade, adapt ``pillarbox.db.driver
 """
 
 import sqlite3
-import ssl
 from contextlib import closing
 from typing import Any
 
 import pymysql
-from sqlalchemy import Connection, Engine, create_engine, event, insert, literal, select
+import pytest
+from sqlalchemy import Connection, Engine, create_engine, event, insert
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
 from pillarbox.db.drivers import private_pymysql, private_sqlalchemy
 from pillarbox.db.schema import outbox_event
+from pillarbox.errors import IncompatibleDependencyError
 
 
 def test_sqlalchemy_stores_the_engines_isolation_level() -> None:
@@ -23,21 +24,25 @@ def test_sqlalchemy_stores_the_engines_isolation_level() -> None:
         assert private_sqlalchemy.get_engine_isolation_level(connection) == "AUTOCOMMIT"
 
 
-def test_engines_can_share_compiled_statements_without_sharing_parameters() -> None:
-    cache, compiled = private_sqlalchemy.SharedCompiledCache(), []
-    for number in (1, 2):
-        with create_engine("sqlite://", execution_options={"compiled_cache": cache}).connect() as connection:
-            result = connection.execute(select(literal(number)))
-            compiled.append(result.context.compiled)
-            assert result.scalar_one() == number
-    assert compiled[0] is compiled[1]
+def test_a_missing_attribute_raises_an_error_instead_of_disabling_a_guarantee() -> None:
+    engine = create_engine("sqlite://")
+    with engine.connect() as connection:
+        del engine.dialect._on_connect_isolation_level
+        with pytest.raises(IncompatibleDependencyError, match=r"PB-200.*detect autocommit mode.*SQLAlchemy"):
+            private_sqlalchemy.get_engine_isolation_level(connection)
+    copy = engine.execution_options(a=1)
+    del copy._proxied
+    with pytest.raises(IncompatibleDependencyError, match="_proxied"):
+        private_sqlalchemy.get_root_engine(copy)
+    driver_connection = pymysql.Connection(defer_connect=True)
+    del driver_connection._write_timeout
+    with pytest.raises(IncompatibleDependencyError, match=r"PyMySQL.*_write_timeout"):
+        private_pymysql.set_socket_timeouts(driver_connection, read=3, write=4)
 
 
-def test_pymysql_connections_share_a_tls_context_only_if_they_have_no_tls_options() -> None:
-    connect = private_pymysql.build_connection_class()
-    first, second = (getattr(connect(defer_connect=True), "ctx", None) for _ in range(2))  # None before PyMySQL 1.2
-    assert first is second
-    assert connect(defer_connect=True, ssl_verify_cert=True).ctx.verify_mode == ssl.CERT_REQUIRED
+def test_an_error_in_the_applications_creator_is_not_blamed_on_sqlalchemy() -> None:
+    with pytest.raises(KeyError):
+        private_sqlalchemy.call_creator(create_engine("sqlite://", creator=lambda: {}["PASSWORD"]), None)
 
 
 def test_sqlalchemy_links_a_copy_of_an_engine_to_its_original() -> None:

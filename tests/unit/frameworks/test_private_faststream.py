@@ -9,7 +9,7 @@ import pytest
 
 pytest.importorskip("faststream")
 
-ADVICE = "Update pillarbox/frameworks/faststream.py."
+ADVICE = "Update pillarbox/frameworks/private_faststream.py."
 
 
 def private_class(module: str, name: str) -> Any:

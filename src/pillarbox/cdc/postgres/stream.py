@@ -25,7 +25,7 @@ from sqlalchemy import Connection
 
 from pillarbox.cdc.interface import Chunk, LoggedEvent
 from pillarbox.cdc.postgres.pgoutput import Decoder
-from pillarbox.db.drivers import psycopg_connection
+from pillarbox.db.drivers import private_psycopg
 from pillarbox.db.inspection import can_be_synchronous
 from pillarbox.db.raw_sql import fetch
 from pillarbox.errors import LogPositionLostError
@@ -90,7 +90,7 @@ class PostgresStream:
             "options": f"{parameters.get('options', '')} {_OPTIONS}".strip(),
         }
         overrides |= {"replication": "database", "client_encoding": "utf8"}
-        self._connection = psycopg_connection.connect(_RESPONSE_TIMEOUT, autocommit=True, **parameters | overrides)
+        self._connection = private_psycopg.connect(_RESPONSE_TIMEOUT, autocommit=True, **parameters | overrides)
         self._skip_warning: str | None = None
         self._connection.add_notice_handler(self._record_warning)
         self._libpq = self._connection.pgconn

@@ -16,7 +16,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 from pillarbox.db.connections.pooler import apply_options_per_transaction
 from pillarbox.db.drivers.private_pymysql import set_socket_timeouts
-from pillarbox.db.drivers.private_sqlalchemy import call_creator, get_connect_arguments
+from pillarbox.db.drivers.private_sqlalchemy import call_creator, get_connect_arguments, get_connect_listeners
 from pillarbox.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ def resolve_credentials(engine: Engine, record: ConnectionPoolEntry) -> Any:
     if arguments is None:
         return call_creator(engine, record)
     args, kwargs = arguments
-    for listener in engine.dialect.dispatch.do_connect:
+    for listener in get_connect_listeners(engine.dialect):
         connection = listener(engine.dialect, record, args, kwargs)
         if connection is not None:
             return connection
@@ -112,9 +112,9 @@ def _configure_open_connection(
     if "options" in connect_args:  # PostgreSQL
         apply_options_per_transaction(record, connection, connect_args["options"])
         if driver == "psycopg":
-            from pillarbox.db.drivers import psycopg_connection  # psycopg is an optional dependency.
+            from pillarbox.db.drivers import private_psycopg  # psycopg is an optional dependency.
 
-            psycopg_connection.add_timeout(connection, connect_args["tcp_user_timeout"] / 1_000 + 1)
+            private_psycopg.add_timeout(connection, connect_args["tcp_user_timeout"] / 1_000 + 1)
         return
     set_socket_timeouts(connection, read=connect_args["read_timeout"], write=connect_args["write_timeout"])
     with connection.cursor() as cursor:

@@ -236,9 +236,9 @@ def _make_psycopg_connector(response_timeout: float) -> Callable[..., Any]:
     """
 
     def connect(*args: Any, **kwargs: Any) -> Any:
-        from pillarbox.db.drivers import psycopg_connection  # psycopg is an optional dependency.
+        from pillarbox.db.drivers import private_psycopg  # psycopg is an optional dependency.
 
-        return psycopg_connection.connect(response_timeout, *args, **kwargs)
+        return private_psycopg.connect(response_timeout, *args, **kwargs)
 
     return connect
 

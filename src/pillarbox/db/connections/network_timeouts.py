@@ -33,8 +33,8 @@ _GET_FILE_DESCRIPTOR: Final[Mapping[str, Callable[[Any], int]]] = {
     **dict.fromkeys((*_LIBPQ_DRIVERS, "mysqldb"), lambda connection: connection.fileno()),
     "pymysql": lambda connection: private_pymysql.get_socket(connection).fileno(),
     "asyncpg": private_asyncpg.get_file_descriptor,
-    "aiomysql": private_async_mysql.get_aiomysql_file_descriptor,
-    "asyncmy": private_async_mysql.get_asyncmy_file_descriptor,
+    "aiomysql": private_async_mysql.get_file_descriptor,
+    "asyncmy": private_async_mysql.get_file_descriptor,
 }
 
 
@@ -73,8 +73,10 @@ def set_client_timeouts(connection: Connection) -> None:
         return
     try:
         descriptor = get_file_descriptor(connection.connection.driver_connection)
-    except AttributeError as error:
-        _log.warning("cannot set TCP timeouts with this version of %s: %s", connection.dialect.driver, error)
+    except AttributeError as error:  # For example, the server has just closed the connection.
+        _log.warning(
+            "cannot set TCP timeouts, because the %s connection has no socket: %s", connection.dialect.driver, error
+        )
         return
     # SOCK_NONBLOCK stops Python from applying socket.getdefaulttimeout(), which would change the driver's socket too.
     with socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(descriptor)) as client:

@@ -19,7 +19,6 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine, event
 
 from pillarbox.db.connections.credentials import resolve_credentials
-from pillarbox.db.drivers.private_pymysql import build_connection_class
 from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry
 from pillarbox.errors import ConfigError
 
@@ -93,9 +92,7 @@ def enforce_tls(engine: Engine) -> None:
                 parameters["ssl_disabled"] = True
         except OSError as error:
             raise operational_error(_SSL_CONNECTION_ERROR, f"The TLS files cannot be read: {error}") from error
-        # Tracing libraries replace PyMySQL's `connect` class with a function, which must still be called.
-        is_plain_pymysql = dialect.driver == "pymysql" and type(dialect.loaded_dbapi.connect) is type
-        connection = (build_connection_class() if is_plain_pymysql else connect)(*arguments, **parameters)
+        connection = connect(*arguments, **parameters)
         # asyncmy does not expose the server's capabilities, but it fails by itself if the server has no TLS.
         offers_tls = (
             getattr(dialect.get_driver_connection(connection), "server_capabilities", _CLIENT_SSL) & _CLIENT_SSL

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-
-def get_aiomysql_file_descriptor(connection: Any) -> int:
-    return int(connection._writer.get_extra_info("socket").fileno())
+from pillarbox.process.dependencies import private_api
 
 
-def get_asyncmy_file_descriptor(connection: Any) -> int:
-    # Older releases use asyncio's streams, and newer ones use a transport directly.
-    transport = getattr(connection, "_transport", None) or connection._writer
+def get_file_descriptor(connection: Any) -> int:
+    with private_api("aiomysql or asyncmy", "detect an unreachable database host"):
+        # Newer releases of asyncmy use a transport directly. The others use asyncio's streams.
+        transport = getattr(connection, "_transport", None) or connection._writer
     return int(transport.get_extra_info("socket").fileno())

@@ -6,52 +6,33 @@ These attributes have no public equivalent. ``pyproject.toml`` has an upper boun
 
 from __future__ import annotations
 
-import threading
-from functools import cache
 from socket import socket
 from typing import Any
 
-
-@cache
-def build_connection_class() -> Any:
-    """Return a class of PyMySQL connections that share one TLS context if they have no TLS options.
-
-    For each such connection, PyMySQL 1.2 would spend about 30 ms on loading the system's CA certificates, although it
-    does not verify the server.
-    """
-    from pymysql.connections import Connection
-
-    create_context: Any = getattr(Connection, "_create_ssl_ctx")  # noqa: B009 - the type stubs do not have it
-    shared, lock = list[Any](), threading.Lock()
-
-    class SharedContextConnection(Connection):
-        def _create_ssl_ctx(self, options: Any) -> Any:
-            if options:
-                return create_context(self, options)
-            with lock:
-                if not shared:
-                    shared.append(create_context(self, options))
-            return shared[0]
-
-    return SharedContextConnection
+from pillarbox.process.dependencies import private_api
 
 
+@private_api("PyMySQL", "time out on a frozen database")
 def set_socket_timeouts(connection: Any, *, read: float, write: float) -> None:
     """Change the timeouts, in seconds, of an open PyMySQL connection. Other drivers' connections are left unchanged."""
-    if hasattr(connection, "_read_timeout"):  # PyMySQL sets the socket's timeout from these for each packet.
+    if hasattr(connection, "write_packet"):  # This also recognizes PyMySQL behind a tracing library's proxy.
+        _ = connection._read_timeout, connection._write_timeout  # PyMySQL applies these to each packet.
         connection._read_timeout, connection._write_timeout = read, write
 
 
+@private_api("PyMySQL", "read the binary log")
 def send_command(connection: Any, command: int, body: bytes) -> None:
     """Send a protocol command that PyMySQL has no method for, without reading the response."""
     connection._execute_command(command, body)
 
 
+@private_api("PyMySQL", "read the binary log or detect an unreachable database host")
 def get_socket(connection: Any) -> socket:
     raw_socket: socket = connection._sock
     return raw_socket
 
 
+@private_api("PyMySQL", "stop reading the binary log of a frozen database")
 def force_close(connection: Any) -> None:
     """Close the socket without sending COM_QUIT, which could block or fail in the middle of a binary log stream."""
     connection._force_close()

@@ -10,59 +10,54 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from inspect import getclosurevars, isfunction
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import ClauseElement, Connection, Engine, NullPool, event
-from sqlalchemy.engine.interfaces import ConnectionEventsTarget
+from sqlalchemy import ClauseElement, Connection, Dialect, Engine, NullPool, event
+from sqlalchemy.engine import base
 from sqlalchemy.pool import ConnectionPoolEntry
-from sqlalchemy.util import LRUCache
+
+from pillarbox.process.dependencies import private_api
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session, SessionTransaction
 
+_CREDENTIALS: Final = "connect with the application's current credentials"
+_SAME_DATABASE: Final = "write an event to the same database as the business data"
+_COMMIT_GUARD: Final = "refuse the commit of a transaction that has lost an event"
+_TIMEOUTS: Final = "give a consumer's connections their own timeouts"
+
 _listen_lock = threading.Lock()
 
 
-class SharedCompiledCache:
-    """A value for the execution option ``compiled_cache`` that lets engines reuse each other's compiled statements.
-
-    SQLAlchemy's cache key starts with the engine's own dialect object. This cache uses its properties instead.
-    """
-
-    def __init__(self) -> None:
-        self._statements: LRUCache[Any, Any] = LRUCache(500)
-
-    def get(self, key: Any) -> Any:
-        return self._statements.get(self._share(key))
-
-    def __setitem__(self, key: Any, statement: Any) -> None:
-        self._statements[self._share(key)] = statement
-
-    @staticmethod
-    def _share(key: Any) -> Any:
-        dialect, *statement = key
-        quoting = dialect.identifier_preparer.initial_quote, getattr(dialect, "_backslash_escapes", None)
-        return type(dialect), dialect.server_version_info, quoting, *statement
-
-
+@private_api("SQLAlchemy", "detect autocommit mode")
 def get_engine_isolation_level(connection: Connection) -> str | None:
     """Return the ``isolation_level`` that was passed to ``create_engine``."""
-    return getattr(connection.dialect, "_on_connect_isolation_level", None)
+    return connection.dialect._on_connect_isolation_level
 
 
+@private_api("SQLAlchemy", _COMMIT_GUARD)
 def get_root_engine(engine: Engine) -> Engine:
     """If ``execution_options()`` made this engine as a copy, return the original. Otherwise return ``engine``."""
-    while hasattr(engine, "_proxied"):
+    while isinstance(engine, base.OptionEngine):
         engine = engine._proxied
     return engine
 
 
+@private_api("SQLAlchemy", _CREDENTIALS)
 def get_connect_arguments(engine: Engine) -> tuple[list[Any], dict[str, Any]] | None:
     """Return the arguments that the engine passes to the driver, or None if it has a custom ``creator``."""
     creator: Any = engine.pool._creator
-    variables = getclosurevars(creator).nonlocals if isfunction(creator) else {}
-    positional = variables.get("cargs_tup", variables.get("cargs", ()))  # The name depends on the 2.0.x release.
-    return (list(positional), dict(variables["cparams"])) if "cparams" in variables else None
+    if not isfunction(creator) or creator.__module__ not in ("sqlalchemy.engine.create", __name__):
+        return None
+    variables = getclosurevars(creator).nonlocals
+    positional = variables["cargs_tup" if "cargs_tup" in variables else "cargs"]  # It depends on the 2.0.x release.
+    return list(positional), dict(variables["cparams"])
+
+
+@private_api("SQLAlchemy", _CREDENTIALS)
+def get_connect_listeners(dialect: Dialect) -> list[Callable[..., Any]]:
+    """Return the listeners of the ``do_connect`` event."""
+    return list(dialect.dispatch.do_connect)
 
 
 def add_default_connect_arguments(engine: Engine, defaults: Mapping[str, Any]) -> None:
@@ -77,7 +72,7 @@ def add_default_connect_arguments(engine: Engine, defaults: Mapping[str, Any]) -
 
     def connect(connection_record: ConnectionPoolEntry | None = None) -> Any:
         args, kwargs = list(cargs), dict(cparams)
-        for listener in dialect.dispatch.do_connect:
+        for listener in get_connect_listeners(dialect):
             if (connection := listener(dialect, connection_record, args, kwargs)) is not None:
                 return connection
         return dialect.connect(*args, **kwargs)
@@ -87,9 +82,12 @@ def add_default_connect_arguments(engine: Engine, defaults: Mapping[str, Any]) -
 
 def call_creator(engine: Engine, record: ConnectionPoolEntry) -> Any:
     """Open a driver connection with the engine's ``creator``, without adding it to the pool."""
-    return engine.pool._invoke_creator(record)
+    with private_api("SQLAlchemy", _CREDENTIALS):
+        create = engine.pool._invoke_creator
+    return create(record)
 
 
+@private_api("SQLAlchemy", "keep a forked process from using its parent's connection")
 def get_pool_entry(connection: Connection) -> ConnectionPoolEntry:
     """Return the pool's entry for a connection. ``do_connect`` listeners expect it as an argument."""
     record: ConnectionPoolEntry | None = connection.connection._connection_record
@@ -97,27 +95,15 @@ def get_pool_entry(connection: Connection) -> ConnectionPoolEntry:
     return record
 
 
+@private_api("SQLAlchemy", _TIMEOUTS)
 def copy_engine_without_pool(engine: Engine) -> Engine:
     """Return an engine with the same options and event listeners, which opens a new connection for each checkout."""
-    pool = NullPool(engine.pool._creator, _dispatch=engine.pool.dispatch, dialect=engine.pool._dialect)
+    pool = NullPool(engine.pool._creator, _dispatch=engine.pool.dispatch, dialect=engine.dialect)
     options = dict(engine.get_execution_options())
     copy = Engine(pool, engine.dialect, engine.url, execution_options=options, echo=engine.echo)
     copy.dispatch = copy.dispatch._join(engine.dispatch)  # Engine.execution_options() does the same.
     copy._has_events = engine._has_events  # Connections skip all listeners unless this is set.
     return copy
-
-
-def share_listeners(source: ConnectionEventsTarget, connection: Connection) -> bool:
-    """Make a connection also call the listeners of ``source``, after all others. Return False if it already does.
-
-    This is much faster than calling ``event.listen`` on the connection for each of them.
-    """
-    dispatch: Any = connection.dispatch
-    if getattr(dispatch, "parent", None) is source.dispatch:
-        return False
-    connection.dispatch = type(dispatch)(dispatch, source.dispatch)
-    connection._has_events = True
-    return True
 
 
 class _SnapshotDeque(deque[Any]):
@@ -127,6 +113,7 @@ class _SnapshotDeque(deque[Any]):
         return iter(tuple(super().__iter__()))
 
 
+@private_api("SQLAlchemy", _COMMIT_GUARD)
 def listen_while_in_use(engine: Engine, name: str, listener: Callable[..., None], *, insert: bool = False) -> None:
     """Like ``event.listen``, but safe while other threads use the engine. Adding a listener again has no effect.
 
@@ -143,17 +130,20 @@ def listen_while_in_use(engine: Engine, name: str, listener: Callable[..., None]
         collection.listeners = deque(collection.listeners)
 
 
+@private_api("SQLAlchemy", _SAME_DATABASE)
 def get_session_binds(session: Session) -> list[Engine | Connection]:
     """Return the values of the session's ``binds`` argument. The attribute is public from SQLAlchemy 2.1."""
-    binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
+    binds = session.binds if hasattr(session, "binds") else vars(session)["_Session__binds"]
     return list(binds.values())
 
 
+@private_api("SQLAlchemy", _SAME_DATABASE)
 def get_session_connections(transaction: SessionTransaction) -> list[Connection]:
     """Return the connections on which a session's transaction has begun, without opening any."""
     return list(dict.fromkeys(entry[0] for entry in vars(transaction)["_connections"].values()))
 
 
+@private_api("SQLAlchemy", _SAME_DATABASE)
 def get_shards(session: Session) -> list[Engine | Connection]:
     """Return the engines of a ``ShardedSession``."""
     return list(vars(session)["_ShardedSession__shards"].values())
@@ -165,7 +155,8 @@ def get_bind_during_flush(session: Session, statement: ClauseElement) -> Engine 
     Sessions that follow SQLAlchemy's recipe for read replicas recognize a write by ``_flushing``. Outside a flush, they
     send even an INSERT to the replica.
     """
-    was_flushing, session._flushing = session._flushing, True
+    with private_api("SQLAlchemy", _SAME_DATABASE):
+        was_flushing, session._flushing = session._flushing, True
     try:
         return session.get_bind(clause=statement)
     finally:

@@ -25,6 +25,7 @@ from pillarbox.db.migrations.install import (
     is_from_newer_release,
     load_scripts,
 )
+from pillarbox.db.migrations.private_alembic import exclude_from_comparison
 from pillarbox.db.naming import NAMES, Naming
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_meta, outbox_metadata, outbox_partition
 from pillarbox.db.status_view import VIEW
@@ -187,12 +188,7 @@ def _register_with_alembic() -> None:
 def _exclude_tables(context: AutogenContext, *_: object) -> Any:
     """Exclude Pillarbox's tables from the comparison, so that Alembic does not log "Detected removed table"."""
     excluded = {name for operation in _find_operations(context.metadata) for name in operation.table_names}
-    run_filters = context.run_object_filters
-
-    def include(item: Any, name: Any, kind: Any, *others: Any) -> bool:
-        return not (kind == "table" and name in excluded) and run_filters(item, name, kind, *others)
-
-    context.run_object_filters = include  # type: ignore[method-assign, assignment]
+    exclude_from_comparison(context, excluded)
 
 
 def _replace_table_operations(context: AutogenContext, upgrade: UpgradeOps, _schemas: object) -> Any:

@@ -29,6 +29,7 @@ from pillarbox.errors import (
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event, to_utc
 from pillarbox.frameworks.django import conf
+from pillarbox.frameworks.django.private_django import is_test_case_block
 from pillarbox.frameworks.django.transactions import BrokenAtomicError, borrow_connection, is_atomic, require_atomic
 from pillarbox.outbox import CancelResult, Queued, guards
 from pillarbox.outbox.cancel import cancel_scheduled
@@ -204,7 +205,7 @@ class _TransactionTotals:
     @classmethod
     def after_adding(cls, db: Any, rows: Sequence[Row]) -> _TransactionTotals:
         # A TestCase wraps the test in atomic blocks. The first savepoint inside them counts as the transaction.
-        test_depth = sum(block._from_testcase for block in db.atomic_blocks)
+        test_depth = sum(is_test_case_block(block) for block in db.atomic_blocks)
         savepoint = db.savepoint_ids[test_depth - 1] if test_depth else None
         previous = next((callback for _, callback, _ in reversed(db.run_on_commit) if isinstance(callback, cls)), None)
         events, size = (previous.events, previous.size) if previous and previous.test_savepoint == savepoint else (0, 0)

@@ -24,6 +24,7 @@ from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.errors import EngineMismatchError, NoTransactionError, SessionClosedError, TransactionAbortedError
 from pillarbox.frameworks.django import conf
 from pillarbox.frameworks.django.engines import url_of
+from pillarbox.frameworks.django.private_django import is_test_case_block, use_begin_mode
 
 _BLOCK_KEY: Final = "pillarbox.atomic"  # The key in a connection's `info` for (open atomic block, is it outermost).
 
@@ -67,7 +68,7 @@ def is_atomic(db: Any) -> bool:
 
     The block that a TestCase opens does not count, because it does not exist in production.
     """
-    return bool(db.atomic_blocks) and not db.atomic_blocks[-1]._from_testcase
+    return bool(db.atomic_blocks) and not is_test_case_block(db.atomic_blocks[-1])
 
 
 def find_atomic_aliases() -> list[str]:
@@ -111,7 +112,7 @@ class _AtomicMixin(BorrowingMixin):
         block, outermost = transaction.atomic(self.alias), not connections[self.alias].in_atomic_block
         with (
             _unwrap_driver_errors(),
-            _use_begin_mode(connections[self.alias], pooled_connection.info.get(BEGIN_OPTION)),
+            use_begin_mode(connections[self.alias], pooled_connection.info.get(BEGIN_OPTION)),
         ):
             block.__enter__()
         pooled_connection.info[_BLOCK_KEY] = block, outermost
@@ -123,20 +124,6 @@ class _AtomicMixin(BorrowingMixin):
     def do_rollback(self, pooled_connection: Any) -> None:
         with _unwrap_driver_errors():
             _exit_atomic(pooled_connection.info, Exception)
-
-
-@contextmanager
-def _use_begin_mode(db: Any, mode: str | None) -> Iterator[None]:
-    """Make Django begin a SQLite transaction in this mode, such as "IMMEDIATE". None keeps the project's mode."""
-    if mode is None:
-        yield
-        return
-    # Django has no option for a single transaction, and `transaction_mode` does not exist before Django 5.1.
-    db._start_transaction_under_autocommit = lambda: db.cursor().execute(f"BEGIN {mode}")
-    try:
-        yield
-    finally:
-        del db._start_transaction_under_autocommit
 
 
 def _exit_atomic(info: dict[str, Any], failure: type[Exception] | None) -> None:

@@ -107,7 +107,7 @@ class PostgresStatements(Statements):
         """Switch psycopg to binary results. The other drivers support only one format."""
         if connection.dialect.driver != "psycopg":
             return nullcontext()
-        from pillarbox.db.drivers.psycopg_connection import binary_rows  # The driver is optional.
+        from pillarbox.db.drivers.private_psycopg import binary_rows  # The driver is optional.
 
         return binary_rows(connection)
 

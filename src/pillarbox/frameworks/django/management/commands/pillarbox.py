@@ -25,9 +25,14 @@ class Command(BaseCommand):
         " Run it without arguments to list all commands."
     )
     requires_system_checks = ("pillarbox",)
+    _is_command_line = False  # It stays False with call_command().
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("args", metavar="run | relay | consume | status | failures …", nargs=argparse.REMAINDER)
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        self._is_command_line = True
+        super().run_from_argv(argv)
 
     def handle(self, *arguments: str, **options: Any) -> None:
         routes = conf.current().values["ROUTES"]
@@ -41,7 +46,7 @@ class Command(BaseCommand):
         except SystemExit as system_exit:
             if system_exit.code == ExitCode.TABLES and "--json" not in arguments:
                 self.stderr.write("  in Django: manage.py migrate")
-            if system_exit.code and self._called_from_command_line:  # type: ignore[attr-defined]
+            if system_exit.code and self._is_command_line:
                 raise
             if system_exit.code:
                 raise CommandError(

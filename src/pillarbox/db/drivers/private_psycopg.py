@@ -6,6 +6,7 @@ is slow for payloads because they are encoded in hexadecimal.
 
 from __future__ import annotations
 
+import inspect
 import time
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
@@ -16,9 +17,14 @@ import psycopg
 from sqlalchemy import Connection
 
 from pillarbox.errors import ConfigError
+from pillarbox.process.dependencies import private_api
 
 T = TypeVar("T")
 _TIMEOUT_CHECK_INTERVAL: Final = 0.5
+
+# `Connection.wait` is not documented. If psycopg renamed it, the override below would silently have no effect.
+with private_api("psycopg", "time out on a frozen database"):
+    _ = inspect.signature(psycopg.Connection.wait).parameters["interval"]
 
 
 class RelayConnection(psycopg.Connection[Any]):
