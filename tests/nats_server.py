@@ -36,7 +36,7 @@ class Streams:
         """Send a JetStream API request and return the response, which may contain an ``error``."""
         if self._connection is None or self._connection.ended.is_set():
             self._connection = self._loop.run(connect(self._parsed, "tests", first=0, seconds=10), 20)
-        return self._loop.run(self._connection.api_request(subject, request, 10), 20)
+        return self._loop.run(_request(self._connection, subject, request), 20)
 
     def make(self, *subjects: str, name: str | None = None, **config: Any) -> str:
         """Create a stream and return its name. ``{}`` in a subject is replaced by the name, the default subject."""
@@ -83,12 +83,17 @@ class Streams:
         self._loop.stop(self._connection.shut_down() if self._connection else None)
 
 
+async def _request(connection: Connection, subject: str, request: object) -> dict[str, Any]:
+    body = b"" if request is None else json.dumps(request).encode()
+    return dict(json.loads((await connection.request(f"$JS.API.{subject}", body, timeout=10)).data))
+
+
 async def _read_all(connection: Connection, stream: str, subject: str | None) -> list[Arrived]:
     """Read a stream through an ephemeral consumer, without acknowledging anything."""
     config = {"ack_policy": "none", "deliver_policy": "all", "mem_storage": True, "inactive_threshold": 5_000_000_000}
     if subject is not None:
         config["filter_subject"] = subject
-    response = await connection.api_request(f"CONSUMER.CREATE.{stream}", {"stream_name": stream, "config": config}, 10)
+    response = await _request(connection, f"CONSUMER.CREATE.{stream}", {"stream_name": stream, "config": config})
     waiting = int(response["num_pending"])
     if not waiting:
         return []

@@ -10,19 +10,22 @@ from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
+from nats.js import JetStreamManager
+from nats.js.errors import ServiceUnavailableError
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received
 from pillarbox.brokers.consuming import Source
 from pillarbox.brokers.nats import source as nats_source
-from pillarbox.brokers.nats.durables import JetStreamApi
+from pillarbox.brokers.nats.subscriptions import read_subscriptions
 from pillarbox.brokers.nats.url import durable_name
 from pillarbox.brokers.registry import make_source
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
+from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, make_message, write_effect
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 from tests.conformance.test_consumer_nats import Nats
@@ -139,17 +142,32 @@ def test_acknowledgments_for_a_deleted_stream_do_not_affect_its_replacement(
 def test_nothing_is_acknowledged_if_a_recreated_stream_cannot_be_ruled_out(
     nats: Nats, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def has_no_leader(*_: object) -> dict[str, object]:
-        return {"error": {"code": 503, "err_code": 10008, "description": "JetStream system temporarily unavailable"}}
+    async def has_no_leader(*_: object) -> None:
+        raise ServiceUnavailableError(503, "JetStream system temporarily unavailable", 10008)
 
     monkeypatch.setattr(nats_source, "DURABLE_CHECK_SECONDS", 0.0)
     harness = SourceHarness(nats)
     harness.send(harness.message())
     with harness.member() as member, monkeypatch.context() as patch:
         received = fetch(member, 1)
-        patch.setattr(JetStreamApi, "_request", has_no_leader)
+        patch.setattr(JetStreamManager, "consumer_info", has_no_leader)
         with pytest.raises(BrokerUnavailableError, match="temporarily unavailable"):
             member.acknowledge(received)
+
+
+@pytest.mark.parametrize("offset", ["-05:00", "+08:00"])
+def test_a_durable_with_a_local_start_time_is_read_and_listed(nats: Nats, offset: str) -> None:
+    harness = SourceHarness(nats)
+    stream, name = harness.source, durable_name(harness.consumer, harness.source)
+    start = {"deliver_policy": "by_start_time", "opt_start_time": f"2020-01-01T10:00:00.123456789{offset}"}
+    config = {"durable_name": name, "ack_policy": "explicit", "filter_subject": stream, **start}
+    response = nats.streams.api(f"CONSUMER.CREATE.{stream}.{name}", {"stream_name": stream, "config": config})
+    assert "error" not in response
+    harness.send(harness.message())
+    report = read_subscriptions(nats.broker, [Topic(stream)], set(), timeout=WAIT)
+    assert [subscription.consumer for subscription in report.subscriptions] == [harness.consumer]
+    with harness.member() as member:
+        assert len(fetch(member, 1)) == 1
 
 
 # Timeouts

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import base64
 import secrets
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -76,47 +75,38 @@ def _nats_stream(url: str, name: str) -> Iterator[DemoBroker]:
     """Create a stream with one subject of the same name. Deduplication is off, so that the demo shows duplicates."""
     from pillarbox.brokers.loop_thread import LoopThread
     from pillarbox.brokers.nats.connection import connect
-    from pillarbox.brokers.nats.headers import parse_header_block
+    from pillarbox.brokers.nats.errors import CLIENT_ERRORS, describe_error
+    from pillarbox.brokers.nats.reader import NatsTopicReader
     from pillarbox.brokers.nats.url import parse_nats_url
 
     loop = LoopThread("pillarbox-demo-nats")
     parsed = parse_nats_url(url)
 
-    def call_jetstream_api(subject: str, request: object = None) -> dict[str, Any]:
-        async def send_request() -> dict[str, Any]:
+    def manage_stream(action: str, request: Callable[[Any], Awaitable[object]]) -> None:
+        async def send_request() -> None:
             connection = await connect(parsed, "pillarbox demo", first=0, seconds=_NATS_TIMEOUT)
             try:
-                return await connection.api_request(subject, request, _NATS_TIMEOUT)
+                await request(connection.jsm(timeout=_NATS_TIMEOUT))
+            except CLIENT_ERRORS as error:
+                raise BrokerUnavailableError(
+                    f"Cannot {action} the stream {name}: {describe_error(error)}.",
+                    fix="Check that the server runs with JetStream (nats-server -js), and that this user may use it.",
+                ) from error
             finally:
                 await connection.shut_down()
 
-        return loop.run(send_request(), 3 * _NATS_TIMEOUT)
+        loop.run(send_request(), 3 * _NATS_TIMEOUT)
 
     def read_event_ids() -> list[str]:
-        async def fetch_event_ids() -> list[str]:
-            connection = await connect(parsed, "pillarbox demo", first=0, seconds=_NATS_TIMEOUT)
-            event_ids, last_sequence = list[str](), 0
-            try:
-                while True:
-                    request = {"seq": last_sequence + 1, "next_by_subj": name}
-                    response = await connection.api_request(f"STREAM.MSG.GET.{name}", request, _NATS_TIMEOUT)
-                    if "message" not in response:
-                        return event_ids
-                    last_sequence = int(response["message"]["seq"])
-                    event_ids.append(parse_header_block(base64.b64decode(response["message"]["hdrs"]))["id"])
-            finally:
-                await connection.shut_down()
-
-        return loop.run(fetch_event_ids(), 6 * _NATS_TIMEOUT)
+        with closing(NatsTopicReader(url, timeout=2 * _NATS_TIMEOUT)) as reader:
+            return [record.event_id for batch in reader.read(name, reader.offsets(name)) for record in batch]
 
     try:
-        response = call_jetstream_api(
-            f"STREAM.CREATE.{name}", {"name": name, "subjects": [name], "storage": "file", "num_replicas": 1}
-        )
-        if "error" in response:
-            raise BrokerUnavailableError(f"Cannot create the stream {name}: {response['error'].get('description')}.")
-        url_without_deduplication = f"{url}{'&' if '?' in url else '?'}deduplicate=no"
-        yield DemoBroker(url_without_deduplication, Topic(name), name, name, {"ack_wait": 3.0}, read_event_ids)
+        manage_stream("create", lambda jetstream: jetstream.add_stream(name=name, subjects=[name], storage="file"))
+        try:
+            url_without_deduplication = f"{url}{'&' if '?' in url else '?'}deduplicate=no"
+            yield DemoBroker(url_without_deduplication, Topic(name), name, name, {"ack_wait": 3.0}, read_event_ids)
+        finally:
+            manage_stream("delete", lambda jetstream: jetstream.delete_stream(name))
     finally:
-        call_jetstream_api(f"STREAM.DELETE.{name}")
         loop.stop()

@@ -1,22 +1,20 @@
-"""Connections to a NATS server, for asynchronous and for blocking callers."""
+"""Connections to a NATS server."""
 
 from __future__ import annotations
 
 import asyncio
-import base64
-import json
-from collections.abc import Callable, Coroutine
+import re
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final
 
 import nats.errors
+from nats.aio.msg import Msg
 
-from pillarbox.brokers.loop_thread import LoopThread, connect_to_any
-from pillarbox.brokers.nats.errors import CLIENT_ERRORS, describe_error, translate_connect_error
-from pillarbox.brokers.nats.headers import parse_header_block
+from pillarbox.brokers.loop_thread import connect_to_any
+from pillarbox.brokers.nats.errors import CLIENT_ERRORS, translate_connect_error
 from pillarbox.brokers.nats.private_nats import PatchedClient
-from pillarbox.brokers.nats.url import NatsUrl, parse_nats_url
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
+from pillarbox.brokers.nats.url import NatsUrl
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")
@@ -24,6 +22,8 @@ _log = get_logger("pillarbox.brokers.nats")
 CLOSE_TIMEOUT: Final = 1.0
 PING_SECONDS: Final = 10
 """The interval between pings. An idle connection detects a dead server after two unanswered pings."""
+
+_FRACTION_WEST_OF_UTC: Final = re.compile(rb'(?<=T\d\d:\d\d:\d\d)\.\d{1,9}(?=-\d\d:\d\d")')
 
 
 class Connection(PatchedClient):
@@ -33,10 +33,10 @@ class Connection(PatchedClient):
     """
 
     def __init__(self, url: NatsUrl, on_violation: Callable[[str], None] = lambda text: None) -> None:
-        super().__init__(requires_tls=url.context is not None)
+        super().__init__()
         self.failure: BaseException | None = None
         self.violations: list[str] = []
-        self._url = url
+        self.url = url
         self._on_violation = on_violation
 
     async def open(self, server_index: int, name: str, seconds: float) -> None:
@@ -44,7 +44,7 @@ class Connection(PatchedClient):
 
         The index wraps around. ``name`` appears in the server's monitoring.
         """
-        url = self._url
+        url = self.url
         try:
             async with asyncio.timeout(seconds):
                 await self.connect(
@@ -69,30 +69,14 @@ class Connection(PatchedClient):
             self.abort()
             raise
 
-    async def api_request(self, subject: str, request: object, seconds: float) -> dict[str, Any]:
-        """Send a request to the JetStream API and return the response, which may contain an ``error``.
+    async def request(self, *args: Any, **kwargs: Any) -> Msg:
+        """Send a request, and remove the fraction from each time in the response that has a negative UTC offset.
 
-        Raises:
-            BrokerUnavailableError: The server did not respond (PB-005).
-            AccessDeniedError: The user may not use this API (PB-008).
+        nats-py's JetStream client cannot parse such a time, which an operator can set as a consumer's start time.
         """
-        violation_count = len(self.violations)
-        body = json.dumps(request).encode() if request is not None else b""
-        try:
-            response = await self.request(f"$JS.API.{subject}", body, timeout=seconds)
-        except nats.errors.NoRespondersError as error:
-            raise BrokerUnavailableError(
-                f"NATS at {self._url.redacted} has no JetStream, or JetStream is not responding.",
-                fix="Start the server with JetStream (nats-server -js), and enable it for this account.",
-            ) from error
-        except CLIENT_ERRORS as error:
-            if len(self.violations) > violation_count:
-                raise AccessDeniedError(f"NATS at {self._url.redacted}: {self.violations[-1]}.") from error
-            raise BrokerUnavailableError(
-                f"NATS at {self._url.redacted} did not answer {subject}: {describe_error(error)}."
-            ) from error
-        result: dict[str, Any] = json.loads(response.data)
-        return result
+        response = await super().request(*args, **kwargs)
+        response.data = _FRACTION_WEST_OF_UTC.sub(b"", response.data)
+        return response
 
     async def shut_down(self) -> None:
         """Close the connection gracefully, or abort it if the server does not respond."""
@@ -107,7 +91,7 @@ class Connection(PatchedClient):
             self._on_violation(self.violations[-1])
         elif self.failure is None or not isinstance(error, nats.errors.NoServersError):
             self.failure = error
-        _log.debug("NATS at %s: %r", self._url.redacted, error)
+        _log.debug("NATS at %s: %r", self.url.redacted, error)
 
 
 async def connect(
@@ -127,62 +111,3 @@ async def connect(
         return await connect_to_any(range(first, first + len(url.hosts)), open_connection, CLIENT_ERRORS)
     except CLIENT_ERRORS as error:
         raise translate_connect_error(error, url.redacted) from error
-
-
-T = TypeVar("T")
-
-
-class StoredMessage(NamedTuple):
-    sequence: int
-    stored_at: str  # RFC 3339
-    headers: dict[str, str]  # as stored in NATS, so still escaped
-    body: bytes
-
-
-class BlockingApi:
-    """A blocking JetStream client for the diagnostic commands.
-
-    It connects on first use. ``name`` appears in the server's monitoring.
-    """
-
-    def __init__(self, url: str, name: str, timeout: float) -> None:
-        self.url = parse_nats_url(url)
-        self._name = name
-        self._timeout = timeout
-        self._loop = LoopThread(f"pillarbox-nats-{name}")
-        self._connection: Connection | None = None
-
-    def connection(self) -> Connection:
-        """Return the connection, and open it if necessary."""
-        if self._connection is None:
-            seconds = self._timeout / (2 * len(self.url.hosts))
-            self._connection = self.wait(connect(self.url, f"pillarbox {self._name}", first=0, seconds=seconds))
-        return self._connection
-
-    def api(self, subject: str, request: object, *, allow_missing: bool = False) -> dict[str, Any]:
-        """Send an API request and return the response. Errors are raised, but ``allow_missing`` permits a 404."""
-        response = self.wait(self.connection().api_request(subject, request, self._timeout / 2))
-        error = response.get("error")
-        if error is not None and not (allow_missing and error["code"] == 404):
-            raise BrokerUnavailableError(f"NATS at {self.url.redacted} refused {subject}: {error.get('description')}.")
-        return response
-
-    def next_message(self, stream: str, subject: str, sequence: int) -> StoredMessage | None:
-        """Return the subject's first message with this sequence number or a higher one, or None if there is none."""
-        request = {"seq": sequence, "next_by_subj": subject}
-        record = self.api(f"STREAM.MSG.GET.{stream}", request, allow_missing=True).get("message")
-        if record is None:
-            return None
-        headers, body = (base64.b64decode(record.get(name) or "") for name in ("hdrs", "data"))
-        return StoredMessage(record["seq"], record["time"], parse_header_block(headers), body)
-
-    def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the connection's event loop and return its result."""
-        try:
-            return self._loop.run(coroutine, self._timeout)
-        except TimeoutError as error:
-            raise BrokerUnavailableError(f"NATS at {self.url.redacted} did not answer in time.") from error
-
-    def close(self) -> None:
-        connection, self._connection = self._connection, None
-        self._loop.stop(connection.shut_down() if connection is not None else None)

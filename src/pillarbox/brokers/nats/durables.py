@@ -9,24 +9,22 @@ import asyncio
 import json
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from nats.aio.msg import Msg
+from nats.js.api import AckPolicy, ConsumerConfig, DeliverPolicy
 
 from pillarbox.brokers.consuming import warn_about_deleted_history
 from pillarbox.brokers.nats.connection import Connection
-from pillarbox.brokers.nats.url import (
-    NatsUrl,
-    durable_name,
-)
+from pillarbox.brokers.nats.jetstream import JetStreamApi
+from pillarbox.brokers.nats.url import durable_name
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
 
-_NO_STREAM: Final = 10059
-_NO_CONSUMER: Final = 10014
 _NS_PER_SECOND: Final = 1_000_000_000
 
 
@@ -40,7 +38,7 @@ class Durable(NamedTuple):
     name: str
     source: str
     ack_wait: float
-    created: str
+    created: datetime
 
     def __str__(self) -> str:
         return f"{self.source} (stream {self.stream})"
@@ -49,104 +47,57 @@ class Durable(NamedTuple):
         return (delivery.stream, delivery.durable, delivery.durable_created) == (self.stream, self.name, self.created)
 
 
-class JetStreamApi:
-    """The JetStream API requests that a consumer needs. ``timeout`` applies to each request, in seconds."""
+async def ensure_durable(api: JetStreamApi, consumer: str, source: str, defaults: ConsumerConfig) -> Durable:
+    """Return the source's durable, creating it if necessary.
 
-    def __init__(self, connection: Connection, url: NatsUrl, timeout: float) -> None:
-        self._connection = connection
-        self._url = url
-        self._timeout = timeout
+    Raises:
+        SourceMissingError: No stream has the source's subject.
+        InvalidConsumerError: The stream or the existing durable is unsuitable.
+    """
+    stream, name = api.url.stream or await _find_stream(api, source), durable_name(consumer, source)
+    if (info := await api.consumer_info(stream, name)) is None:
+        info = await api.add_consumer(stream, defaults.evolve(name=name, durable_name=name, filter_subject=source))
+        if info is None:
+            raise _missing_error(api, f"no stream {stream!r} to read {source!r} from")
+        if defaults.deliver_policy == DeliverPolicy.ALL and (stream_info := await api.stream_info(stream)):
+            warn_about_deleted_history(consumer, source, stream_info.state.first_seq - 1)
+    _check_durable(stream, name, source, info.config)
+    return Durable(stream, name, source, info.config.ack_wait or 30.0, info.created)
 
-    async def find_stream(self, source: str) -> str:
-        """Return the name of the stream that has the source's subject. Raise SourceMissingError if there is none."""
-        if self._url.stream is not None:
-            response = await self._request(f"STREAM.INFO.{self._url.stream}")
-            if _error_code(response) == _NO_STREAM:
-                raise self._missing_error(f"no stream {self._url.stream!r} to read {source!r} from")
-            self._check(response, f"The stream {self._url.stream!r}")
-            return self._url.stream
-        response = await self._request("STREAM.NAMES", {"subject": source})
-        self._check(response, "The list of streams")
-        streams = response.get("streams") or []
-        if not streams:
-            raise self._missing_error(f"no stream with the subject {source!r}")
-        if len(streams) > 1:
-            raise InvalidConsumerError(
-                f"The subject {source!r} is spread over the streams {', '.join(streams)}.",
-                fix="Select one in the broker URL with ?stream=NAME, or use narrower sources.",
-            )
-        return str(streams[0])
 
-    async def ensure_durable(
-        self, stream: str, consumer: str, source: str, config_defaults: Mapping[str, Any]
-    ) -> Durable:
-        """Return the source's durable, creating it if necessary. Raise InvalidConsumerError if it is unsuitable."""
-        name = durable_name(consumer, source)
-        response = await self._request(f"CONSUMER.INFO.{stream}.{name}")
-        if _error_code(response) == _NO_CONSUMER:
-            config = {**config_defaults, "filter_subject": source, "durable_name": name, "name": name}
-            request = {"stream_name": stream, "config": config}
-            response = await self._request(f"CONSUMER.CREATE.{stream}.{name}.{source}", request)
-            if "error" not in response and config["deliver_policy"] == "all":
-                state = (await self._request(f"STREAM.INFO.{stream}")).get("state", {})
-                warn_about_deleted_history(consumer, source, state.get("first_seq", 0) - 1)
-        self._check(response, f"The consumer {name!r} of the stream {stream!r}")
-        _check_durable(stream, name, source, response["config"])
-        ack_wait = response["config"].get("ack_wait", 30 * _NS_PER_SECOND) / _NS_PER_SECOND
-        return Durable(stream, name, source, ack_wait, response.get("created", ""))
-
-    async def describe(self, durable: Durable) -> dict[str, Any]:
-        """Return the durable's state. Raise BrokerUnavailableError if it has been deleted or recreated."""
-        response = await self._request(f"CONSUMER.INFO.{durable.stream}.{durable.name}")
-        if response.get("created") != durable.created:
-            reason = response.get("error", "it was recreated")
-            raise BrokerUnavailableError(f"NATS did not describe the consumer {durable.name!r}: {reason}.")
-        return response
-
-    async def created_at(self, stream: str, durable: str) -> str | None:
-        """Return the durable's creation time, or None if it does not exist. Raise BrokerUnavailableError otherwise."""
-        response = await self._request(f"CONSUMER.INFO.{stream}.{durable}")
-        if "error" in response and _error_code(response) not in (_NO_STREAM, _NO_CONSUMER):
-            raise BrokerUnavailableError(f"NATS did not describe the consumer {durable!r}: {response['error']}.")
-        return response.get("created")
-
-    async def _request(self, subject: str, request: object = None) -> dict[str, Any]:
-        return await self._connection.api_request(subject, request, self._timeout)
-
-    def _missing_error(self, description: str) -> SourceMissingError:
-        return SourceMissingError(
-            f"NATS at {self._url.redacted} has {description}.", fix="Create the stream, or correct `sources`."
+async def _find_stream(api: JetStreamApi, source: str) -> str:
+    streams = await api.stream_names(source)
+    if not streams:
+        raise _missing_error(api, f"no stream with the subject {source!r}")
+    if len(streams) > 1:
+        raise InvalidConsumerError(
+            f"The subject {source!r} is spread over the streams {', '.join(streams)}.",
+            fix="Select one in the broker URL with ?stream=NAME, or use narrower sources.",
         )
-
-    def _check(self, response: Mapping[str, Any], description: str) -> None:
-        error = response.get("error")
-        if error is None:
-            return
-        text = f"{description} was refused: {error.get('description')} ({error.get('err_code') or error.get('code')})."
-        if int(error.get("code") or 0) in (400, 409):
-            raise InvalidConsumerError(text, fix="Compare your stream and consumer with docs/guides/nats.md.")
-        raise BrokerUnavailableError(text)
+    return streams[0]
 
 
-def _check_durable(stream: str, name: str, subject: str, config: Mapping[str, Any]) -> None:
+def _missing_error(api: JetStreamApi, description: str) -> SourceMissingError:
+    return SourceMissingError(
+        f"NATS at {api.url.redacted} has {description}.", fix="Create the stream, or correct `sources`."
+    )
+
+
+def _check_durable(stream: str, name: str, subject: str, config: ConsumerConfig) -> None:
     problem = None
-    if config.get("deliver_subject"):
+    if config.deliver_subject:
         problem = "it is a push consumer"
-    elif config.get("ack_policy") != "explicit":
-        problem = f"its ack policy is {config.get('ack_policy')}, not explicit"
-    elif int(config.get("max_deliver") or -1) > 0:
-        problem = f"the server silently drops a message after {config['max_deliver']} deliveries (max_deliver)"
-    elif (filters := config.get("filter_subject") or config.get("filter_subjects")) not in (subject, [subject]):
+    elif config.ack_policy != AckPolicy.EXPLICIT:
+        problem = f"its ack policy is {config.ack_policy}, not explicit"
+    elif (config.max_deliver or -1) > 0:
+        problem = f"the server silently drops a message after {config.max_deliver} deliveries (max_deliver)"
+    elif (filters := config.filter_subject or config.filter_subjects) not in (subject, [subject]):
         problem = f"it reads {filters or 'all subjects'}, not {subject!r}"
     if problem is not None:
         raise InvalidConsumerError(
             f"The existing consumer {name!r} of the stream {stream!r} cannot be used: {problem}.",
             fix="Delete it (nats consumer rm) so that Pillarbox creates it, or give the consumer another name.",
         )
-
-
-def _error_code(response: Mapping[str, Any]) -> int:
-    return int((response.get("error") or {}).get("err_code") or 0)
 
 
 # Pulling messages
@@ -293,7 +244,7 @@ class NatsDelivery(NamedTuple):
     sequence: int
     reply: str
     # These two times distinguish the message from one with the same sequence number in a recreated stream.
-    durable_created: str = ""
+    durable_created: datetime | None = None
     stored_at: float = 0.0
 
     @property

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import closing
-from typing import Any
 
-from pillarbox.brokers.nats.connection import BlockingApi
+from nats.js.api import DiscardPolicy, RetentionPolicy, StorageType, StreamConfig
+
+from pillarbox.brokers.nats.jetstream import BlockingApi, JetStreamApi
 from pillarbox.brokers.subscriptions import Destinations
 from pillarbox.text.wording import age
 
@@ -15,21 +16,21 @@ def inspect_streams(url: str, destinations: Destinations, *, timeout: float) -> 
     """Return the streams that store these destinations, each with the ways in which it can lose messages."""
     subjects = {subject for destination in destinations for subject in (destination.name, f"{destination.name}.>")}
     with closing(BlockingApi(url, name="doctor", timeout=timeout)) as api:
-        responses = [api.api("STREAM.NAMES", {"subject": subject}) for subject in subjects]
-        streams = sorted({stream for response in responses for stream in response.get("streams") or ()})
-        return {stream: [*_find_risks(api.api(f"STREAM.INFO.{stream}", None)["config"])] for stream in streams}
+        streams = {stream for subject in subjects for stream in api.call(JetStreamApi.stream_names, subject)}
+        infos = {stream: api.call(JetStreamApi.stream_info, stream) for stream in sorted(streams)}
+    return {stream: [*_find_risks(info.config)] for stream, info in infos.items() if info}
 
 
-def _find_risks(config: Mapping[str, Any]) -> Iterator[str]:
-    if config["storage"] == "memory":
+def _find_risks(config: StreamConfig) -> Iterator[str]:
+    if config.storage == StorageType.MEMORY:
         yield "it is stored in memory, so a restart loses its events"
-    if config["num_replicas"] == 1:
+    if config.num_replicas == 1:
         yield "it has one replica, so a disk or power failure can lose events"
-    if config["discard"] == "old" and max(config["max_msgs"], config["max_bytes"]) > 0:
+    if config.discard == DiscardPolicy.OLD and max(config.max_msgs or 0, config.max_bytes or 0) > 0:
         yield "when it is full it discards its oldest events"
-    if config.get("max_msgs_per_subject", 0) > 0 and not config.get("discard_new_per_subject"):
-        yield f"it keeps only {config['max_msgs_per_subject']:,} events of each subject"
-    if config["max_age"]:
-        yield f"it discards events after {age(config['max_age'] / 1e9)}, even unread ones"
-    if config["retention"] == "interest":
+    if config.max_msgs_per_subject > 0 and not config.discard_new_per_subject:
+        yield f"it keeps only {config.max_msgs_per_subject:,} events of each subject"
+    if config.max_age:
+        yield f"it discards events after {age(config.max_age)}, even unread ones"
+    if config.retention == RetentionPolicy.INTEREST:
         yield "it discards events while it has no consumer"

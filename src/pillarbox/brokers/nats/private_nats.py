@@ -1,46 +1,61 @@
-"""All code that uses nats-py's private attributes. Each use does something that the public API cannot do.
+"""All code that uses nats-py's private names. Each use protects a guarantee that the public API cannot keep.
 
-pyproject.toml limits the nats-py version, and tests/unit/brokers/test_private_attributes.py checks that the attributes
-still exist.
+If a name is missing, importing this module or connecting raises IncompatibleDependencyError (PB-200).
 """
 
 from __future__ import annotations
 
 import asyncio
+from inspect import signature
+from operator import attrgetter
 
-import nats.errors
 from nats.aio.client import Client
+from nats.aio.transport import TcpTransport
 
 from pillarbox.brokers.nats.headers import parse_header_block
+from pillarbox.process.dependencies import private_api
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")
 
+with private_api("nats-py", "keep distinct event IDs apart"):
+    signature(Client._process_headers).bind("self", "headers")
+
+with private_api("nats-py", "detect a lost connection"):
+    signature(Client._close).bind("self", "status", "do_cbs")
+
+with private_api("nats-py", "disconnect from a frozen server"):
+    attrgetter("_transport")(Client())
+    attrgetter("_io_writer")(TcpTransport())  # type: ignore[no-untyped-call]
+
 
 class PatchedClient(Client):
-    """A NATS client that preserves headers exactly, enforces TLS, and can be closed without waiting for the server."""
+    """A NATS client that preserves headers exactly, and can be closed without waiting for the server."""
 
-    def __init__(self, *, requires_tls: bool) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.ended = asyncio.Event()  # set as soon as the connection is closed or lost
-        self._requires_tls = requires_tls
 
+    @private_api("nats-py", "detect a wrong broker")
     def name_and_version(self) -> tuple[str, str]:
-        """Return the configured name of the cluster or server (empty if there is none) and the server's version."""
+        """Return the configured name of the cluster or server (empty if there is none) and the server's version.
+
+        Guarantee: a relay that is connected to the wrong broker is detected.
+        """
         info = self._server_info
         name = ("" if info.get("cluster_dynamic") else info.get("cluster")) or info.get("server_name", "")
         # An unnamed server reports its server ID as its name, and that ID changes with every restart.
         return "" if name == info.get("server_id") else name, info.get("version", "")
 
     def abort(self) -> None:
-        """Close the socket immediately."""
+        """Close the socket immediately. Guarantee: buffered messages are not sent after those of a new connection."""
         self.ended.set()
         writer = getattr(self._transport, "_io_writer", None)
         if writer is not None:
             writer.transport.abort()
 
     async def _process_headers(self, headers: bytes | None) -> dict[str, str] | None:
-        """Override nats-py's parser, which replaces invalid UTF-8 and drops repeated headers and unusual names."""
+        """Guarantee: distinct event IDs stay distinct. nats-py's parser replaces invalid UTF-8."""
         if not headers:
             return None
         parsed = parse_header_block(bytes(headers))
@@ -50,15 +65,8 @@ class PatchedClient(Client):
             return {"Status": code, **({"Description": description} if description else {}), **parsed}
         return parsed
 
-    def _connect_command(self) -> bytes:
-        """Raise if TLS is required but the server does not use it. nats-py would send the credentials unencrypted."""
-        if self._requires_tls and not self._server_info.get("tls_required"):
-            raise nats.errors.SecureConnWantedError
-        command: bytes = super()._connect_command()
-        return command
-
     async def _close(self, status: int, do_cbs: bool = True) -> None:
-        """Set ``ended`` here, because nats-py skips its public callbacks if the connection breaks with unsent data."""
+        """Guarantee: a lost connection is replaced. nats-py skips its callbacks if it cannot send its buffered data."""
         self.ended.set()
         try:
             await super()._close(status, do_cbs)

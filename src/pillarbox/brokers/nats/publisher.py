@@ -22,6 +22,7 @@ from pillarbox.brokers.nats.errors import (
     too_large,
 )
 from pillarbox.brokers.nats.headers import encoded_size, publish_headers
+from pillarbox.brokers.nats.jetstream import JetStreamApi
 from pillarbox.brokers.nats.url import NatsUrl, parse_nats_url, publish_subject_error, subject_of
 from pillarbox.brokers.ordering import STOP_SENDING_FRACTION, QueuedBatch, QueuedMessage, SendQueue
 from pillarbox.brokers.publishing import (
@@ -241,10 +242,10 @@ class PublisherSession:
         if connection is None:
             return Unavailable("the connection was lost")
         try:
-            response = await connection.api_request("STREAM.NAMES", {"subject": subject}, min(2.0, self._timeout / 4))
+            streams = await JetStreamApi(connection, min(2.0, self._timeout / 4)).stream_names(subject)
         except PillarboxError as error:
             return to_unavailable(error)._replace(broker_reachable=not connection.ended.is_set())
-        return no_leader(subject) if response.get("streams") else no_stream(subject)
+        return no_leader(subject) if streams else no_stream(subject)
 
     # Timeouts
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from base64 import b64decode
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Final
+from typing import Final
+
+from nats.js.api import RetentionPolicy, StreamInfo
 
 from pillarbox.brokers.consuming import StoredRecord
-from pillarbox.brokers.nats.connection import BlockingApi
-from pillarbox.brokers.nats.headers import unescape_headers
+from pillarbox.brokers.nats.headers import parse_header_block, unescape_headers
+from pillarbox.brokers.nats.jetstream import BlockingApi, JetStreamApi
 from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
 from pillarbox.events.ids import read_event_id
@@ -31,7 +34,7 @@ class NatsTopicReader:
 
     def offsets(self, topic: str, since: datetime | None = None) -> dict[int, range]:
         stream = self._stream_info(topic)
-        retained = range(max(1, stream["state"]["first_seq"]), stream["state"]["last_seq"] + 1)
+        retained = range(max(1, stream.state.first_seq), stream.state.last_seq + 1)
 
         def stored_at(sequence: int) -> float:
             record = self._first_record_from(stream, topic, sequence)
@@ -43,8 +46,8 @@ class NatsTopicReader:
 
     def is_compacted(self, topic: str) -> bool:
         """Return True if the stream deletes messages once they are consumed, or limits their number per subject."""
-        config = self._stream_info(topic)["config"]
-        return bool(config["retention"] != "limits" or config.get("max_msgs_per_subject", -1) > 0)
+        config = self._stream_info(topic).config
+        return config.retention != RetentionPolicy.LIMITS or config.max_msgs_per_subject > 0
 
     def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[StoredRecord]]:
         stream, remaining, batch = self._stream_info(topic), offsets.get(0, range(0)), []
@@ -63,15 +66,16 @@ class NatsTopicReader:
     def close(self) -> None:
         self._api.close()
 
-    def _stream_info(self, subject: str) -> dict[str, Any]:
-        names = self._api.api("STREAM.NAMES", {"subject": subject}).get("streams")
-        if not names:
+    def _stream_info(self, subject: str) -> StreamInfo:
+        names = self._api.call(JetStreamApi.stream_names, subject)
+        if not names or (info := self._api.call(JetStreamApi.stream_info, names[0])) is None:
             raise SourceMissingError(f"NATS at {self._api.url.redacted} has no stream with the subject {subject!r}.")
-        return self._api.api(f"STREAM.INFO.{names[0]}", None)
+        return info
 
-    def _first_record_from(self, stream: Mapping[str, Any], subject: str, sequence: int) -> StoredRecord | None:
-        message = self._api.next_message(stream["config"]["name"], subject, sequence)
-        if message is None:
+    def _first_record_from(self, stream: StreamInfo, subject: str, sequence: int) -> StoredRecord | None:
+        message = self._api.call(JetStreamApi.next_message, stream.config.name, subject, sequence)
+        if message is None or message.seq is None:
             return None
-        stored_at = datetime.fromisoformat(message.stored_at).timestamp()
-        return StoredRecord(read_event_id(unescape_headers(message.headers)), 0, message.sequence, stored_at)
+        # ``message.headers`` does not preserve invalid UTF-8, so an event ID could differ from the consumer's.
+        headers = unescape_headers(parse_header_block(b64decode(message.hdrs or b"")))
+        return StoredRecord(read_event_id(headers), 0, message.seq, message.time.timestamp() if message.time else None)

@@ -13,7 +13,8 @@ from collections.abc import Callable
 from typing import Final
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.nats.durables import Durable, JetStreamApi, UnackedMessages
+from pillarbox.brokers.nats.durables import Durable, UnackedMessages
+from pillarbox.brokers.nats.jetstream import JetStreamApi
 from pillarbox.errors import BrokerUnavailableError
 
 _CHECK_SECONDS: Final = 0.05
@@ -96,12 +97,16 @@ class Resequencer:
         """Return how many unacknowledged messages this process lacks. The result may be too high, but not too low."""
         earlier = set(self._unacked.prune_and_list())
         self._expirations, received = self._unacked.expirations, len(self._waiting)
-        info = await api.describe(self._durable)
+        info = await api.consumer_info(self._durable.stream, self._durable.name)
+        if info is None or info.created != self._durable.created:
+            raise BrokerUnavailableError(f"The consumer {self._durable.name!r} has been deleted or recreated.")
+        if info.ack_floor is None or info.delivered is None or info.num_ack_pending is None:
+            raise BrokerUnavailableError(f"NATS did not report the position of the consumer {info.name!r}.")
         # The server's count may not include a message that arrived or was acknowledged during the request.
         sequences = {
             delivery.sequence
             for delivery in earlier.intersection(self._unacked.prune_and_list())
-            if self._durable.has_sent(delivery) and delivery.sequence > info["ack_floor"]["stream_seq"]
+            if self._durable.has_sent(delivery) and delivery.sequence > info.ack_floor.stream_seq
         }
-        self._last_number = info["delivered"]["consumer_seq"]
-        return max(int(info["num_ack_pending"]) - len(sequences), len(self._waiting) - received)
+        self._last_number = info.delivered.consumer_seq
+        return max(info.num_ack_pending - len(sequences), len(self._waiting) - received)

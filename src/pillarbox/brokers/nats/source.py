@@ -11,10 +11,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime
 from functools import partial
 from typing import Final
 
 from nats.aio.msg import Msg
+from nats.js.api import AckPolicy, ConsumerConfig, DeliverPolicy
 
 from pillarbox.brokers.consuming import FetchLeases, IncomingMessage
 from pillarbox.brokers.loop_thread import LEASE_CHECK_SECONDS, ThreadedSource
@@ -22,14 +24,15 @@ from pillarbox.brokers.nats.connection import Connection, connect
 from pillarbox.brokers.nats.durables import (
     PREFETCH_BYTES,
     Durable,
-    JetStreamApi,
     NatsDelivery,
     Puller,
     UnackedMessages,
+    ensure_durable,
     parse_reply_subject,
 )
 from pillarbox.brokers.nats.errors import CLIENT_ERRORS, describe_error
 from pillarbox.brokers.nats.headers import text_properties, unescape_headers
+from pillarbox.brokers.nats.jetstream import JetStreamApi
 from pillarbox.brokers.nats.resequencer import MissingMessagesError, Resequencer
 from pillarbox.brokers.nats.url import (
     parse_nats_url,
@@ -98,16 +101,15 @@ class NatsSource(ThreadedSource):
         self._prefetch = prefetch
         self._unacked = UnackedMessages()
         # The configuration of new durables.
-        self._durable_config = {
-            "ack_policy": "explicit",
-            "ack_wait": int(ack_wait * 1e9),
-            "max_deliver": -1,  # unlimited, because the server would silently drop a message that reaches a limit
-            "max_ack_pending": MAX_ACK_PENDING,
-            "replay_policy": "instant",
-        }
+        self._durable_config = ConsumerConfig(
+            ack_policy=AckPolicy.EXPLICIT,
+            ack_wait=ack_wait,
+            max_deliver=-1,  # unlimited, because the server would silently drop a message that reaches a limit
+            max_ack_pending=MAX_ACK_PENDING,
+        )
         self._connection: Connection | None = None
         self._durables: list[Durable] = []
-        self._durable_created_at: dict[tuple[str, str], str] = {}  # keyed by stream and durable name
+        self._durable_created_at: dict[tuple[str, str], datetime] = {}  # keyed by stream and durable name
         self._durable_checked_at: dict[tuple[str, str], float] = {}
         self._pullers: list[Puller] = []
         self._resequencers: dict[Durable, Resequencer] = {}
@@ -168,10 +170,11 @@ class NatsSource(ThreadedSource):
 
         If the check fails, nothing is acknowledged. The server redelivers the messages, and the inbox skips them.
         """
-        api = JetStreamApi(connection, self._url, self.timeout / 2)
+        api = JetStreamApi(connection, self.timeout / 2)
         for durable in {(delivery.stream, delivery.durable) for delivery in deliveries}:
             if time.monotonic() - self._durable_checked_at.get(durable, 0.0) >= DURABLE_CHECK_SECONDS:
-                self._durable_created_at[durable] = await api.created_at(*durable) or self._durable_created_at[durable]
+                if info := await api.consumer_info(*durable):
+                    self._durable_created_at[durable] = info.created
                 self._durable_checked_at[durable] = time.monotonic()
 
     # Subscribing
@@ -182,7 +185,7 @@ class NatsSource(ThreadedSource):
         )
         self._first_server_index += 1
         try:
-            self._durables = await self._ensure_durables(JetStreamApi(connection, self._url, self.timeout))
+            self._durables = await self._ensure_durables(JetStreamApi(connection, self.timeout))
         except BaseException:
             await connection.shut_down()
             raise
@@ -195,8 +198,9 @@ class NatsSource(ThreadedSource):
     async def _ensure_durables(self, api: JetStreamApi) -> list[Durable]:
         durables = []
         for source in self._sources:
-            config = {**self._durable_config, "deliver_policy": "new" if source in self._at_latest else "all"}
-            durables.append(await api.ensure_durable(await api.find_stream(source), self.consumer, source, config))
+            policy = DeliverPolicy.NEW if source in self._at_latest else DeliverPolicy.ALL
+            config = self._durable_config.evolve(deliver_policy=policy)
+            durables.append(await ensure_durable(api, self.consumer, source, config))
         self._at_latest.clear()  # If a durable is deleted later, this consumer is not new.
         return durables
 
@@ -206,7 +210,7 @@ class NatsSource(ThreadedSource):
         self._pullers = [self._create_puller(connection, durable) for durable in self._durables]
         tasks: list[asyncio.Task[None]] = [asyncio.ensure_future(puller.run()) for puller in self._pullers]
         if self.leases:
-            api = JetStreamApi(connection, self._url, self.timeout)
+            api = JetStreamApi(connection, self.timeout)
             for durable, puller in zip(self._durables, self._pullers, strict=True):
                 self._resequencers[durable] = Resequencer(durable, self._unacked, self.deliver)
                 tasks.append(asyncio.ensure_future(self._resequence_while_leased(self.leases, api, durable, puller)))

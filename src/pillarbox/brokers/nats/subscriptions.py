@@ -3,73 +3,61 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
-from datetime import datetime
-from typing import Any
 from urllib.parse import unquote
 
-from pillarbox.brokers.nats.connection import BlockingApi
+from nats.js.api import ConsumerInfo
+
+from pillarbox.brokers.nats.jetstream import BlockingApi, JetStreamApi
 from pillarbox.brokers.nats.url import may_route
-from pillarbox.brokers.subscriptions import (
-    Destinations,
-    KnownConsumers,
-    Subscription,
-    SubscriptionReport,
-    seconds_until,
-)
+from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, Subscription, SubscriptionReport
 
 
 def read_subscriptions(
     url: str, destinations: Destinations, consumers: KnownConsumers, *, timeout: float
 ) -> SubscriptionReport:
     """Implement the ``subscriptions`` component of `pillarbox.brokers.BrokerAdapter`."""
-    deadline, names = time.monotonic() + timeout, sorted({destination.name for destination in destinations})
-    with closing(BlockingApi(url, name="status", timeout=timeout / 2)) as api:
+    with closing(BlockingApi(url, name="status", timeout=timeout)) as api:
+        return api.call(_read_report, sorted({destination.name for destination in destinations}), consumers)
 
-        def request(subject: str, body: object) -> dict[str, Any]:
-            seconds_until(deadline)
-            return api.api(subject, body, allow_missing=True)
 
-        def find_streams(*subjects: str) -> set[str]:
-            responses = (request("STREAM.NAMES", {"subject": subject}) for subject in subjects)
-            return {stream for response in responses for stream in response.get("streams") or ()}
+async def _read_report(api: JetStreamApi, names: list[str], consumers: KnownConsumers) -> SubscriptionReport:
+    async def find_streams(*subjects: str) -> set[str]:
+        return {stream for subject in subjects for stream in await api.stream_names(subject)}
 
-        # A routing key adds tokens to the destination's subject.
-        streams = {name: find_streams(name, f"{name}.>") for name in names}
-        subscriptions = []
-        for stream in sorted(find_streams(*{source for _, source in consumers}).union(*streams.values())):
-            for info in _list_consumers(request, stream):
-                config = info["config"]
-                subjects = config.get("filter_subjects") or [config.get("filter_subject") or ">"]
-                # Pillarbox names its durables "consumer@source".
-                consumer = unquote(info["name"].removesuffix("@" + info["name"].rpartition("@")[2]))
-                routed = [
-                    name for name in names if stream in streams[name] and any(may_route(name, s) for s in subjects)
-                ]
-                if routed or (consumer, subjects[0]) in consumers:
-                    waiting, age = info["num_pending"] + info["num_ack_pending"], None
-                    if info["num_pending"]:
-                        seconds_until(deadline)
-                        # Start after the delivered messages, because some of them may be finished.
-                        first = api.next_message(stream, subjects[0], info["delivered"]["stream_seq"] + 1)
-                        age = first and max(0.0, time.time() - datetime.fromisoformat(first.stored_at).timestamp())
-                    members = _count_members(info)
-                    age = age if waiting else 0.0
-                    subscriptions.append(Subscription(consumer, ",".join(subjects), members, waiting, age, routed))
+    # A routing key adds tokens to the destination's subject.
+    streams = {name: await find_streams(name, f"{name}.>") for name in names}
+    consumed_streams = await find_streams(*{source for _, source in consumers})
+    subscriptions = []
+    for stream in sorted(consumed_streams.union(*streams.values())):
+        for info in await _list_consumers(api, stream):
+            subjects = info.config.filter_subjects or [info.config.filter_subject or ">"]
+            consumer = unquote(info.name.rsplit("@", 1)[0])  # Pillarbox names its durables "consumer@source".
+            routed = [name for name in names if stream in streams[name] and any(may_route(name, s) for s in subjects)]
+            if routed or (consumer, subjects[0]) in consumers:
+                members, waiting = _count_members(info), (info.num_pending or 0) + (info.num_ack_pending or 0)
+                age = await _read_oldest_age(api, info, subjects[0]) if waiting else 0.0
+                subscriptions.append(Subscription(consumer, ",".join(subjects), members, waiting, age, routed))
     return SubscriptionReport(subscriptions, [name for name in names if streams[name]])
 
 
-def _list_consumers(request: Callable[[str, object], dict[str, Any]], stream: str) -> Iterator[Mapping[str, Any]]:
-    offset = 0
-    while page := (response := request(f"CONSUMER.LIST.{stream}", {"offset": offset})).get("consumers"):
-        yield from page
-        if (offset := offset + len(page)) >= response["total"]:
-            return
+async def _list_consumers(api: JetStreamApi, stream: str) -> list[ConsumerInfo]:
+    consumers: list[ConsumerInfo] = []
+    while page := await api.list_consumers(stream, offset=len(consumers)):
+        consumers += page
+    return consumers
 
 
-def _count_members(info: Mapping[str, Any]) -> int | None:
+async def _read_oldest_age(api: JetStreamApi, info: ConsumerInfo, subject: str) -> float | None:
+    """Return the age of the first undelivered message. Some of the delivered messages may be finished."""
+    if not info.num_pending or info.delivered is None:
+        return None
+    first = await api.next_message(info.stream_name, subject, info.delivered.stream_seq + 1)
+    return max(0.0, time.time() - first.time.timestamp()) if first and first.time else None
+
+
+def _count_members(info: ConsumerInfo) -> int | None:
     """Count the processes that are waiting for messages. A busy process has no open request, and is not counted."""
-    if info["config"].get("deliver_subject"):
-        return int(bool(info.get("push_bound")))
-    return info["num_waiting"] or (None if info["num_ack_pending"] else 0)
+    if info.config.deliver_subject:
+        return int(bool(info.push_bound))
+    return info.num_waiting or (None if info.num_ack_pending else 0)
