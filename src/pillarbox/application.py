@@ -74,7 +74,8 @@ class Pillarbox:
         retention: The relay deletes each event this long after it was published: seconds, or a duration such as
             ``"30d"``. With None, neither the relay nor the consumers delete old rows.
             Defaults to the setting ``retention.keep``, which is 7 days.
-        options: Options for the broker's publisher, as in `pillarbox.relay_for`.
+        broker_options: Options for the broker's publisher, as in `pillarbox.relay_for`. Consumers inherit only
+            Kafka's ``config``. Defaults to none.
         table_prefix: A prefix for the table names. Defaults to no prefix.
         schema_registry: The URL of the schema registry that the relay and the consumers use. Defaults to none.
         **outbox_options: Other arguments for `pillarbox.Outbox`, except ``schema``.
@@ -107,7 +108,7 @@ class Pillarbox:
         run_consumers: bool = False,
         relay_settings: RelaySettings | None = None,
         retention: float | str | EllipsisType | None = ...,
-        options: Mapping[str, Any] | None = None,
+        broker_options: Mapping[str, Any] | None = None,
         table_prefix: str = "",
         schema_registry: str | None = None,
         **outbox_options: Any,
@@ -133,7 +134,7 @@ class Pillarbox:
         self._retention = retention
         self._routes = dict(routes or {})
         DECLARED_NAMES.update(name for name in self._routes if isinstance(name, str))
-        self._options = options
+        self._broker_options = broker_options
         self._webhooks = webhooks
         self._table_prefix = table_prefix
         self._schema_registry = schema_registry
@@ -271,7 +272,7 @@ class Pillarbox:
                 the "latest" one. RabbitMQ and SQS keep no history, and do not support "latest".
             settings: Concurrency, batching and timeouts. Defaults to ``ConsumerSettings()``.
             failures: How to retry and when to give up. Defaults to ``FailurePolicy()``.
-            broker_options: Options for the broker's client. Defaults to the Kafka ``config`` in ``options``, if any.
+            broker_options: Options for the broker's client. Defaults to the application's Kafka ``config``, if any.
             schema_registry: The URL of the schema registry. Defaults to the application's.
 
         Returns:
@@ -292,8 +293,8 @@ class Pillarbox:
                     fix="Pass broker=URL.",
                 )
             broker = self.broker
-            if broker_options is None and self._options and "config" in self._options:
-                broker_options = {"config": self._options["config"]}  # the Kafka client's credentials
+            if broker_options is None and self._broker_options and "config" in self._broker_options:
+                broker_options = {"config": self._broker_options["config"]}  # the Kafka client's credentials
         if broker == "database":
             broker_options = {"table_prefix": self._table_prefix, **(broker_options or {})}
         self.consumers[name] = Consumer(
@@ -467,7 +468,7 @@ class Pillarbox:
             self._configured_database if callable(self._database) else self._database,
             self.broker,
             self._relay_settings,
-            options=self._options,
+            broker_options=self._broker_options,
             webhooks=self._webhooks,
             retention=self._retention,
             table_prefix=self._table_prefix,

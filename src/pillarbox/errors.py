@@ -110,7 +110,7 @@ class PillarboxError(Exception):
     Attributes:
         code: The stable error code, such as ``"PB-006"``.
         message: The masked message, without the code and the fix.
-        how_to_fix: The fix for this occurrence, or an empty string.
+        fix: What the user should do, or an empty string.
 
     Example:
         >>> try:
@@ -121,7 +121,7 @@ class PillarboxError(Exception):
     """
 
     code: ClassVar[str] = "PB-000"
-    fix: ClassVar[str] = ""
+    fix: str = ""
 
     def __init_subclass__(cls, code: str = "", **kwargs: object) -> None:
         super().__init_subclass__(**kwargs)
@@ -131,10 +131,11 @@ class PillarboxError(Exception):
         message = mask_text(message)  # The message may quote a URL from a server, a driver or an event.
         super().__init__(message)
         self.message = message
-        self.how_to_fix = self.fix if fix is None else fix
+        if fix is not None:
+            self.fix = fix
 
     def __str__(self) -> str:
-        fix = f" Fix: {self.how_to_fix}" if self.how_to_fix else ""
+        fix = f" Fix: {self.fix}" if self.fix else ""
         return f"[{self.code}] {self.message}{fix}"
 
 
@@ -537,11 +538,11 @@ class HandlerEndedTransactionError(ConsumerError, code="PB-043"):
 
 
 class UnknownEventTypeError(ConsumerError, code="PB-048"):
-    """The consumer has no handler for the event's type and is not configured to skip such events."""
+    """The consumer has no handler for the event's type and is not configured to drop such events."""
 
     fix = (
         "Deploy a handler for this type. If the consumer does not need it, import the type's @event_type class in the"
-        " consumer's process, or set FailurePolicy(on_unknown_type='skip')."
+        " consumer's process, or set FailurePolicy(on_unknown_type='drop')."
     )
 
 

@@ -20,6 +20,7 @@ PUBLIC_MODULES = [
     "pillarbox.errors",
     "pillarbox.frameworks.celery",
     "pillarbox.frameworks.django",
+    "pillarbox.frameworks.django.celery",
     "pillarbox.frameworks.dramatiq",
     "pillarbox.frameworks.faststream",
     "pillarbox.inbox",

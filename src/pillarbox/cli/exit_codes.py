@@ -66,7 +66,7 @@ def exit_code(error: errors.PillarboxError) -> ExitCode:
 
 
 def error_to_json(error: errors.PillarboxError) -> dict[str, str]:
-    return {"code": error.code, "message": error.message, "fix": error.how_to_fix}
+    return {"code": error.code, "message": error.message, "fix": error.fix}
 
 
 def report_error(error: errors.PillarboxError, *, as_json: bool) -> ExitCode:
@@ -76,6 +76,6 @@ def report_error(error: errors.PillarboxError, *, as_json: bool) -> ExitCode:
         print_json(error_to_json(error), stderr=True)
     else:
         print(f"error [{error.code}] {printable(error.message)}", file=sys.stderr)
-        if error.how_to_fix:
-            print(f"  fix: {printable(adapt_commands(error.how_to_fix))}", file=sys.stderr)
+        if error.fix:
+            print(f"  fix: {printable(adapt_commands(error.fix))}", file=sys.stderr)
     return exit_code(error)

@@ -129,7 +129,7 @@ def _to_result(outcome: Result | PillarboxError) -> Result:
         return outcome
     lines = [
         f"error [{outcome.code}] {outcome.message}",
-        *([f"  fix: {adapt_commands(outcome.how_to_fix)}"] if outcome.how_to_fix else []),
+        *([f"  fix: {adapt_commands(outcome.fix)}"] if outcome.fix else []),
     ]
     return Result(error_to_json(outcome), lambda: lines, exit_code(outcome))
 

@@ -81,9 +81,9 @@ def send_heartbeats(runtime: SampledRuntime) -> Iterator[None]:
             entry.stopped.wait(_WAIT_SECONDS)
 
 
-def _may_skip(policy: FailurePolicy) -> bool:
+def _may_drop(policy: FailurePolicy) -> bool:
     actions = {*policy.on_error.values(), policy.on_malformed, policy.on_newer_version}
-    return not actions.isdisjoint({"drop", "skip"})
+    return "drop" in actions
 
 
 class _Sampler:
@@ -146,11 +146,11 @@ class _Sampler:
             sources=runtime.sources,
             queues=runtime.queue_traits.copy(),
             competing=runtime.settings.competing,
-            skipped_types=runtime.unknown_types.count_skipped(),
+            dropped_types=runtime.unknown_types.count_dropped(),
             event_types=[*runtime.handlers],
             all_atomic=runtime.handlers.all_atomic,
             any_atomic=runtime.handlers.any_atomic,
-            may_skip=_may_skip(runtime.failures),
+            may_drop=_may_drop(runtime.failures),
             uptime=now - self._started_at,
             stopped=stopped and self._stop_flag.is_set(),  # Otherwise an exception ended the run, which is a crash.
             interval=runtime.interval,

@@ -387,7 +387,7 @@ class ConsumerRuntime:
 
         Raises:
             DeserializationError: A payload does not match the handler's type (PB-016).
-            UnknownEventTypeError: An event has no handler, and a running consumer would not skip it (PB-048).
+            UnknownEventTypeError: An event has no handler, and a running consumer would not drop it (PB-048).
             TablesMissingError: The inbox is not installed (PB-006).
         """
         stats = ConsumerStats()
@@ -409,7 +409,7 @@ class ConsumerRuntime:
         stats.received += 1
         event = decode_message(incoming, self.handlers)
         if isinstance(event, Unhandled):
-            self.unknown_types.raise_unless_skipped(event, incoming.source, inbox)
+            self.unknown_types.raise_unless_dropped(event, incoming.source, inbox)
             stats.unhandled += 1
             return
         ids = [event.event_id]
@@ -425,7 +425,7 @@ class ConsumerRuntime:
             case Duplicate():
                 stats.duplicates += 1
             case Failed(UnknownTaskError() as unknown):
-                self.unknown_types.raise_unless_skipped(unknown, incoming.source, inbox)
+                self.unknown_types.raise_unless_dropped(unknown, incoming.source, inbox)
                 stats.unhandled += 1
             case Failed(error) | DatabaseFailure(error):
                 raise error

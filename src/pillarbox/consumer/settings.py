@@ -15,10 +15,10 @@ from pillarbox.process.clock import Clock, SystemClock
 ErrorAction = Literal["retry", "dead_letter", "drop"]
 """The action to take when a handler raises an exception."""
 
-MessageAction = Literal["dead_letter", "skip", "raise"]
+MessageAction = Literal["dead_letter", "drop", "raise"]
 """The action to take for a message that cannot be passed to a handler."""
 
-UnknownTypeAction = Literal["auto", "dead_letter", "skip", "raise"]
+UnknownTypeAction = Literal["auto", "dead_letter", "drop", "raise"]
 """The action to take for an event whose type has no handler."""
 
 KeyAction = Literal["hold", "skip"]
@@ -118,8 +118,8 @@ class FailurePolicy:
     from there. After its last attempt, it stays in the database as a dead letter until you replay or discard it.
 
     ``on_malformed``, ``on_unknown_type`` and ``on_newer_version`` accept three actions. With ``"dead_letter"``,
-    the message ends as a dead letter. ``"skip"`` acknowledges the message and counts it in the
-    consumer's statistics. ``"raise"`` stops the consumer with an error and does not acknowledge the message.
+    the message ends as a dead letter. ``"drop"`` acknowledges the message without handling or storing it.
+    ``"raise"`` stops the consumer with an error and does not acknowledge the message.
     ``on_malformed`` and ``on_newer_version`` default to ``"dead_letter"``.
 
     Args:
@@ -127,12 +127,13 @@ class FailurePolicy:
             delays that double from 2 seconds to 10 minutes. With jitter, that is 7 hours on average and 14 at most.
             Fields that you omit from the ``RetryPolicy`` keep these defaults.
         on_failure: With ``"hold"`` (the default), later events with the same key from the same topic or queue wait
-            for a failed event, even after it has become a dead letter. With ``"skip"``, they do not wait.
+            for a failed event, even after it has become a dead letter. With ``"skip"``, they do not wait. The failed
+            event is kept and retried in both cases.
         on_error: Maps exception classes to ``"retry"``, ``"dead_letter"`` (without a retry) or ``"drop"``
             (acknowledge and log). The most specific class wins. By default, exceptions are retried.
         on_malformed: The action for a message that cannot be parsed: it has no ID or type, an unexpected
             content type, or invalid JSON. Such a dead letter is created immediately, and holds no key.
-        on_unknown_type: The action for an event whose type has no handler. The default, ``"auto"``, skips other
+        on_unknown_type: The action for an event whose type has no handler. The default, ``"auto"``, drops other
             services' types that the consumer has never handled, and types that the imported code declares. It treats
             all others like ``"dead_letter"``, because a rolling deployment may add their handler.
         unknown_type_wait: The number of seconds that events of an unknown type or task wait for a process that has a

@@ -15,9 +15,8 @@ class ConsumerStats:
             ``applied`` to ``revoked``, unless it is still parked, or another process finishes it.
         applied: Events whose handlers ran and committed.
         duplicates: Events that were already in the inbox.
-        unhandled: Events that were skipped because their type has no handler.
-        skipped: Messages that were skipped because they were malformed or had a newer schema version.
-        dropped: Events that failed with an exception that ``on_error`` maps to ``"drop"``.
+        unhandled: Events that were dropped because their type has no handler.
+        dropped: Messages that were dropped because of ``on_error``, ``on_malformed`` or ``on_newer_version``.
         dead: Messages that were dead-lettered.
         revoked: Messages that the broker took back before they were finished, for example in a rebalance.
         acknowledged: Messages that were acknowledged to the broker.
@@ -39,7 +38,6 @@ class ConsumerStats:
     applied: int = 0
     duplicates: int = 0
     unhandled: int = 0
-    skipped: int = 0
     dropped: int = 0
     dead: int = 0
     revoked: int = 0

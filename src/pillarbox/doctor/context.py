@@ -141,7 +141,7 @@ class FailureTracker:
     def record(self, error: PillarboxError) -> CannotCheckError:
         """Add an error to the report, and return the exception that ends the current check."""
         self.errors.setdefault(error.message, error)
-        return CannotCheckError(f"[{error.code}] {error.message}", error.how_to_fix)
+        return CannotCheckError(f"[{error.code}] {error.message}", error.fix)
 
     def record_unavailable(self, address: object, error: PillarboxError) -> CannotCheckError:
         """Record an error as `record` does, and send no further requests to this server."""
@@ -298,7 +298,7 @@ class CheckContext:
         except AccessDeniedError as error:
             if self.broker_scheme == "amqp":
                 # The denial came from RabbitMQ's management API. Relays do not use that API, so record no error.
-                raise CannotCheckError(error.message, error.how_to_fix) from error
+                raise CannotCheckError(error.message, error.fix) from error
             raise self.failures.record_unavailable(self._broker_url, error) from error
         except BrokerError as error:
             raise self.failures.record_unavailable(self._broker_url, error) from error

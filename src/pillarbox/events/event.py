@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from datetime import UTC, datetime
 from typing import Generic, TypeVar
 from uuid import UUID
@@ -48,6 +48,7 @@ class Event(Generic[P]):
     """
 
     payload: P
+    _: KW_ONLY
     aggregate: tuple[str, AggregateId] | None = None
     key: str | None = None
     headers: Mapping[str, str] | None = None

@@ -47,9 +47,9 @@ class Report(msgspec.Struct, frozen=True):
         queues: What the process found out about its queues when it connected.
         competing: Whether the consumer has given up the order of each key.
         event_types: The types that have a handler.
-        skipped_types: The number of events of each other type that the process has skipped.
+        dropped_types: The number of events of each other type that the process has dropped.
         all_atomic: Whether all handlers run in a transaction. `any_atomic` says whether at least one does.
-        may_skip: Whether the failure policy can acknowledge such an event without an inbox record or a dead letter.
+        may_drop: Whether the failure policy can acknowledge such an event without an inbox record or a dead letter.
         uptime: The time since the process started to consume.
         interval: The time between scheduled runs. Only the last report of a run that emptied its sources has it.
         problem: Why the process cannot consume, or an empty string. It has had a problem for `problem_seconds`.
@@ -68,7 +68,7 @@ class Report(msgspec.Struct, frozen=True):
     event_types: Sequence[str] = ()
     all_atomic: bool = True
     any_atomic: bool = True
-    may_skip: bool = False
+    may_drop: bool = False
     uptime: float = 0.0
     stopped: bool = False
     interval: float | None = None
@@ -92,7 +92,7 @@ class Report(msgspec.Struct, frozen=True):
     history: Sequence[Minute] = ()
     queues: Mapping[str, QueueTraits] = {}
     competing: bool = False
-    skipped_types: Mapping[str, int] = {}
+    dropped_types: Mapping[str, int] = {}
 
 
 class Heartbeat(msgspec.Struct, frozen=True):

@@ -201,9 +201,9 @@ class ConsumerFacts:
         return sum(beat.report.retried for beat in self.running) if self.heartbeats else None
 
     @property
-    def skipped_types(self) -> Counter[str]:
-        """The events without a handler that current and recent instances have skipped, for all sources."""
-        return sum((Counter(beat.report.skipped_types) for beat in self.heartbeats), Counter[str]())
+    def dropped_types(self) -> Counter[str]:
+        """The events without a handler that current and recent instances have dropped, for all sources."""
+        return sum((Counter(beat.report.dropped_types) for beat in self.heartbeats), Counter[str]())
 
     @property
     def busiest(self) -> Heartbeat | None:
@@ -219,14 +219,14 @@ class ConsumerFacts:
         return self.busiest.report.handling_seconds if self.busiest else 0.0
 
     @property
-    def may_skip(self) -> bool:
-        return any(beat.report.may_skip for beat in self.heartbeats)
+    def may_drop(self) -> bool:
+        return any(beat.report.may_drop for beat in self.heartbeats)
 
     @property
     def should_have_all_events(self) -> bool:
         """True if the consumer has no lag on the broker, so that it should have received all but the latest events."""
         running, subscription = self.running, self.subscription
-        if not running or subscription is None or self.may_skip:
+        if not running or subscription is None or self.may_drop:
             return False
         if self.members not in (None, len(running), len(running) - self.standby):
             return False

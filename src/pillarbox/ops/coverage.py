@@ -37,8 +37,8 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
             "the handlers and dead letters of {names}: no heartbeat found; add the database with `--inbox URL`",
             names=names,
         )
-    if names := _join(consumer.name for consumer in facts.consumers if consumer.may_skip):
-        yield gettext("whether {names} missed events: the failure policy can skip or postpone them", names=names)
+    if names := _join(consumer.name for consumer in facts.consumers if consumer.may_drop):
+        yield gettext("whether {names} missed events: the failure policy can drop or postpone them", names=names)
     if facts.forced_prune:
         yield gettext(
             "whether events were processed twice after `prune --force` (run `pillarbox reconcile --applied NAME=SQL`)"

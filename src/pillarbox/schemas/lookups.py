@@ -75,7 +75,7 @@ class Lookups:
             error = self._errors[key][0] if key in self._errors else self._outage_error
         if error is None:
             raise SchemaRegistryUnavailableError(f"{self._name} has not answered yet.")
-        raise type(error)(error.message, fix=error.how_to_fix)  # A shared exception would accumulate tracebacks.
+        raise type(error)(error.message, fix=error.fix)  # A shared exception would accumulate tracebacks.
 
     def _start_lookup(self, key: Hashable, look_up: Callable[[], object]) -> None:
         try:

@@ -30,7 +30,7 @@ def create_publisher(config: Config) -> Publisher:
     publisher = _make_publisher(broker, config.relay.broker_timeout, options) if isinstance(broker, str) else broker
     problem = _find_publisher_problem(publisher)
     if not problem and options and publisher is broker:
-        problem = "is an object, but options can only be used with a broker URL"
+        problem = "is an object, but broker_options can only be used with a broker URL"
     if problem:
         fix = "Pass a broker URL, or a fully configured instance of a subclass of pillarbox.brokers.Publisher."
         raise ConfigError(f"The publisher {type(publisher).__name__} {problem}.", fix=fix)
@@ -47,7 +47,7 @@ def _make_publisher(url: str, timeout: float, options: Mapping[str, Any] | None)
             raise
         raise ConfigError(
             f"The options {', '.join(options)} are not valid for {mask_whole_url(url)}: {error}.",
-            fix="Remove them. Settings for the Kafka client belong in options={'config': {...}}.",
+            fix="Remove them. Settings for the Kafka client belong in broker_options={'config': {...}}.",
         ) from error
 
 
@@ -73,7 +73,7 @@ def require_broker_url(config: Config) -> str:
     """Return the broker's URL. Raise ConfigError (PB-001) if the broker is missing or is an object."""
     if not isinstance(broker := require_broker(config), str):
         raise ConfigError(
-            "This command needs a broker URL, but the application has a publisher object or publisher options.",
+            "This command needs a broker URL, but the application has a publisher object or broker_options.",
             fix="Pass --broker URL.",
         )
     return broker

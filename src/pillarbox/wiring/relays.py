@@ -59,7 +59,7 @@ def relay_for(
     broker: str | Publisher,
     settings: RelaySettings | None = None,
     *,
-    options: Mapping[str, Any] | None = None,
+    broker_options: Mapping[str, Any] | None = None,
     webhooks: Mapping[str, Mapping[str, Any]] | None = None,
     retention: float | str | EllipsisType | None = ...,
     table_prefix: str = "",
@@ -78,8 +78,8 @@ def relay_for(
             every new connection, so short-lived tokens keep working.
         broker: A broker URL, ``"database"``, or your own subclass of `pillarbox.brokers.Publisher`.
         settings: Defaults to ``RelaySettings()``.
-        options: Additional arguments for the publisher, if ``broker`` is a URL. For example, Kafka takes client
-            settings as ``{"config": {"oauth_cb": ...}}``. Defaults to none.
+        broker_options: Additional arguments for the publisher, if ``broker`` is a URL. For example, Kafka takes
+            client settings as ``{"config": {"oauth_cb": ...}}``. Defaults to none.
         webhooks: The HTTP endpoints by name, each with a ``url`` and a ``secret``, and optionally
             ``authorization``, ``timeout`` and ``concurrency``. Events for the destination ``webhook:NAME`` are posted
             there. Defaults to none.
@@ -95,7 +95,7 @@ def relay_for(
         InvalidUrlError: The database URL or the broker URL is invalid.
         MissingDependencyError: The database driver or the broker's client is not installed.
         InvalidTablePrefixError: ``table_prefix`` is invalid.
-        ConfigError: ``broker`` is not a publisher or does not accept ``options``, or a setting is invalid.
+        ConfigError: ``broker`` is not a publisher or does not accept ``broker_options``, or a setting is invalid.
 
     Example:
         relay = relay_for(engine, "kafka://localhost:9092", RelaySettings(lease=30, broker_timeout=10))
@@ -106,7 +106,7 @@ def relay_for(
         database,
         broker,
         settings,
-        options=options,
+        broker_options=broker_options,
         webhooks=webhooks,
         retention=retention,
         table_prefix=table_prefix,

@@ -42,7 +42,7 @@ def settings_from_arguments(
     broker: object,
     relay: RelaySettings | None,
     *,
-    options: Mapping[str, Any] | None,
+    broker_options: Mapping[str, Any] | None,
     webhooks: Mapping[str, Mapping[str, Any]] | None,
     retention: float | str | EllipsisType | None,
     table_prefix: str,
@@ -55,7 +55,7 @@ def settings_from_arguments(
     """
     settings = {
         "database": database,
-        "broker": BrokerWithOptions(broker, options) if options else broker,
+        "broker": BrokerWithOptions(broker, broker_options) if broker_options else broker,
         "table_prefix": table_prefix,
         "webhooks": webhooks or {},
     }

@@ -134,7 +134,7 @@ def test_relay_and_consumer_use_the_oauth_callback(broker: KafkaBroker, tmp_path
     install(engine)
     with engine.begin() as connection:
         Outbox(bind=engine).add(connection, Event({}, type="order.created"), to=topic)
-    relay = relay_for(engine, url, options=options)
+    relay = relay_for(engine, url, broker_options=options)
     relay.run(until_empty=True, broker_timeout=20)
     assert (relay.stats.sent, bool(token_requests)) == (1, True)
     token_requests.clear()

@@ -181,7 +181,7 @@ def test_statements_suggested_by_init_are_sufficient(mysql_url: str) -> None:
             with pytest.raises(LogMisconfiguredError, match="may not read the binary log") as error:
                 use_log(relay_engine(harness.url))
             harness.sql("GRANT REPLICATION CLIENT ON *.* TO humble")
-        harness.sql(error.value.how_to_fix.removeprefix("As an administrator: "))
+        harness.sql(error.value.fix.removeprefix("As an administrator: "))
         use_log(relay_engine(harness.url))
         harness.add()
 

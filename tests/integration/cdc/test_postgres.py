@@ -181,7 +181,7 @@ def test_statements_suggested_by_init_are_sufficient(postgres_url: str) -> None:
             with pytest.raises(LogMisconfiguredError, match=message) as error:
                 use_log(relay_engine(harness.url))
             assert "log-lost" not in findings(harness)
-            harness.sql(error.value.how_to_fix.removeprefix("As an administrator: "))
+            harness.sql(error.value.fix.removeprefix("As an administrator: "))
         use_log(relay_engine(harness.url))
         harness.add()
 

@@ -144,7 +144,7 @@ def test_a_replay_gets_its_payload_from_the_corrected_parser(harness: ConsumerHa
     broken.message_parser(lambda _: ParsedMessage(id=5, type=TYPE, key=1, payload={"wrong": True}))
     send_alarms(broker, harness.source, [5])
     consume(harness, broken, 1)
-    replay_all(harness, harness.recording_consumer(broken.name, on_malformed="skip"))  # A rollback must not drop it.
+    replay_all(harness, harness.recording_consumer(broken.name, on_malformed="drop"))  # A rollback must not drop it.
     corrected = harness.recording_consumer(broken.name)
     corrected.message_parser(parse_alarm)
     replay_all(harness, corrected)

@@ -145,12 +145,12 @@ def test_newer_version_is_retried_and_then_dead_lettered_with_a_clear_reason(
     assert (body, attempts, seen) == (newer_version_message(1)[0], 3, [])
 
 
-def test_skip_policy_skips_and_counts_a_newer_version(
+def test_drop_policy_drops_and_counts_a_newer_version(
     make_consumer: Callable[..., tuple[Consumer, MemoryBroker, list[Any]]], caplog: pytest.LogCaptureFixture
 ) -> None:
-    consumer, _, seen = make_consumer(on_newer_version="skip")
+    consumer, _, seen = make_consumer(on_newer_version="drop")
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.skipped == 1, WAIT)
+        running.wait_until(lambda: consumer.stats.dropped == 1, WAIT)
     assert (seen, consumer.stats.retried, consumer.stats.dead) == ([], 0, 0)
     assert "PB-017" in caplog.text
 

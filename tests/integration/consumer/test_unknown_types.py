@@ -1,4 +1,4 @@
-"""A consumer skips the event types that it does not need, and waits for those that a deployment may add."""
+"""A consumer drops the event types that it does not need, and waits for those that a deployment may add."""
 
 from __future__ import annotations
 
@@ -77,10 +77,10 @@ def consume(harness: ConsumerHarness, *messages: Message) -> list[str]:
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_a_service_without_an_outbox_skips_a_type_and_can_handle_it_later(harness: ConsumerHarness, paid: str) -> None:
-    skipped = harness.message(1, event_type=paid)
-    assert consume(harness, skipped, harness.message(2)) == []
-    harness.send(skipped)
+def test_a_service_without_an_outbox_drops_a_type_and_can_handle_it_later(harness: ConsumerHarness, paid: str) -> None:
+    dropped = harness.message(1, event_type=paid)
+    assert consume(harness, dropped, harness.message(2)) == []
+    harness.send(dropped)
     with make_release_that_handles(harness, paid).start():
         wait_until(lambda: harness.notes() == ["2", "1"])
 
@@ -94,13 +94,13 @@ def test_another_services_type_is_counted_logged_once_and_shown(
     harness.send(*(harness.message(n, event_type=paid) for n in range(300)), harness.message())
     with caplog.at_level(logging.INFO, "pillarbox.consumer"), consumer.start():
         wait_until(lambda: consumer.stats.applied == 1)
-        wait_until(lambda: f"skipped without a handler: {paid} (300)" in run_command(harness, "status"))
+        wait_until(lambda: f"dropped without a handler: {paid} (300)" in run_command(harness, "status"))
     assert caplog.text.count(paid) == 1
     assert not harness.parked(consumer)
 
 
 @pytest.mark.parametrize("declared_by", ["class", "route", "another consumer"])
-def test_a_type_that_this_release_declares_is_skipped(harness: ConsumerHarness, paid: str, declared_by: str) -> None:
+def test_a_type_that_this_release_declares_is_dropped(harness: ConsumerHarness, paid: str, declared_by: str) -> None:
     if declared_by == "class":
         event_type(paid)(make_dataclass("Paid", ["n"]))
     elif declared_by == "route":
@@ -152,7 +152,7 @@ def test_a_type_that_another_process_has_handled_waits_unless_its_handler_was_re
     assert consume(harness, harness.message(1, event_type=paid), harness.message(2)) == states
 
 
-def test_a_running_process_stops_skipping_once_a_handler_is_deployed(harness: ConsumerHarness, paid: str) -> None:
+def test_a_running_process_stops_dropping_once_a_handler_is_deployed(harness: ConsumerHarness, paid: str) -> None:
     old = harness.recording_consumer("stock")
     with old.start():
         harness.send(harness.message(1, event_type=paid))

@@ -103,7 +103,7 @@ class DashboardHarness:
             ]
 
     def relay(self, limit: int = 1 << 22) -> Relay:
-        return relay_for(self.shop.database, self.shop.broker, options={"max_record_bytes": limit})
+        return relay_for(self.shop.database, self.shop.broker, broker_options={"max_record_bytes": limit})
 
     def block(self, *keys: str, behind: int = 0) -> None:
         """Create a dead letter for each key (it is too large for the broker), with ``behind`` events held behind it."""

@@ -94,7 +94,7 @@ def create_consumer(shop: Shop, broker: Any, url: str, topic: str = "orders") ->
         broker=broker,
         settings=ConsumerSettings(batch=10),
         failures=FailurePolicy(
-            retry=ONE_ATTEMPT, on_malformed="skip", on_unknown_type="dead_letter", unknown_type_wait=0
+            retry=ONE_ATTEMPT, on_malformed="drop", on_unknown_type="dead_letter", unknown_type_wait=0
         ),
     )
     consumer.on_batch(OrderCreatedV2, atomic=True)(lambda events: received.extend(events))
@@ -264,7 +264,7 @@ def test_on_malformed_applies_to_a_json_schema_record_without_an_event_type(shop
     consumer, _ = create_consumer(shop, broker, registry_url)
     with consumer.start():
         wait_until(lambda: consumer.stats.acknowledged)
-    assert (consumer.stats.skipped, consumer.stats.dead) == (1, 0)
+    assert (consumer.stats.dropped, consumer.stats.dead) == (1, 0)
 
 
 def test_unknown_schema_ids_and_invalid_values_become_dead_letters_and_are_never_skipped(

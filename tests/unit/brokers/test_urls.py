@@ -69,7 +69,7 @@ def test_PB_002_text_without_a_scheme_is_not_echoed_in_the_error(invalid: str) -
 def test_PB_002_invalid_url_error_explains_the_fix(url: str) -> None:
     with pytest.raises(InvalidUrlError) as caught:
         make_publisher(url)
-    assert caught.value.how_to_fix
+    assert caught.value.fix
     assert "s3cret" not in str(caught.value)
 
 

@@ -140,10 +140,10 @@ def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: 
         running.wait_until(lambda: consumer.stats.dead == 5, WAIT)
     (warning,) = [record for record in caplog.records if "wait up to" in record.getMessage()]
     assert warning.levelno == logging.WARNING
-    assert "on_unknown_type='skip'" in warning.getMessage()
+    assert "on_unknown_type='drop'" in warning.getMessage()
 
 
-@pytest.mark.parametrize("on_malformed", ["dead_letter", "skip"])
+@pytest.mark.parametrize("on_malformed", ["dead_letter", "drop"])
 def test_log_identifies_the_malformed_event(
     harness: ConsumerHarness, caplog: pytest.LogCaptureFixture, on_malformed: str
 ) -> None:

@@ -112,7 +112,7 @@ def test_driver_errors_are_classified_by_code(error: Exception, kind: ErrorKind)
 def test_a_translated_error_has_a_fix_and_no_password(error: Exception, kind: type[PillarboxError]) -> None:
     translated = translate_error(error, URL)
     assert type(translated) is kind
-    assert translated.how_to_fix
+    assert translated.fix
     assert "s3cret" not in str(translated)
     assert "db.example" in str(translated)
 

@@ -56,7 +56,7 @@ def test_error_explains_that_the_application_factory_was_not_called() -> None:
     pillarbox = Pillarbox(lambda: db.engine, broker="database")
     with pytest.raises(ConfigError, match="Working outside of application context") as raised:
         pillarbox.install()
-    assert "call your application factory" in raised.value.how_to_fix
+    assert "call your application factory" in raised.value.fix
 
 
 def test_handlers_and_middleware_use_the_latest_application(tmp_path: Path, pillarbox_outbox: OutboxRecorder) -> None:

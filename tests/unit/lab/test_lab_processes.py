@@ -162,7 +162,7 @@ def test_too_long_temporary_path_is_rejected_with_a_fix(tmp_path: Path, monkeypa
     monkeypatch.setattr(tempfile, "tempdir", str(deep))
     with pytest.raises(LabError, match="Cannot create the lab's socket") as refused:
         Launcher(ROLES)
-    assert "TMPDIR" in refused.value.how_to_fix
+    assert "TMPDIR" in refused.value.fix
     assert list(deep.iterdir()) == []
 
 

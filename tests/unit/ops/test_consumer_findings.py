@@ -99,7 +99,7 @@ def test_a_read_only_database_is_reported_before_and_after_the_consumer_leaves_t
         (beat(rate=100.0), group(1, 50, 600), False),
         (beat(rate=100.0), group(1, 50, None), False),
         (beat(lag=30.0), group(1), False),
-        (beat(may_skip=True), group(1), False),
+        (beat(may_drop=True), group(1), False),
         (beat(uptime=0.0), group(1), False),
         (beat(), group(2), False),
     ],

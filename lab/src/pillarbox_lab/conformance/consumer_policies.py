@@ -67,10 +67,10 @@ class PolicyConformance:
             running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
         assert attempts == [1, 2, 3, 1, 2, 3]
 
-    def test_skip_policy_skips_malformed_messages_but_dead_letters_a_payload_of_the_wrong_type(
+    def test_drop_policy_drops_malformed_messages_but_dead_letters_a_payload_of_the_wrong_type(
         self, harness: ConsumerHarness
     ) -> None:
-        consumer = harness.recording_consumer(on_malformed="skip")
+        consumer = harness.recording_consumer(on_malformed="drop")
         harness.under_test.send_raw(harness.source, b"\x00\xffhello")
         harness.send(
             harness.message(payload=b"{"),
@@ -83,7 +83,7 @@ class PolicyConformance:
         harness.assert_all_acknowledged(consumer)
         (dead,) = harness.dead_letters(consumer)
         assert (dead.payload, dead.attempts) == (b'{"n":"many"}', 3)  # It is retried, because a release may fix it.
-        assert (consumer.stats.skipped, consumer.stats.dead, harness.notes()) == (3, 1, ["7"])
+        assert (consumer.stats.dropped, consumer.stats.dead, harness.notes()) == (3, 1, ["7"])
 
     @pytest.mark.parametrize("workers", [1, 2])
     def test_raise_policy_stops_the_consumer_at_a_malformed_message_without_acknowledging_it(
@@ -95,9 +95,9 @@ class PolicyConformance:
             running.wait_until(lambda: False, WAIT)  # The wait ends by raising the consumer's error.
         assert consumer.stats.acknowledged == 0
         # Both consumers are named "strict", so the second receives the message that the first did not acknowledge.
-        lenient = harness.recording_consumer("strict", on_malformed="skip")
+        lenient = harness.recording_consumer("strict", on_malformed="drop")
         with lenient.start() as running:
-            running.wait_until(lambda: lenient.stats.skipped == lenient.stats.acknowledged == 1, WAIT)
+            running.wait_until(lambda: lenient.stats.dropped == lenient.stats.acknowledged == 1, WAIT)
 
     def test_raise_policy_stops_the_consumer_at_an_unknown_event_type_without_acknowledging_it(
         self, harness: ConsumerHarness

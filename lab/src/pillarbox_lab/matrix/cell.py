@@ -107,7 +107,7 @@ def run_cell(
         raise failure
     seconds = time.monotonic() - started_at
     if isinstance(failure, LogMisconfiguredError):
-        reason = f"{failure.message} {failure.how_to_fix}"
+        reason = f"{failure.message} {failure.fix}"
         return CellResult(key, NotRun(plan.expected, plan.why, reason), command=command), None
     if failure is not None:
         return CellResult(key, plan, command=command, seconds=seconds, error=failure.message), None

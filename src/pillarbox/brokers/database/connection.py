@@ -197,7 +197,7 @@ class BrokerDatabase:
         except DatabaseError as error:
             is_temporary = isinstance(error, DatabaseUnavailableError)
             error_class = BrokerUnavailableError if is_temporary else BrokerMisconfiguredError
-            raise error_class(error.message, fix=error.how_to_fix) from error
+            raise error_class(error.message, fix=error.fix) from error
 
     def _run_on_pool(self, pool: SharedPool, work: Callable[[Connection], T], connection: Connection) -> T | _Failover:
         previous, self._generation = self._generation, pool.generation

@@ -84,7 +84,7 @@ class DatabaseSource:
             self._member.heartbeat()
         except BrokerError as error:
             if isinstance(error.__cause__, TablesMissingError):
-                fix = f"{error.how_to_fix} {_WRONG_DATABASE_FIX}"
+                fix = f"{error.fix} {_WRONG_DATABASE_FIX}"
                 raise BrokerMisconfiguredError(error.message, fix=fix) from error
             raise
         self._monitor = self._stack.enter_context(monitor_member(self._url, self._member))

@@ -247,7 +247,7 @@ class NatsSource(ThreadedSource):
                 await asyncio.wait([task], timeout=LEASE_CHECK_SECONDS)
             task.result()
         except MissingMessagesError as error:
-            self.blocked[durable.source] = f"{error.message} {error.how_to_fix}"
+            self.blocked[durable.source] = f"{error.message} {error.fix}"
             raise
         finally:
             task.cancel()

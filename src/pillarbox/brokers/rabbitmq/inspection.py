@@ -405,7 +405,7 @@ async def check_queue(connection: Connection, url: RabbitUrl, name: str) -> Mapp
         raise DeliveryLimitError(
             f"{subject} {limit or 'may get a delivery limit from a policy'}. {_LIMIT_RISK} Policies could not be"
             f" checked: {error.message}",
-            fix=None if limit and "error" not in queue else f"{error.how_to_fix} {_SKIP_CHECK_FIX}",
+            fix=None if limit and "error" not in queue else f"{error.fix} {_SKIP_CHECK_FIX}",
         ) from error
     if limit := _describe_limit(queue, connection.version):
         raise DeliveryLimitError(f"{subject} {limit}. {_LIMIT_RISK}")

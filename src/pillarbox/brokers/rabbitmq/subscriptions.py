@@ -36,7 +36,7 @@ def read_subscriptions(
                 routes[queue].add(destination.name)
         histories = {queue: api.queue_history(queue) or {} for queue in routes}
     except PillarboxError as error:
-        histories, problem = {}, f"{error.message} {error.how_to_fix}"
+        histories, problem = {}, f"{error.message} {error.fix}"
         for destination in destinations:  # the queue that Pillarbox would declare for this destination
             routes[destination.name or destination.routing_key or "?"].add(destination.name)
     loop = LoopThread("pillarbox-rabbitmq-status")

@@ -210,7 +210,7 @@ class ConnectorManager:
         try:
             self._source.check(connection)
         except LogMisconfiguredError as error:
-            return f"{error.message} {error.how_to_fix}"
+            return f"{error.message} {error.fix}"
         return ""
 
 

@@ -167,7 +167,7 @@ def _render_report(report: Report) -> Iterator[Text]:
         yield Text()
         yield _labeled_line("ERROR", text, "bold red")
         yield _labeled_line("not checked", ", ".join(affected))
-        yield _labeled_line("fix", adapt_commands(error.how_to_fix))
+        yield _labeled_line("fix", adapt_commands(error.fix))
     yield Text()
     counts = {verdict: len(report.with_verdict(verdict)) for verdict in Verdict}
     totals = [

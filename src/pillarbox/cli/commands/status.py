@@ -246,7 +246,7 @@ def _consumer_to_json(consumer: ConsumerFacts) -> dict[str, Any]:
         "consumer": consumer.name,
         "source": consumer.source,
         "instances": consumer.instances,
-        "skipped_types": dict(consumer.skipped_types),
+        "dropped_types": dict(consumer.dropped_types),
         "standby": consumer.standby,
         "unordered_reason": consumer.unordered_reason or None,
         "members": consumer.members,
@@ -298,8 +298,8 @@ def _render_consumer(consumer: ConsumerFacts) -> Iterator[str]:
         dead_letters is not None and counted(dead_letters, "dead letter"),
     ]
     yield f" consumer {consumer.name} on {consumer.source}: {', '.join(map(str, filter(None, parts)))}"
-    if skipped := [f"{name} ({count:,})" for name, count in consumer.skipped_types.most_common()]:
-        yield f"   skipped without a handler: {', '.join(skipped[:10])}{', ...' if skipped[10:] else ''}"
+    if dropped := [f"{name} ({count:,})" for name, count in consumer.dropped_types.most_common()]:
+        yield f"   dropped without a handler: {', '.join(dropped[:10])}{', ...' if dropped[10:] else ''}"
     if consumer.unordered_reason:
         yield f"   not in order: {consumer.unordered_reason}"
     if beat := consumer.busiest:

@@ -94,10 +94,10 @@ class FailureHandler:
         match error:
             case MalformedMessageError():
                 failure = Failure(format_reason(error), job.attempts + 1, None, holds_key=False)
-                return Finished() if self._skip_or_raise(job, self._policy.on_malformed, error) else Park(failure)
+                return Finished() if self._drop_or_raise(job, self._policy.on_malformed, error) else Park(failure)
             case NewerSchemaVersionError():
-                is_skipped = self._skip_or_raise(job, self._policy.on_newer_version, error)
-                return Finished() if is_skipped else self._park_failed(job, error)
+                is_dropped = self._drop_or_raise(job, self._policy.on_newer_version, error)
+                return Finished() if is_dropped else self._park_failed(job, error)
             case SchemaRegistryUnavailableError() | MissingDependencyError():
                 job.waits += 1
                 return Postpone(retry.OUTAGE_RETRY.delay(job.waits, self._policy.rng()), str(error))
@@ -132,13 +132,13 @@ class FailureHandler:
         self._stats.increment("database_unavailable")
         return Park(self._wait_without_attempt(job, reason))
 
-    def _skip_or_raise(self, job: Job, action: str, error: PillarboxError) -> bool:
+    def _drop_or_raise(self, job: Job, action: str, error: PillarboxError) -> bool:
         if action == "raise":
             raise error
-        if action != "skip":
+        if action != "drop":
             return False
-        self._stats.increment("skipped")
-        _log.warning("consumer %s: skipped %s: %s", self._name, job.incoming, error)
+        self._stats.increment("dropped")
+        _log.warning("consumer %s: dropped %s: %s", self._name, job.incoming, error)
         return True
 
     def _park_failed(self, job: Job, error: Exception, *, retry: bool = True, may_be_outage: bool = False) -> Park:

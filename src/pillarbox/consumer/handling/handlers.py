@@ -334,7 +334,7 @@ def decode_message(incoming: IncomingMessage, registry: HandlerRegistry, attempt
     try:
         message = from_wire(headers, incoming.body, source=incoming.source, key=incoming.key)
     except DeserializationError as error:
-        raise MalformedMessageError(error.message, fix=error.how_to_fix) from error
+        raise MalformedMessageError(error.message, fix=error.fix) from error
     handlers = registry.for_type(message.event_type)
     if not handlers:
         return Unhandled(message.event_id, message.event_type)
@@ -347,7 +347,7 @@ def decode_message(incoming: IncomingMessage, registry: HandlerRegistry, attempt
             calls.append((handler, event))
     except DeserializationError as error:
         if not _has_json_body(message) and not any(find_codec(handler.payload_type) for handler in handlers):
-            raise MalformedMessageError(error.message, fix=error.how_to_fix) from error
+            raise MalformedMessageError(error.message, fix=error.fix) from error
         raise
     atomic = registry.all_atomic or registry.mode_of(incoming).atomic
     return DecodedEvent(message.event_id, message.event_type, incoming.source, calls, incoming.key, atomic)

@@ -45,7 +45,7 @@ class OwnOutbox:
         except DBAPIError as error:
             if not isinstance(denied := translate_error(error, inbox.engine.url), AccessDeniedError):
                 raise
-            _log.warning("a consumer needs SELECT on outbox_event to skip other services' events: %s", denied.message)
+            _log.warning("a consumer needs SELECT on outbox_event to drop other services' events: %s", denied.message)
             return True
 
     def _look_up(self, connection: Connection, event_id: str) -> bool:

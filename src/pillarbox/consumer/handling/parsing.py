@@ -122,7 +122,7 @@ class MessageParser:
             try:
                 parsed = self.parse(incoming._replace(headers=original_headers, key=key))
             except MalformedMessageError as error:  # Another release could parse it, so it keeps holding its key.
-                raise DeserializationError(error.message, fix=error.how_to_fix) from error
+                raise DeserializationError(error.message, fix=error.fix) from error
             incoming, headers[CONTENT_TYPE] = incoming._replace(payload=parsed.payload), parsed.headers[CONTENT_TYPE]
         return incoming._replace(headers=headers, body=incoming.payload or b"")
 

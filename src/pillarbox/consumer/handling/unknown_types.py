@@ -3,9 +3,9 @@
 By default, the first rule that applies decides:
 
 1. Another process of this consumer has a handler: wait for that process.
-2. This release declares the type, so it lacks the handler on purpose: skip.
+2. This release declares the type, so it lacks the handler on purpose: drop.
 3. It is a task, the consumer has had a handler, or the event is in the application's own outbox: wait for a deployment.
-4. It is another service's type: skip.
+4. It is another service's type: drop.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ _DATABASE_RETRY_SECONDS: Final = 1.0
 _MAX_COUNTED_TYPES: Final = 100  # Every heartbeat contains the counts.
 
 Unknown = Unhandled | UnknownTaskError
-Action = Literal["skip", "wait_for_process", "wait_for_deployment", "raise"]
+Action = Literal["drop", "wait_for_process", "wait_for_deployment", "raise"]
 
 _LOG_LINES: Final[dict[Action, tuple[int, str]]] = {
-    "skip": (logging.INFO, "these events are skipped"),
+    "drop": (logging.INFO, "these events are dropped"),
     "wait_for_process": (logging.INFO, "these events wait for another process, which has one"),
     "wait_for_deployment": (
         logging.WARNING,
         "these events wait up to {wait:g} s for a process that has one, and are then dead-lettered;"
-        " to skip them, import the type's @event_type class, or set on_unknown_type='skip'",
+        " to drop them, import the type's @event_type class, or set on_unknown_type='drop'",
     ),
     "raise": (logging.ERROR, "the consumer stops"),
 }
@@ -94,21 +94,21 @@ class UnknownTypes:
         self._monotonic = monotonic
         self._decisions: dict[tuple[str, str], tuple[float, _Decision]] = {}
         self._lock = threading.Lock()  # guards the next two attributes
-        self._skipped = Counter[str]()
+        self._dropped = Counter[str]()
         self._logged: set[tuple[str, Action]] = set()
 
     def record_handlers(self, connection: Connection) -> None:
         """Tell the consumer's other processes and releases which types this process handles."""
         event_types.record_handlers(connection, self._name, self._handlers, self._handlers.can_handle)
 
-    def count_skipped(self) -> dict[str, int]:
-        """Return the number of skipped events of each type."""
+    def count_dropped(self) -> dict[str, int]:
+        """Return the number of dropped events of each type."""
         with self._lock:
-            return dict(self._skipped)
+            return dict(self._dropped)
 
-    def raise_unless_skipped(self, unknown: Unknown, source: str, inbox: InboxConnection) -> None:
-        """Raise UnknownEventTypeError (PB-048) if a running consumer would not skip the event."""
-        if self._decide(unknown, source, inbox).action != "skip":
+    def raise_unless_dropped(self, unknown: Unknown, source: str, inbox: InboxConnection) -> None:
+        """Raise UnknownEventTypeError (PB-048) if a running consumer would not drop the event."""
+        if self._decide(unknown, source, inbox).action != "drop":
             raise self._make_error(unknown)
 
     def choose_step(self, job: Job, unknown: Unknown, inbox: InboxConnection) -> NextStep:
@@ -120,7 +120,7 @@ class UnknownTypes:
             reason = describe_database_error(error)
             return Postpone(_DATABASE_RETRY_SECONDS, f"the event type {name!r} cannot be looked up: {reason}")
         self._log_and_count(name, action)
-        if action == "skip":
+        if action == "drop":
             return Finished()
         if action == "raise":
             raise self._make_error(unknown)
@@ -149,16 +149,16 @@ class UnknownTypes:
 
     def _decide(self, unknown: Unknown, source: str, inbox: InboxConnection) -> _Decision:
         name, setting = _name_of(unknown), self._policy.on_unknown_type
-        if setting in ("skip", "raise"):
+        if setting in ("drop", "raise"):
             return _Decision(setting)
         record = inbox.read(partial(event_types.read, consumer=self._name, name=name))
         if record and record.had_handler and inbox.read(partial(self._has_other_process, name=name, source=source)):
             return _Decision("wait_for_process")
         if setting == "auto" and isinstance(unknown, Unhandled):
             if name in DECLARED_NAMES:
-                return _Decision("skip")
+                return _Decision("drop")
             if not (record or self._may_be_own_event(unknown, inbox)):
-                return _Decision("skip", depends_on_event=bool(self.own_outbox.tables))
+                return _Decision("drop", depends_on_event=bool(self.own_outbox.tables))
         return _Decision("wait_for_deployment", record.missing_seconds if record else None)
 
     def _has_other_process(self, connection: Connection, name: str, source: str) -> bool:
@@ -179,9 +179,9 @@ class UnknownTypes:
 
     def _log_and_count(self, name: str, action: Action) -> None:
         with self._lock:
-            if action == "skip":
-                has_room = name in self._skipped or len(self._skipped) < _MAX_COUNTED_TYPES
-                self._skipped[name if has_room else OTHER_TYPES] += 1
+            if action == "drop":
+                has_room = name in self._dropped or len(self._dropped) < _MAX_COUNTED_TYPES
+                self._dropped[name if has_room else OTHER_TYPES] += 1
                 self._stats.increment("unhandled")
             if (name, action) in self._logged or len(self._logged) >= MAX_TYPES:
                 return

@@ -61,5 +61,5 @@ class ParkedCapacity:
             f"{events:,} of {policy.max_parked:,} events and {size:,} of {policy.max_parked_bytes:,} bytes are parked"
         )
         if unknown_types := sorted(self._unknown_types)[:3]:
-            text += f'; there is no handler for {unknown_types}, and on_unknown_type="skip" would ignore such events'
+            text += f'; there is no handler for {unknown_types}, and on_unknown_type="drop" would discard such events'
         return text

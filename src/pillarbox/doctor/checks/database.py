@@ -178,7 +178,7 @@ def auto_increment(context: CheckContext) -> Iterator[Evidence]:
     else:
         yield passed(text) if increment == "1" else warned(text, fix)
     if error := outbox.query_tables(_find_id_allocation_error):
-        yield failed(error.message, error.how_to_fix)
+        yield failed(error.message, error.fix)
 
 
 def _find_id_allocation_error(connection: Connection) -> UnorderedIdsError | None:

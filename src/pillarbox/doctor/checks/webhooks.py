@@ -28,7 +28,7 @@ def webhook_endpoints(context: CheckContext) -> Iterator[Evidence]:
     try:
         publisher = make_webhook_publisher(configured, REQUEST_TIMEOUT)
     except (ConfigError, MissingDependencyError) as error:
-        yield failed(error.message, error.how_to_fix)
+        yield failed(error.message, error.fix)
         return
     if publisher is None:
         if not used:

@@ -18,6 +18,8 @@ from pillarbox.frameworks.django.transactions import require_atomic
 from pillarbox.inbox.deduplication import Inbox
 from pillarbox.introspection import signature_of
 
+__all__ = ["delay", "delay_using", "once"]
+
 
 def delay(task: Any, /, *args: Any, **kwargs: Any) -> str:
     """Enqueue a Celery task in the current ``atomic`` block, like ``task.delay(*args, **kwargs)``.

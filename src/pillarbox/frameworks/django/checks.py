@@ -109,7 +109,7 @@ def _check_transactions_and_tables(alias: str) -> Iterator[checks.CheckMessage]:
             check_installation(connection)
             check_schema(connection, "inbox")
     except (TablesMissingError, SchemaMismatchError) as error:
-        error.how_to_fix = (
+        error.fix = (
             f"Run `manage.py migrate --database {alias}`; routers must allow the app pillarbox there. If a router "
             f"skipped its migrations earlier, run `manage.py pillarbox init --database {alias}`."
         )
@@ -121,4 +121,4 @@ def _check_transactions_and_tables(alias: str) -> Iterator[checks.CheckMessage]:
 
 
 def _message(error: PillarboxError, level: int = checks.WARNING) -> checks.CheckMessage:
-    return checks.CheckMessage(level, error.message, hint=error.how_to_fix, id=f"pillarbox.{error.code}")
+    return checks.CheckMessage(level, error.message, hint=error.fix, id=f"pillarbox.{error.code}")

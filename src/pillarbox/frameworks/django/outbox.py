@@ -130,7 +130,7 @@ def add_all(
         totals = _TransactionTotals.after_adding(db, rows)
         settings.limits.check(totals.events, totals.size)
     except tuple(_DJANGO_FIXES) as error:
-        error.how_to_fix = _DJANGO_FIXES[type(error)]
+        error.fix = _DJANGO_FIXES[type(error)]
         raise
     if tables.is_utf8mb3:
         guards.check_utf8mb3(rows)

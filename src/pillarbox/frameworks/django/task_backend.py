@@ -139,7 +139,7 @@ class TaskBackend(BaseTaskBackend):
                     event, _name_destination(self.alias, task.queue_name), using=using, available_at=due
                 )
         except (NoTransactionError, EngineMismatchError) as error:
-            error.how_to_fix = 'Use a backend in TASKS whose "OPTIONS": {"DATABASE": …} is the database of your data.'
+            error.fix = 'Use a backend in TASKS whose "OPTIONS": {"DATABASE": …} is the database of your data.'
             raise
         result = replace(result, id=str(queued.id))
         signals.task_enqueued.send(type(self), task_result=result)

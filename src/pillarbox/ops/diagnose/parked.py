@@ -145,7 +145,7 @@ def _choose_advice(parked: ParkedFacts, default: str) -> str:
         return default
     return gettext(
         "The consumer has no handler for {types}. Deploy a handler, or set"
-        ' `on_unknown_type="skip"` if it does not need these events. Then run the events again.',
+        ' `on_unknown_type="drop"` if it does not need these events. Then run the events again.',
         types=", ".join(map(repr, parked.unknown_types)),
     )
 
