@@ -8,6 +8,13 @@ import re
 import textwrap
 from collections.abc import Callable
 
+INTERNAL_METHODS = (
+    "pillarbox.ConsumerStats.increment",
+    "pillarbox.Relay.__init__",
+    "pillarbox.RunningConsumer.__init__",
+)
+"""The methods of public classes that only Pillarbox calls. The reference omits them."""
+
 EXAMPLE_SECTION = re.compile(r"^Example:\n((?: {4}.*\n|\n(?= {4}))+)", re.MULTILINE)
 INTRODUCED_BLOCK = re.compile(r"(?<=:\n\n)(?: {4}.*\n|\n(?= {4}))+")
 DOCTEST = re.compile(r"^>>> .*\n(?:.+\n|\n(?=>>> ))*", re.MULTILINE)

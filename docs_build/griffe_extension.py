@@ -7,7 +7,7 @@ from typing import Any
 
 import griffe
 
-from docs_build.docstrings import fence_examples, link_references
+from docs_build.docstrings import INTERNAL_METHODS, fence_examples, link_references
 from docs_build.paths import ROOT
 
 Member = griffe.Object | griffe.Alias
@@ -17,6 +17,9 @@ class MarkdownDocstrings(griffe.Extension):
     """Adds code fences and links to the docstrings of everything that has an entry in `docs/reference/api/`."""
 
     def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
+        for path in INTERNAL_METHODS:
+            cls, _dot, method = path.removeprefix("pillarbox.").rpartition(".")
+            pkg[cls].final_target.del_member(method)
         pages = [page.read_text(encoding="utf-8") for page in (ROOT / "docs" / "reference" / "api").glob("*.md")]
         names = sorted(name for page in pages for name in re.findall(r"^::: pillarbox\.(\S+)", page, re.MULTILINE))
         modules = [pkg, *(pkg[name] for name in names)]

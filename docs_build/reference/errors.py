@@ -22,17 +22,19 @@ def error_classes() -> list[type[PillarboxError]]:
 
 
 def generate() -> Iterator[str]:
-    bases = [base for base in PillarboxError.__subclasses__() if base.__name__ in pillarbox.errors.__all__]
+    bases = [base for base in PillarboxError.__subclasses__() if _is_public(base)]
     yield table(("Base class", "Description"), [(f"`{base.__name__}`", docstring(base)) for base in bases])
     for error in error_classes():
-        is_public = error.__name__ in pillarbox.errors.__all__
-        yield f"## {error.code}{f' {error.__name__}' if is_public else ''} {{ #{error.code.lower()} }}"
+        yield f"## {error.code} {error.__name__} {{ #{error.code.lower()} }}"
         yield prose(docstring(error))
         yield f"**Fix:** {prose(error.fix) or 'The error message says what to change.'}"
-        parents = " and ".join(_link(parent) for parent in error.__bases__)
-        origin = f"Inherits from {parents}." if is_public else "Only commands report this error."
+        public_class = next(filter(_is_public, error.__mro__))
         status = exit_code(error.__new__(error)).value
-        yield f"{origin} [Exit code](cli.md#exit-codes): {status}."
+        yield f"Catch it as {_link(public_class)}. [Exit code](cli.md#exit-codes): {status}."
+
+
+def _is_public(error: type) -> bool:
+    return error.__name__ in pillarbox.errors.__all__
 
 
 def _link(error: type) -> str:

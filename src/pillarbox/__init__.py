@@ -3,6 +3,9 @@
 Your data and its event commit together. A relay then publishes the event, and a consumer processes it once. Start with
 `Pillarbox`. Only the modules and names in the API reference are public; everything else is internal.
 
+A release can add fields to any class. Some classes are named tuples, but only their attributes are public: do not unpack
+or index them. Pass their fields by keyword, except where the documentation passes them by position.
+
 Names are imported on first use, so ``import pillarbox`` is fast and loads no database or broker client.
 """
 
@@ -14,7 +17,16 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from pillarbox.application import Pillarbox
     from pillarbox.config.retry import RetryPolicy
-    from pillarbox.consumer import Consumer, ConsumerSettings, FailedEvent, FailurePolicy, HandlerCall, Received
+    from pillarbox.consumer import (
+        Consumer,
+        ConsumerSettings,
+        ConsumerStats,
+        FailedEvent,
+        FailurePolicy,
+        HandlerCall,
+        Received,
+        RunningConsumer,
+    )
     from pillarbox.consumer.handling.parsing import ForeignMessage, ParsedMessage
     from pillarbox.db.connections.engines import sqlite_engine, use_explicit_begin
     from pillarbox.db.migrations.install import install
@@ -28,7 +40,9 @@ if TYPE_CHECKING:
     from pillarbox.outbox import AsyncOutbox, CancelResult, Outbox, Queued
     from pillarbox.outbox.after_commit import after_commit
     from pillarbox.process.background_work import is_background_work
+    from pillarbox.process.health import Health
     from pillarbox.relay import Relay, RelaySettings
+    from pillarbox.relay.health import RelayStats
     from pillarbox.schemas.avro import AvroCodec
     from pillarbox.schemas.protobuf import ProtobufCodec
     from pillarbox.wiring.relays import relay_for
@@ -37,7 +51,16 @@ __version__ = "0.1.0"
 
 _NAMES_BY_MODULE = {
     "pillarbox.application": ["Pillarbox"],
-    "pillarbox.consumer": ["Consumer", "ConsumerSettings", "FailedEvent", "FailurePolicy", "HandlerCall", "Received"],
+    "pillarbox.consumer": [
+        "Consumer",
+        "ConsumerSettings",
+        "ConsumerStats",
+        "FailedEvent",
+        "FailurePolicy",
+        "HandlerCall",
+        "Received",
+        "RunningConsumer",
+    ],
     "pillarbox.consumer.handling.parsing": ["ForeignMessage", "ParsedMessage"],
     "pillarbox.db.connections.engines": ["sqlite_engine", "use_explicit_begin"],
     "pillarbox.db.migrations.install": ["install"],
@@ -51,7 +74,9 @@ _NAMES_BY_MODULE = {
     "pillarbox.outbox": ["AsyncOutbox", "CancelResult", "Outbox", "Queued"],
     "pillarbox.outbox.after_commit": ["after_commit"],
     "pillarbox.process.background_work": ["is_background_work"],
+    "pillarbox.process.health": ["Health"],
     "pillarbox.relay": ["Relay", "RelaySettings"],
+    "pillarbox.relay.health": ["RelayStats"],
     "pillarbox.wiring.relays": ["relay_for"],
     "pillarbox.config.retry": ["RetryPolicy"],
     "pillarbox.schemas.avro": ["AvroCodec"],
@@ -66,6 +91,7 @@ __all__ = [
     "Codec",
     "Consumer",
     "ConsumerSettings",
+    "ConsumerStats",
     "Destination",
     "Event",
     "Exchange",
@@ -73,6 +99,7 @@ __all__ = [
     "FailurePolicy",
     "ForeignMessage",
     "HandlerCall",
+    "Health",
     "Inbox",
     "Outbox",
     "ParsedMessage",
@@ -84,7 +111,9 @@ __all__ = [
     "Received",
     "Relay",
     "RelaySettings",
+    "RelayStats",
     "RetryPolicy",
+    "RunningConsumer",
     "Topic",
     "after_commit",
     "event_type",

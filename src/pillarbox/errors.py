@@ -1,7 +1,8 @@
 """The exceptions that Pillarbox raises.
 
 Every exception has a stable code (``PB-0xx``), a message that says what happened, and usually a fix.
-docs/reference/errors.md lists the codes. Catch a specific class, or one of the base classes:
+docs/reference/errors.md lists the codes. The base classes are public, and so are the classes that applications and
+broker adapters raise or catch. To recognize any other error, catch its base class and compare ``error.code``:
 
     PillarboxError
         SetupError             settings, URLs, imports and optional packages
@@ -12,6 +13,7 @@ docs/reference/errors.md lists the codes. Catch a specific class, or one of the 
         BrokerError            the message broker cannot be used
             BrokerUnavailableError
         ConsumerError          consumers, handlers and external effects
+        OperationError         commands, and the repair of dead letters
         FaultInjectionError    the fault injection tools for tests
 
 A `DatabaseUnavailableError` or a `BrokerUnavailableError` is temporary, so you can retry the call. Any other
@@ -27,76 +29,31 @@ from pillarbox.text.masking import mask_text
 
 __all__ = [
     "AccessDeniedError",
-    "AggregateIdMissingError",
-    "AuthenticationRequiredError",
     "BrokerError",
     "BrokerMisconfiguredError",
-    "BrokerMismatchError",
     "BrokerUnavailableError",
     "ConfigError",
     "ConsumerError",
-    "DatabaseBusyError",
     "DatabaseError",
     "DatabaseUnavailableError",
-    "DeliveryLimitError",
     "DeserializationError",
-    "DuplicateEventTypeError",
-    "DuplicateRelayIdError",
     "EffectInDoubtError",
     "EffectNotDoneError",
     "EffectPendingError",
     "EffectRefusedError",
-    "EngineMismatchError",
     "EventError",
     "FaultInjectionError",
-    "FaultPointNotReachedError",
-    "HandlerEndedTransactionError",
     "HandlerTimeoutError",
-    "ImplicitCommitError",
-    "IncompatibleDependencyError",
-    "InvalidConsumerError",
-    "InvalidEventError",
-    "InvalidEventIdError",
-    "InvalidHandlerError",
-    "InvalidTablePrefixError",
     "InvalidUrlError",
     "InvalidWebhookError",
-    "ListenError",
-    "LogMisconfiguredError",
-    "LogPositionLostError",
-    "MigrationLockedError",
-    "MissingDependencyError",
-    "NewerSchemaVersionError",
-    "NoDestinationError",
-    "NoTransactionError",
-    "NotAwaitedError",
-    "ObjectImportError",
+    "OperationError",
     "PayloadTooLargeError",
     "PillarboxError",
     "PillarboxWarning",
-    "ReadOnlyModelError",
     "RetryLaterError",
-    "SchemaMismatchError",
-    "SchemaRegistryUnavailableError",
-    "SchemaRejectedError",
-    "SerializationError",
-    "SessionClosedError",
-    "SessionTypeError",
     "SetupError",
-    "SourceMismatchError",
     "SourceMissingError",
-    "StatementRejectedError",
-    "TablesMissingError",
-    "TransactionAbortedError",
     "TransactionError",
-    "TransactionTooLargeError",
-    "UndeclaredEventTypeError",
-    "UnknownEventTypeError",
-    "UnorderedIdsError",
-    "UnsafeSavepointError",
-    "UnsupportedWithDebeziumError",
-    "UntrustedConfigFileError",
-    "UsedAfterForkError",
 ]
 
 
@@ -622,7 +579,7 @@ class EffectPendingError(EffectInDoubtError, code="PB-052"):
 
 
 class OperationError(PillarboxError):
-    """The base class for errors that only commands and the dashboard report. Only their codes are public."""
+    """The base class for errors of the commands, the dashboard and `pillarbox.ops`."""
 
 
 class EffectNotFoundError(OperationError, code="PB-047"):

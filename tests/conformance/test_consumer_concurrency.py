@@ -109,7 +109,7 @@ def test_deadlock_is_retried_at_once_and_is_not_an_attempt(harness: ConsumerHarn
 
 
 def test_repeated_deadlocks_count_as_one_attempt(harness: ConsumerHarness) -> None:
-    consumer, attempts = harness.consumer(retry=AN_HOUR, rng=lambda: 0.0), list[int]()
+    consumer, attempts = harness.consumer(retry=AN_HOUR), list[int]()
     report_deadlock = {
         "postgresql": "DO $$ BEGIN RAISE deadlock_detected; END $$",
         "mysql": "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213",

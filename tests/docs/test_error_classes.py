@@ -41,10 +41,14 @@ def test_every_error_name_ends_in_error_and_has_one_base(error: type[PillarboxEr
     assert len(bases) == (2 if error is errors.AccessDeniedError else 1)
 
 
-def test_every_error_is_public_unless_only_commands_report_it() -> None:
-    defined = {name for name, cls in vars(errors).items() if inspect.isclass(cls) and issubclass(cls, Exception)}
-    command_only = {name for name in defined if issubclass(vars(errors)[name], errors.OperationError)}
-    assert set(errors.__all__) == defined - command_only
+def test_the_base_classes_are_public() -> None:
+    assert {base.__name__ for base in BASES} <= set(errors.__all__)
+
+
+def test_the_fix_of_an_error_is_its_argument_or_else_that_of_its_class() -> None:
+    assert errors.ConfigError("Wrong.", fix="Correct it.").fix == "Correct it."
+    assert errors.ConfigError("Wrong.", fix="").fix == ""
+    assert "config show" in errors.ConfigError("Wrong.").fix
 
 
 def test_only_errors_that_end_without_an_operator_count_as_unavailable() -> None:

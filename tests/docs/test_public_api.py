@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from docs_build.docstrings import INTERNAL_METHODS
+from pillarbox import Event, errors
 from tests.paths import ROOT
 
 PUBLIC_MODULES = [
@@ -67,6 +69,7 @@ METHODS = {
     for name, cls in DEFINITIONS.items()
     if inspect.isclass(cls)
     for method_name, method in public_methods(cls)
+    if f"{name}.{method_name}" not in INTERNAL_METHODS
 }
 
 
@@ -118,6 +121,10 @@ def test_docs_and_examples_import_only_public_names(path: Path) -> None:
     assert find_private_imports(path.read_text(encoding="utf-8")) == []
 
 
+def test_an_event_takes_only_its_payload_by_position() -> None:
+    assert inspect.getfullargspec(Event).args == ["self", "payload"]
+
+
 def test_the_import_check_finds_private_names() -> None:
     text = "from pillarbox import Event, wiring\nimport pillarbox.db\nfrom pillarbox.events.event import (\n  Event,\n)"
     assert find_private_imports(text) == ["pillarbox.db", "pillarbox.wiring", "pillarbox.events.event.Event"]
@@ -131,7 +138,11 @@ def test_a_public_callable_documents_its_parameters_and_result(name: str) -> Non
     documented = sections(value)
     # The fields of a dataclass or named tuple are both its parameters and its attributes.
     entries = documented.get("Args", "") + (documented.get("Attributes", "") if inspect.isclass(value) else "")
-    missing = [name for name in parameters(value) if not re.search(rf"^ +\**{name}: ", entries, re.MULTILINE)]
+    public_parameters = [] if f"{name}.__init__" in INTERNAL_METHODS else parameters(value)
+    assert not {"clock", "rng"}.intersection(public_parameters), "a parameter exists only for tests"
+    internal_errors = vars(errors).keys() - errors.__all__
+    assert not internal_errors.intersection(re.findall(r"\w+Error", value.__doc__)), "name a public error and the code"
+    missing = [name for name in public_parameters if not re.search(rf"^ +\**{name}: ", entries, re.MULTILINE)]
     assert not missing, f"missing from Args: {missing}"
     if inspect.isfunction(value) and value.__annotations__.get("return") not in (None, "None", "NoReturn"):
         assert "Returns" in documented or "Yields" in documented, "no Returns"

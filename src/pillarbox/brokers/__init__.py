@@ -3,6 +3,9 @@
 To add a broker, subclass `Publisher` (to send), implement `Source` (to receive), or do both. Describe them in a
 `BrokerAdapter`, and register the adapter in the ``pillarbox.brokers`` entry point group. The built-in brokers are the
 subpackages of this package, and they are registered in the same way.
+
+The consuming side is provisional, so a minor release can change it without a deprecation period: `Broker`, `Source`,
+`HistorySource`, `IncomingMessage`, `Subscription`, `SubscriptionReport`, `TopicReader` and `StoredRecord`.
 """
 
 from pillarbox.brokers.consuming import HistorySource, IncomingMessage, Source, StoredRecord, TopicReader

@@ -403,7 +403,7 @@ class Consumer:
         """Report liveness and readiness, for your own health endpoint. This does no I/O and is thread-safe.
 
         Returns:
-            A named tuple of ``live``, ``ready``, ``problems`` and ``details``.
+            Whether the consumer is live and ready, and if not, why.
 
         Example:
             >>> consumer = Consumer("stock", database="sqlite://", broker="kafka://kafka", sources=["orders"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from math import inf
 
@@ -23,12 +24,11 @@ class DatabaseOutage:
             unavailable, and a handler may hold the lock itself.
     """
 
-    def __init__(self, consumer: str, monotonic: Callable[[], float], rng: Callable[[], float]) -> None:
+    def __init__(self, consumer: str, monotonic: Callable[[], float]) -> None:
         self._tracker = OutageTracker(
             get_logger("pillarbox.consumer"), f"consumer {consumer}", "the database", monotonic
         )
         self._monotonic = monotonic
-        self._rng = rng
         self._failures = 0
         self._started_at = self.last_failure_at = self.last_unavailable_at = -inf
 
@@ -51,7 +51,7 @@ class DatabaseOutage:
             self._started_at = self.last_failure_at
         self._failures += 1
         self._tracker.record_failure(describe_database_error(error), 0.0)
-        return retry.OUTAGE_RETRY.delay(self._failures, self._rng())
+        return retry.OUTAGE_RETRY.delay(self._failures, random.random())
 
     def record_success(self) -> None:
         self._failures = 0

@@ -136,7 +136,7 @@ class _Sampler:
         runtime, state = self._runtime, self._state
         (earlier, earlier_count), count = self._finished[0], runtime.stats.acknowledged
         self._finished.append((now, count))
-        longest, wall_time = self._find_longest(now, atomic_only=False), runtime.settings.clock.now()
+        longest, wall_time = self._find_longest(now, atomic_only=False), runtime.clock.now()
         # An event may be old when it arrives, for example if it was scheduled or replayed. That time is not lag.
         lag = min(now - self._empty_at, max([0.0, *(event_age(message, wall_time) for message in state.buffered)]))
         is_connecting = state.seconds_since_poll is None and not stopped

@@ -56,6 +56,7 @@ from pillarbox.db.connections.engines import is_in_memory
 from pillarbox.db.errors import translate_error
 from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.inbox.claims import Claimant
+from pillarbox.process.clock import Clock
 from pillarbox.process.memory_limit import cap_to_memory_limit
 from pillarbox.text.logs import get_logger
 
@@ -88,6 +89,7 @@ class LoopRuntime(Protocol):
 
     name: str
     settings: ConsumerSettings
+    clock: Clock
     failures: FailurePolicy
     handlers: HandlerRegistry
     stats: ConsumerStats
@@ -130,13 +132,13 @@ class ConsumerLoop:
         self._stats = runtime.stats
         self._stop = runtime.stop_flag
         self._broker_outage = runtime.outage
-        self._monotonic = monotonic = settings.clock.monotonic
-        self._settings = settings
+        self._monotonic = monotonic = runtime.clock.monotonic
+        self._shutdown_timeout = settings.shutdown_timeout
         self._internal_errors = runtime.internal_errors
 
         capacity = buffer_capacity(settings, limits.workers)
         self._revocation_check_seconds = REVOCATION_CHECK_SECONDS * max(1.0, capacity / 500)
-        self._database_outage = outage = DatabaseOutage(name, monotonic, policy.rng)
+        self._database_outage = outage = DatabaseOutage(name, monotonic)
         processor = Processor(
             name,
             handlers,
@@ -158,18 +160,18 @@ class ConsumerLoop:
             limits,
             parked,
             self._stats,
-            settings.clock,
+            runtime.clock,
             self._stop,
             runtime.pause_flag,
             batch=settings.batch,
             mode_of=handlers.mode_of,
         )
-        self._claimer = HoldClaimer(claimant, settings, parked, handlers, queue, outage, runtime.hold_watch)
+        self._claimer = HoldClaimer(claimant, monotonic, parked, handlers, queue, outage, runtime.hold_watch)
         self._parking_worker = ParkingWorker(
             claimant,
             self._claimer,
             parked,
-            settings,
+            monotonic,
             handlers,
             queue,
             outage,
@@ -217,7 +219,9 @@ class ConsumerLoop:
         if queue.worker_error and not is_transient(queue.worker_error):
             self._stop.set()
         keep_alive, leave = partial(self._use_broker, self._keep_alive), partial(self._use_broker, self._leave_broker)
-        has_finished = finish_running_handlers(queue, self._settings, self._stop, keep_alive, leave)
+        has_finished = finish_running_handlers(
+            queue, self._shutdown_timeout, self._monotonic, self._stop, keep_alive, leave
+        )
         if queue.worker_error:
             if not has_finished:
                 self._watchdog.interrupt_all()

@@ -69,6 +69,7 @@ from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.inbox.claims import Claimant, read_clock
 from pillarbox.inbox.deduplication_sql import find_records, insert_records
 from pillarbox.process.background_work import background_work
+from pillarbox.process.clock import Clock, SystemClock
 from pillarbox.process.cpu_budget import UNLIMITED
 from pillarbox.process.health import Health
 from pillarbox.text.logs import get_logger
@@ -103,6 +104,7 @@ class ConsumerRuntime:
     ) -> None:
         self.name = name
         self.settings = settings
+        self.clock: Clock = SystemClock()
         self.handlers = HandlerRegistry()
         self.stats = ConsumerStats()
         self.broker_scheme = scheme_of(broker) if isinstance(broker, str) else "other"
@@ -116,7 +118,7 @@ class ConsumerRuntime:
         self.retention: Mapping[str, Any] = {}  # The application's own [retention] settings.
         self.budget = UNLIMITED  # Limited while the consumer runs next to an application's requests.
         self.hold_watch = HoldWatch()
-        self.unknown_types = UnknownTypes(name, self.handlers, failures, self.stats, settings.clock.monotonic)
+        self.unknown_types = UnknownTypes(name, self.handlers, failures, self.stats, self.clock.monotonic)
         self.table_prefix: str | None = broker_options.get("table_prefix")  # That of the application's own outbox.
         self.has_routes = False  # If true, the application publishes events, so it has an outbox.
         self.queue_traits: dict[str, QueueTraits] = {}  # The source updates this whenever it reconnects.
@@ -129,7 +131,7 @@ class ConsumerRuntime:
         self._broker_options = dict(broker_options)
         self._schema_registry_url = schema_registry
         self._run_lock = threading.Lock()
-        self.outage = OutageTracker(_log, f"consumer {name}", "its database or broker", settings.clock.monotonic)
+        self.outage = OutageTracker(_log, f"consumer {name}", "its database or broker", self.clock.monotonic)
         self.internal_errors = InternalErrors(name)
         self._loop: ConsumerLoop | None = None
 
@@ -366,7 +368,7 @@ class ConsumerRuntime:
         """Return the current liveness and readiness, without any I/O."""
         return evaluate_health(
             self.loop_state(),
-            self.settings.clock.now(),
+            self.clock.now(),
             running=self._run_lock.locked(),
             paused=self.pause_flag.is_set(),
         )

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Final, Literal, get_args
 
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.errors import InvalidConsumerError
-from pillarbox.process.clock import Clock, SystemClock
 
 ErrorAction = Literal["retry", "dead_letter", "drop"]
 """The action to take when a handler raises an exception."""
@@ -57,7 +55,6 @@ class ConsumerSettings:
         competing: Let all processes fetch from a RabbitMQ queue or NATS subject at the same time, which gives up the
             order of each key. Also set it to accept a standard SQS queue. Defaults to False: one process fetches, and
             the others are on standby. Other brokers divide the keys between the processes, and ignore this setting.
-        clock: The source of time, for tests. Defaults to the system clock.
 
     Raises:
         InvalidConsumerError: A value is out of range (PB-041).
@@ -81,7 +78,6 @@ class ConsumerSettings:
     shutdown_timeout: float = 10.0
     lease: float = 30.0
     competing: bool = False
-    clock: Clock = field(default_factory=SystemClock, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         for name in ("shutdown_timeout", "handler_timeout", "lease"):
@@ -143,7 +139,6 @@ class FailurePolicy:
         max_parked: Stop fetching from the broker when this many events are parked. Retries continue.
             Defaults to 100,000.
         max_parked_bytes: The same limit for the total size of the parked events. Defaults to 1 GiB.
-        rng: Returns a random number in [0, 1) for the jitter of retry delays. Defaults to ``random.random``.
 
     Raises:
         InvalidConsumerError: A value is out of range or not one of the allowed choices (PB-041).
@@ -168,7 +163,6 @@ class FailurePolicy:
     on_newer_version: MessageAction = "dead_letter"
     max_parked: int = 100_000
     max_parked_bytes: int = 1024**3
-    rng: Callable[[], float] = field(default=random.random, repr=False)
 
     def __post_init__(self) -> None:
         _check_choice("on_failure", self.on_failure, KeyAction)

@@ -11,7 +11,6 @@ from math import inf
 from typing import Final
 
 from pillarbox.consumer.lifecycle import Flag
-from pillarbox.consumer.settings import ConsumerSettings
 from pillarbox.consumer.work_queue import WorkQueue
 
 _CHECK_SECONDS: Final = 0.01
@@ -19,7 +18,8 @@ _CHECK_SECONDS: Final = 0.01
 
 def finish_running_handlers(
     queue: WorkQueue,
-    settings: ConsumerSettings,
+    shutdown_timeout: float,
+    monotonic: Callable[[], float],
     stop: Flag,
     keep_alive: Callable[[], None],
     leave_broker: Callable[[], None],
@@ -34,9 +34,9 @@ def finish_running_handlers(
     while queue.in_progress:
         if queue.worker_error and not isinstance(queue.worker_error, Exception):
             raise queue.worker_error
-        now = settings.clock.monotonic()
+        now = monotonic()
         if stop.is_set():
-            deadline = min(deadline, now + settings.shutdown_timeout)
+            deadline = min(deadline, now + shutdown_timeout)
         if now >= deadline:
             return False
         queue.wait_for_workers(_CHECK_SECONDS)

@@ -58,7 +58,11 @@ class ConsumerStats:
             setattr(self, counter, getattr(self, counter) + amount)
 
     def as_dict(self) -> dict[str, int]:
-        """Return the counters by name."""
+        """Copy the counters.
+
+        Returns:
+            Each counter's value by name.
+        """
         return asdict(self)
 
     def __add__(self, other: ConsumerStats) -> ConsumerStats:

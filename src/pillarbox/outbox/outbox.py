@@ -38,7 +38,7 @@ from pillarbox.outbox.cancel import CANCELED_IN_KEY, CancelResult, cancel_schedu
 from pillarbox.outbox.drafts import Drafter, Routes
 from pillarbox.outbox.sql.insert import ConnectionExecutor
 from pillarbox.outbox.tracking import check_process, install_listeners
-from pillarbox.process.clock import Clock, SystemClock
+from pillarbox.process.clock import SystemClock
 
 MAX_EVENTS: Final = 1_000
 MAX_BYTES: Final = 16 * 1024 * 1024
@@ -82,7 +82,6 @@ class Outbox:
             add events to more than one. Defaults to no prefix.
         schema: The schema that contains the tables (on MySQL and MariaDB, the database). Defaults to the session's
             ``search_path`` or current database.
-        clock: The source of ``occurred_at`` timestamps. Defaults to the system clock.
 
     Raises:
         InvalidTablePrefixError: ``table_prefix`` is invalid (PB-033).
@@ -107,14 +106,13 @@ class Outbox:
         max_bytes: int = MAX_BYTES,
         table_prefix: str = "",
         schema: str = "",
-        clock: Clock | None = None,
     ) -> None:
         self._naming = Naming(table_prefix, schema)
         self._bind = sync_engine(bind)
         self._limits = guards.Limits(max_payload_bytes, max_events, max_bytes)
         # The Pillarbox class sets this callback to find out which engines the application uses to add events.
         self._on_engine: Callable[[Engine], None] | None = None
-        self._clock = clock or SystemClock()
+        self._clock = SystemClock()
         self._drafter = Drafter(routes or {}, max_payload_bytes, self._clock)
         # The key is the engine's dialect object, because an engine shares it with its execution_options() copies.
         self._table_info: WeakKeyDictionary[Dialect, guards.TableInfo] = WeakKeyDictionary()
@@ -268,7 +266,6 @@ class AsyncOutbox:
         max_bytes: The maximum size of all payloads and headers in one transaction, in bytes. Defaults to 16 MiB.
         table_prefix: A prefix for the table names. Defaults to no prefix.
         schema: The schema that contains the tables. Defaults to the session's ``search_path`` or current database.
-        clock: The source of ``occurred_at`` timestamps. Defaults to the system clock.
 
     Attributes:
         sync: An `Outbox` with the same settings, for synchronous sessions.
@@ -293,7 +290,6 @@ class AsyncOutbox:
         max_bytes: int = MAX_BYTES,
         table_prefix: str = "",
         schema: str = "",
-        clock: Clock | None = None,
     ) -> None:
         self.sync = Outbox(
             bind,
@@ -303,7 +299,6 @@ class AsyncOutbox:
             max_bytes=max_bytes,
             table_prefix=table_prefix,
             schema=schema,
-            clock=clock,
         )
 
     def add(

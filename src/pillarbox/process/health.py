@@ -11,7 +11,11 @@ class Health(NamedTuple):
         live: False if the process needs a restart.
         ready: True if the process can deliver events right now.
         problems: The reasons why it is not ready.
-        details: Additional values for operators.
+        details: Additional values for operators. The keys can change in any release.
+
+    Example:
+        health = consumer.health()
+        status = 200 if health.ready else 503
     """
 
     live: bool

@@ -138,6 +138,10 @@ class RelayStats:
         partitions_lost: Partitions lost to another relay.
         crashes_seen: Partitions taken over from a relay that crashed with events in flight.
         pruned: Old events that this relay has deleted.
+
+    Example:
+        relay.run(until_empty=True)
+        print(relay.stats.sent)
     """
 
     claimed: int = 0
@@ -164,5 +168,9 @@ class RelayStats:
     pruned: int = 0
 
     def as_dict(self) -> dict[str, int]:
-        """Return a copy of the counters, keyed by name."""
+        """Copy the counters.
+
+        Returns:
+            Each counter's value by name.
+        """
         return asdict(self)

@@ -41,22 +41,8 @@ RunPruner = Callable[[Callable[[], bool], RelayStats, CpuBudget], AbstractContex
 class Relay:
     """Publishes committed events to the broker, at least once and in order for each destination and ordering key.
 
-    Create a relay with `pillarbox.relay_for`, which provides the arguments below. Several relays can run on the same
-    outbox, in which case they divide its partitions among themselves.
-
-    Args:
-        store: The outbox to read.
-        publisher: The broker to publish to.
-        settings: Defaults to ``RelaySettings()``.
-        transaction_log: Set if the store can read events from the database's transaction log.
-        clock: Defaults to the system clock.
-        journal: Stores the relay's state and statistics in the database, where operators can read them.
-        broker_registry: Checks that the publisher's broker is the one recorded for the outbox.
-        create_watcher: Creates a watcher from the function that wakes the relay. By default, the relay only polls.
-        crash_detector: Revokes the leases of crashed relays. Without it, their partitions wait until the leases expire.
-        schema_registry: Provides the schema IDs for Avro and Protobuf events. Without it, events that need one wait.
-        run_pruner: Deletes old events while the relay runs. By default, the relay deletes nothing.
-        election: Makes `started` run an embedded relay. Without it, `started` publishes like `run`.
+    Create a relay with `pillarbox.relay_for`. Several relays can run on the same outbox, in which case they
+    divide its partitions among themselves.
 
     Attributes:
         settings: The relay's settings.
@@ -86,6 +72,18 @@ class Relay:
         run_pruner: RunPruner | None = None,
         election: Election | None = None,
     ) -> None:
+        """Assemble a relay. This constructor is internal.
+
+        Args:
+            transaction_log: Set if the store can read events from the database's transaction log.
+            journal: Stores the relay's state and statistics in the database, where operators can read them.
+            broker_registry: Checks that the publisher's broker is the one recorded for the outbox.
+            create_watcher: Creates a watcher from the function that wakes the relay. By default, the relay only polls.
+            crash_detector: Revokes the leases of crashed relays, so that their partitions do not wait for the expiry.
+            schema_registry: Provides the schema IDs for Avro and Protobuf. Without it, events that need one wait.
+            run_pruner: Deletes old events while the relay runs. By default, the relay deletes nothing.
+            election: Makes `started` run an embedded relay. Without it, `started` publishes like `run`.
+        """
         self.settings = settings or RelaySettings()
         self._run_state = RunState(self.settings, clock or SystemClock())
         self.stats = self._run_state.stats
@@ -234,7 +232,7 @@ class Relay:
         """Report the relay's liveness and readiness. This contacts no server and is safe to call from any thread.
 
         Returns:
-            A named tuple with the fields ``live``, ``ready``, ``problems`` and ``details``.
+            Whether the relay is live and ready, and if not, why.
 
         Raises:
             UsedAfterForkError: The relay was created in another process.

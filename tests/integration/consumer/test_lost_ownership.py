@@ -11,6 +11,7 @@ from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.memory.source import MemorySource
 from pillarbox.consumer import Received
+from pillarbox.consumer.consumer import runtime_of
 from pillarbox.consumer.scheduling.key_order import Scheduler
 from pillarbox.events.types import event_type
 from pillarbox.process.clock import FakeClock
@@ -34,7 +35,8 @@ def test_message_that_is_revoked_during_its_poll_is_removed_with_the_earlier_one
     harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock, proceed, started = FakeClock(), threading.Event(), threading.Event()
-    consumer, poll, lost = harness.consumer(clock=clock), MemorySource.poll, threading.Event()
+    consumer, poll, lost = harness.consumer(), MemorySource.poll, threading.Event()
+    runtime_of(consumer).clock = clock
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:

@@ -117,12 +117,13 @@ def test_scheduling_takes_no_extra_statements(engine: Engine) -> None:
 
 
 @on_drivers("postgres-psycopg", "mysql-pymysql", "sqlite-pysqlite")
-def test_the_database_clock_decides_whether_an_event_is_due(engine: Engine) -> None:
+def test_the_database_clock_decides_whether_an_event_is_due(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     """The host's clock is an hour ahead, but an event that is due in half an hour is still scheduled."""
     name, clock = unique_order_name(), FakeClock(datetime.now(UTC) + timedelta(hours=1))
     due = datetime.now(UTC) + timedelta(minutes=30)
+    monkeypatch.setattr("pillarbox.outbox.outbox.SystemClock", lambda: clock)
     with engine.begin() as connection:
-        Outbox(engine, clock=clock).add(connection, order_created(name), to="orders", available_at=due)
+        Outbox(engine).add(connection, order_created(name), to="orders", available_at=due)
     assert [row.state for row in parked_rows(engine, name)] == ["SCHEDULED"]
 
 

@@ -26,7 +26,7 @@ from hypothesis.stateful import (
 from sqlalchemy import Engine, StaticPool, create_engine
 from sqlalchemy.orm import Session
 
-from pillarbox import ConsumerSettings, FailurePolicy
+from pillarbox import FailurePolicy
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.database_outage import DatabaseOutage
 from pillarbox.consumer.handling.handlers import HandlerRegistry
@@ -90,7 +90,7 @@ class QueueStateMachine(RuleBasedStateMachine):
         self.clock, self.engine, self.max_parked = FakeClock(), create_database(), max_parked
         for table in TABLES:
             self.execute(f"DELETE FROM {table.name}")
-        stats, handlers, options = ConsumerStats(), Handlers(), ConsumerSettings(clock=self.clock)
+        stats, handlers, monotonic = ConsumerStats(), Handlers(), self.clock.monotonic
         self.capacity = capacity = ParkedCapacity("stock", FailurePolicy(max_parked=max_parked))
         parts = (Scheduler(buffer, 1 << 20), Limits(WORKERS, WORKERS), capacity, stats, self.clock, Flag(), Flag())
         self.queue = queue = WorkQueue(*parts, batch=1, mode_of=handlers.mode_of)
@@ -98,10 +98,10 @@ class QueueStateMachine(RuleBasedStateMachine):
         with queue.pending_work() as work:
             work.quick_handlers.is_leased = (lambda _: self.is_leased) if has_leases else None
         claimant = Claimant("stock", ["orders"], "token", LEASE, skip_locked=False)
-        outage = DatabaseOutage("stock", self.clock.monotonic, lambda: 0.0)
-        claimer = HoldClaimer(claimant, options, capacity, handlers, queue, outage, HoldWatch())
+        outage = DatabaseOutage("stock", monotonic)
+        claimer = HoldClaimer(claimant, monotonic, capacity, handlers, queue, outage, HoldWatch())
         self.worker = ParkingWorker(
-            claimant, claimer, capacity, options, handlers, queue, outage, RaisedErrors("stock"), stats, print
+            claimant, claimer, capacity, monotonic, handlers, queue, outage, RaisedErrors("stock"), stats, print
         )
         self.parking: greenlet | None = None
         self.numbers = itertools.count()

@@ -102,19 +102,6 @@ def test_events_may_come_from_a_generator_that_reads_the_same_session(engine: En
         assert len(Outbox(engine).add_all(session, generated, to="orders")) == 2
 
 
-def test_occurred_at_comes_from_the_given_clock(engine: Engine) -> None:
-    class FixedClock:
-        def now(self) -> datetime:
-            return datetime(2020, 1, 1, tzinfo=UTC)
-
-        def monotonic(self) -> float:
-            return 0.0
-
-    with engine.begin() as connection:
-        Outbox(engine, clock=FixedClock()).add(connection, Event({}, type="t"), to="orders")
-        assert column(connection, "SELECT occurred_at FROM outbox_event") == ["2020-01-01 00:00:00.000000"]
-
-
 def test_events_of_one_key_share_a_hash_and_events_without_a_key_have_their_own(engine: Engine) -> None:
     with engine.begin() as connection:
         outbox = Outbox(engine)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import threading
 import traceback
 from collections.abc import Callable, Mapping
@@ -100,7 +101,7 @@ class FailureHandler:
                 return Finished() if is_dropped else self._park_failed(job, error)
             case SchemaRegistryUnavailableError() | MissingDependencyError():
                 job.waits += 1
-                return Postpone(retry.OUTAGE_RETRY.delay(job.waits, self._policy.rng()), str(error))
+                return Postpone(retry.OUTAGE_RETRY.delay(job.waits, random.random()), str(error))
             case _:  # for example a payload mismatch, which a new release may fix
                 return self._park_failed(job, error)
 
@@ -108,7 +109,7 @@ class FailureHandler:
         if job.atomic and not final and job.waits < MAX_DEADLOCKS and is_deadlock(error):
             job.waits, job.isolated = job.waits + 1, True
             _log.info("consumer %s: %s conflicted with another transaction, retrying now", self._name, job.incoming)
-            return Postpone(_DEADLOCK_RETRY.delay(job.waits, self._policy.rng()))
+            return Postpone(_DEADLOCK_RETRY.delay(job.waits, random.random()))
         action = "dead_letter" if final else choose_error_action(error, self._policy.on_error)
         if action == "drop":
             self._stats.increment("dropped")
@@ -200,7 +201,7 @@ def decide_after_failure(error: BaseException, attempts: int, policy: FailurePol
     delay = min_delay = None
     if retry and not policy.retry.exhausted(attempts):
         # A requested delay is a minimum. If it replaced the backoff, a short one would use up the attempts in minutes.
-        backoff, requested = policy.retry.delay(attempts, policy.rng()), _requested_delay(error)
+        backoff, requested = policy.retry.delay(attempts, random.random()), _requested_delay(error)
         delay = max(backoff, requested)
         if backoff > max(requested, SHORT_DELAY_SECONDS):
             min_delay = ceil(requested)

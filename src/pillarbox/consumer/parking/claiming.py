@@ -21,7 +21,6 @@ from pillarbox.consumer.parking.poison_detection import count_allowed_suspects, 
 from pillarbox.consumer.parking.unparsed import park_parsed_messages
 from pillarbox.consumer.scheduling.claim_budget import POLL_SECONDS
 from pillarbox.consumer.scheduling.max_parked import ParkedCapacity
-from pillarbox.consumer.settings import ConsumerSettings
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.expiry_watch import ExpiryWatch
@@ -74,7 +73,7 @@ class HoldClaimer:
     def __init__(
         self,
         claimant: Claimant,
-        settings: ConsumerSettings,
+        monotonic: Callable[[], float],
         capacity: ParkedCapacity,
         handlers: HandlerRegistry,
         queue: WorkQueue,
@@ -82,7 +81,7 @@ class HoldClaimer:
         watch: HoldWatch,
     ) -> None:
         self._claimant = claimant
-        self._monotonic = settings.clock.monotonic
+        self._monotonic = monotonic
         self._capacity = capacity
         self._handlers = handlers
         self._queue = queue

@@ -38,7 +38,6 @@ from pillarbox.consumer.parking.early_retries import EarlyRetries
 from pillarbox.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER
 from pillarbox.consumer.scheduling.max_parked import ParkedCapacity
 from pillarbox.consumer.scheduling.writes import ParkAndClaim, ParkEvents, ReleaseClaim, Write
-from pillarbox.consumer.settings import ConsumerSettings
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.db.dialects import MYSQL
@@ -82,7 +81,7 @@ class ParkingWorker:
         claimant: Claimant,
         claimer: HoldClaimer,
         capacity: ParkedCapacity,
-        settings: ConsumerSettings,
+        monotonic: Callable[[], float],
         handlers: HandlerRegistry,
         queue: WorkQueue,
         outage: DatabaseOutage,
@@ -94,7 +93,7 @@ class ParkingWorker:
         self._name = claimant.consumer
         self._claimant = claimant
         self._claimer = claimer
-        self._monotonic = settings.clock.monotonic
+        self._monotonic = monotonic
         self._handlers = handlers
         self._queue = queue
         self._outage = outage
