@@ -178,7 +178,8 @@ class Consumer:
     def on_batch(self, event_type: type | str, *, atomic: bool | None = None) -> Callable[[Any], Any]:
         """Register the decorated function as a handler for a list of events of one type.
 
-        The function takes ``list[Received[T]]`` with up to ``settings.batch`` events, which share one transaction.
+        The function takes ``list[Received[T]]`` with up to 100 events (or ``settings.batch``), which share one
+        transaction. The consumer passes the events that have arrived, and does not wait for a full batch.
         Events with the same key are in order. If the call fails, the function is called again with one event at a time.
         A function without a session or connection runs without a transaction, and gets at most one event of each key.
 

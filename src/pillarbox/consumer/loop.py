@@ -47,7 +47,7 @@ from pillarbox.consumer.processor import Processor
 from pillarbox.consumer.scheduling.key_order import Scheduler
 from pillarbox.consumer.scheduling.max_parked import ParkedCapacity
 from pillarbox.consumer.scheduling.worker_limits import Limits
-from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, buffer_capacity
+from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, buffer_capacity, choose_batch
 from pillarbox.consumer.shutdown import finish_running_handlers
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue
@@ -136,7 +136,8 @@ class ConsumerLoop:
         self._shutdown_timeout = settings.shutdown_timeout
         self._internal_errors = runtime.internal_errors
 
-        capacity = buffer_capacity(settings, limits.workers)
+        batch = choose_batch(settings, has_batch_handler=handlers.any_batched)
+        capacity = buffer_capacity(settings, limits.workers, batch)
         self._revocation_check_seconds = REVOCATION_CHECK_SECONDS * max(1.0, capacity / 500)
         self._database_outage = outage = DatabaseOutage(name, monotonic)
         processor = Processor(
@@ -163,7 +164,7 @@ class ConsumerLoop:
             runtime.clock,
             self._stop,
             runtime.pause_flag,
-            batch=settings.batch,
+            batch=batch,
             mode_of=handlers.mode_of,
         )
         self._claimer = HoldClaimer(claimant, monotonic, parked, handlers, queue, outage, runtime.hold_watch)

@@ -47,7 +47,7 @@ from pillarbox.consumer.parking.claiming import HoldWatch
 from pillarbox.consumer.parking.poison_detection import is_crash_loop
 from pillarbox.consumer.pruning import prune_in_background
 from pillarbox.consumer.scheduling.worker_limits import choose_limits
-from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, broker_prefetch
+from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, broker_prefetch, choose_batch
 from pillarbox.consumer.shared_connections import SharedConnections, share_connections
 from pillarbox.consumer.start_position import StartAt, open_at_latest
 from pillarbox.consumer.stats import ConsumerStats
@@ -105,7 +105,7 @@ class ConsumerRuntime:
         self.name = name
         self.settings = settings
         self.clock: Clock = SystemClock()
-        self.handlers = HandlerRegistry()
+        self.handlers = HandlerRegistry(share_transactions=settings.batch is not None)
         self.stats = ConsumerStats()
         self.broker_scheme = scheme_of(broker) if isinstance(broker, str) else "other"
         self.instruments = Instruments(name, self.broker_scheme)
@@ -221,7 +221,8 @@ class ConsumerRuntime:
             workers.with_independent_connection(InboxConnection.check)
             claimant, crash_loop = workers.with_independent_connection(self._inspect_database)
             limits = choose_limits(self.settings.workers, workers.engine, all_atomic=self.handlers.all_atomic)
-            open_source = partial(self._open_source, workers, broker_prefetch(self.settings, limits.workers))
+            batch = choose_batch(self.settings, has_batch_handler=self.handlers.any_batched)
+            open_source = partial(self._open_source, workers, broker_prefetch(self.settings, limits.workers, batch))
             loop = ConsumerLoop(self, open_source, workers, limits, claimant, crash_loop=crash_loop)
 
             def on_connected() -> None:

@@ -22,6 +22,12 @@ UnknownTypeAction = Literal["auto", "dead_letter", "drop", "raise"]
 KeyAction = Literal["hold", "skip"]
 """Whether a failed event blocks the later events of its key."""
 
+DEFAULT_BATCH: Final = 100
+"""The default for the most events in one call of a batch handler."""
+
+_MAX_DEFAULT_BATCHES: Final = 5
+"""Without this limit, a batch handler with the default of 100 async workers would prefetch 40,000 messages."""
+
 DEFAULT_RETRY: Final = RetryPolicy(base=2.0, cap=600.0, max_attempts=90)
 """7 hours on average and 14 at most.
 
@@ -39,10 +45,12 @@ class ConsumerSettings:
             in order. With 1, handlers run one after the other. By default, all consumers that use the same database in
             a process share two limits: 100 async handlers without a transaction, and 5 other handlers. Each consumer
             can always run one handler. On SQLite, the second limit is 1, and transactions never run concurrently.
-        batch: The maximum number of events in one transaction, or in one call of a batch handler. Defaults to 1.
+        batch: The maximum number of events in one transaction, or in one call of a batch handler. By default,
+            a batch handler gets up to 100 events, and each event of a type without one has its own transaction.
         prefetch: The maximum number of messages that are fetched but neither finished nor parked. Defaults to 100.
             A value below ``2 * workers * batch`` is increased to that number. RabbitMQ and NATS deliver this many
-            unacknowledged messages, or ``4 * workers * batch`` if that is more.
+            unacknowledged messages, or ``4 * workers * batch`` if that is more. Without ``batch``, a consumer with
+            a batch handler counts 100 events for each of up to five workers.
         prefetch_bytes: Stop fetching when the unfinished messages take this many bytes. Defaults to 64 MiB,
             and is lowered automatically in a process with a small memory limit.
         handler_timeout: Interrupt a handler after this many seconds. Its stack is logged, and the call counts
@@ -71,7 +79,7 @@ class ConsumerSettings:
     """
 
     workers: int | None = None
-    batch: int = 1
+    batch: int | None = None
     prefetch: int = 100
     prefetch_bytes: int = 64 * 1024 * 1024
     handler_timeout: float | None = None
@@ -93,17 +101,28 @@ class ConsumerSettings:
                 )
 
 
-def buffer_capacity(settings: ConsumerSettings, workers: int) -> int:
+def choose_batch(settings: ConsumerSettings, *, has_batch_handler: bool) -> int:
+    """Return the most events that a worker takes at a time."""
+    return settings.batch or (DEFAULT_BATCH if has_batch_handler else 1)
+
+
+def _count_in_progress(settings: ConsumerSettings, workers: int, batch: int) -> int:
+    if settings.batch is None:
+        return max(workers, min(workers, _MAX_DEFAULT_BATCHES) * batch)
+    return workers * batch
+
+
+def buffer_capacity(settings: ConsumerSettings, workers: int, batch: int) -> int:
     """Return how many messages a consumer buffers: at least a batch in progress and a waiting one for each worker."""
-    return max(settings.prefetch, 2 * workers * settings.batch)
+    return max(settings.prefetch, 2 * _count_in_progress(settings, workers, batch))
 
 
-def broker_prefetch(settings: ConsumerSettings, workers: int) -> int:
+def broker_prefetch(settings: ConsumerSettings, workers: int, batch: int) -> int:
     """Return how many unacknowledged messages the broker must allow, so that batches are full.
 
     Besides the two buffered batches of each worker, one batch awaits its acknowledgment and one is in transit.
     """
-    return max(settings.prefetch, 4 * workers * settings.batch)
+    return max(settings.prefetch, 4 * _count_in_progress(settings, workers, batch))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -142,14 +142,20 @@ class Handler(NamedTuple):
 class HandlerRegistry:
     """The handlers of one consumer, by event type and in order of registration.
 
+    Args:
+        share_transactions: Whether events may share a transaction even if their type has no batch handler.
+
     Attributes:
         has_task: For a consumer of tasks, returns whether this process has the task with the given name.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, share_transactions: bool = False) -> None:
+        self._share_transactions = share_transactions
         self.middleware: list[Middleware] = []
         self.parser = MessageParser()
         self.all_atomic = True
+        self.any_batched = False
+        self._common_mode: Mode | None = _ATOMIC
         self._modes: dict[str, Mode] = {}
         self.dead_letter_callback: Handler | None = None
         self.has_task: Callable[[str], bool] = lambda _: False
@@ -183,8 +189,12 @@ class HandlerRegistry:
         ids = identify_handlers([each.function for each in handlers])
         self._by_type[handler.event_type] = tuple(each._replace(id=ids[index]) for index, each in enumerate(handlers))
         atomic = any(each.atomic for each in handlers)
-        self._modes[handler.event_type] = Mode(atomic, shares_batch=atomic or any(each.batched for each in handlers))
-        self.all_atomic = all(mode.atomic for mode in self._modes.values())
+        shares_batch = any(each.batched for each in handlers) or (atomic and self._share_transactions)
+        self._modes[handler.event_type] = Mode(atomic, shares_batch)
+        self.any_batched |= handler.batched
+        modes = set(self._modes.values())
+        self.all_atomic = all(mode.atomic for mode in modes)
+        self._common_mode = modes.pop() if self.all_atomic and len(modes) == 1 else None
 
     @property
     def any_atomic(self) -> bool:
@@ -192,8 +202,8 @@ class HandlerRegistry:
 
     def mode_of(self, incoming: IncomingMessage) -> Mode:
         """Return how a message's handlers run. This reads only the message's headers."""
-        if self.all_atomic:
-            return _ATOMIC
+        if self._common_mode is not None:
+            return self._common_mode
         event_type = incoming.headers.get(TYPE) or to_plain(incoming.headers).get(TYPE)
         if event_type is None:  # Its schema may still name a type, so choose a mode that suits every handler.
             return Mode(self.any_atomic, shares_batch=False)
