@@ -12,6 +12,7 @@ INTERNAL_METHODS = (
     "pillarbox.ConsumerStats.increment",
     "pillarbox.Relay.__init__",
     "pillarbox.RunningConsumer.__init__",
+    "pillarbox.ops.DeadLetters.__init__",
 )
 """The methods of public classes that only Pillarbox calls. The reference omits them."""
 

@@ -3,8 +3,8 @@
 Your data and its event commit together. A relay then publishes the event, and a consumer processes it once. Start with
 `Pillarbox`. Only the modules and names in the API reference are public; everything else is internal.
 
-A release can add fields to any class. Some classes are named tuples, but only their attributes are public: do not unpack
-or index them. Pass their fields by keyword, except where the documentation passes them by position.
+A release can add fields to any class. Some classes are named tuples, but only their attributes are public: do not
+unpack or index them. Pass their fields by keyword, except where the documentation passes them by position.
 
 Names are imported on first use, so ``import pillarbox`` is fast and loads no database or broker client.
 """
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from pillarbox.relay.health import RelayStats
     from pillarbox.schemas.avro import AvroCodec
     from pillarbox.schemas.protobuf import ProtobufCodec
+    from pillarbox.wiring.failures import dead_letters_for
     from pillarbox.wiring.relays import relay_for
 
 __version__ = "0.1.0"
@@ -77,6 +78,7 @@ _NAMES_BY_MODULE = {
     "pillarbox.process.health": ["Health"],
     "pillarbox.relay": ["Relay", "RelaySettings"],
     "pillarbox.relay.health": ["RelayStats"],
+    "pillarbox.wiring.failures": ["dead_letters_for"],
     "pillarbox.wiring.relays": ["relay_for"],
     "pillarbox.config.retry": ["RetryPolicy"],
     "pillarbox.schemas.avro": ["AvroCodec"],
@@ -116,6 +118,7 @@ __all__ = [
     "RunningConsumer",
     "Topic",
     "after_commit",
+    "dead_letters_for",
     "event_type",
     "include_object",
     "install",

@@ -43,6 +43,7 @@ from pillarbox.wiring.settings import settings_from_arguments
 
 if TYPE_CHECKING:
     from pillarbox.frameworks.litestar import PillarboxPlugin
+    from pillarbox.ops import DeadLetters
 
 log = get_logger("pillarbox.application")
 
@@ -316,6 +317,16 @@ class Pillarbox:
         if self._flask is not None:
             self.consumers[name].add_middleware(self._flask)
         return self.consumers[name]
+
+    def dead_letters(self) -> DeadLetters:
+        """Access the dead letters of the relay and of all consumers in this application's database.
+
+        Returns:
+            A `pillarbox.ops.DeadLetters`, which lists, shows, replays and discards them.
+        """
+        from pillarbox.wiring.failures import dead_letters_for
+
+        return dead_letters_for(self.database, table_prefix=self._table_prefix)
 
     def init_app(self, app: Any) -> None:
         """Run the ``database`` function and all handlers in a Flask application's context.

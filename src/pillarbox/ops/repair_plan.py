@@ -16,7 +16,7 @@ from pillarbox.db.raw_sql import chunked
 from pillarbox.ops import requeue
 from pillarbox.ops.failures import Failures, Owner, actions
 from pillarbox.ops.failures.actions import Action, FailureSnapshot, Unfinished
-from pillarbox.ops.failures.reading import FailureGroups, Selection
+from pillarbox.ops.failures.reading import FailedEvent, FailureGroups, Selection
 from pillarbox.ops.find import TimeOrAge, resolve_time
 from pillarbox.ops.sql import consumer_failures, relay_failures, repair, unsent
 from pillarbox.ops.sql.deliveries import read_deliveries
@@ -111,16 +111,30 @@ class Plan:
         return count
 
 
-def make_plan(failures: Failures, action: Action, selection: Selection, dead_by: TimeOrAge | None = None) -> Plan:
-    """Find the selected failures. With `dead_by`, find only the events that had become dead letters by that time."""
+def make_plan(
+    failures: Failures,
+    action: Action,
+    selection: Selection,
+    dead_by: TimeOrAge | None = None,
+    *,
+    only: Callable[[FailedEvent], bool] | None = None,
+) -> Plan:
+    """Find the selected failures.
+
+    Args:
+        dead_by: Find only the events that had become dead letters by that time.
+        only: Find only the failures for which this function returns True, and no orphans or waiting events.
+    """
     plan = Plan(action)
     if not isinstance(selection, FailureFilter):
         selection = _classify_ids(failures, plan, [*dict.fromkeys(selection)])
+    if only is not None:
+        plan.orphans, plan.waiting = [], []
     if action == "release":  # It applies only to dead letters.
         dead_by = dead_by or _ANY_TIME
     for owner in failures.owners:
         cutoff = None if dead_by is None else resolve_time(owner.transactions, dead_by)
-        read = partial(actions.take_snapshot, selection=selection, dead_by=cutoff, consumer=owner.consumer)
+        read = partial(actions.take_snapshot, selection=selection, dead_by=cutoff, consumer=owner.consumer, only=only)
         snapshot, grouper = owner.transactions.read(read)
         plan.snapshots.append((owner, snapshot))
         plan.groups = FailureGroups.merge([plan.groups, grouper.result()])

@@ -13,6 +13,7 @@ from pillarbox.db.connections.credentials import Database, url_of
 from pillarbox.db.errors import parse_url
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import FailureNotFoundError
+from pillarbox.ops.dead_letters import DeadLetters
 from pillarbox.ops.failures import Failures, Owner
 from pillarbox.ops.sql.inbox import list_consumers
 from pillarbox.wiring.databases import open_installation, open_tables, resolve_database
@@ -68,5 +69,25 @@ def open_failures(databases: FailureDatabases, consumer: str | None = None) -> I
             known = ", ".join(str(owner.consumer) for owner in owners) or "none"
             raise FailureNotFoundError(
                 f"The database has no consumer {consumer!r}. Its consumers are: {known}.",
-                fix="Check the name. If the consumer has its own database, add --inbox URL.",
+                fix="Check the name. If the consumer has its own database, use that one (in a command: --inbox URL).",
             )
+
+
+def dead_letters_for(database: Database, *, table_prefix: str = "") -> DeadLetters:
+    """Access the dead letters of the relay and of all consumers in a database. This does not connect yet.
+
+    Args:
+        database: An ``Engine``, an ``AsyncEngine`` or a URL. The database needs an outbox, an inbox, or both.
+        table_prefix: The same prefix as that of the ``Outbox``. Defaults to no prefix.
+
+    Returns:
+        A `pillarbox.ops.DeadLetters`, which lists, shows, replays and discards them.
+
+    Example:
+        >>> from pillarbox import install
+        >>> applied = install("sqlite:///shop.db")
+        >>> dead_letters_for("sqlite:///shop.db").list()
+        []
+    """
+    config = Config(database=database, table_prefix=table_prefix)
+    return DeadLetters(partial(open_failures, FailureDatabases(config)))

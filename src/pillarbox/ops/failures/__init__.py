@@ -14,7 +14,7 @@ from typing import NamedTuple
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import FailureNotFoundError
 from pillarbox.ops.failures import reading
-from pillarbox.ops.failures.reading import FailedEvent, FailureDetails, FailureGroups
+from pillarbox.ops.failures.reading import FailedEvent, FailureDetails, FailureGroups, Selection
 from pillarbox.ops.sql.relay_failures import FailureFilter
 
 
@@ -31,7 +31,7 @@ class Failures:
 
     owners: Sequence[Owner]
 
-    def read_page(self, criteria: FailureFilter, limit: int, offset: int = 0) -> list[FailedEvent]:
+    def read_page(self, criteria: Selection, limit: int, offset: int = 0) -> list[FailedEvent]:
         """Return failures by owner. Each owner's dead letters come before its retries, and both are oldest first."""
         page: list[FailedEvent] = []
         for transactions, consumer in self.owners:

@@ -22,7 +22,7 @@ from pillarbox.db.clock import aware
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.inbox import operator_actions
-from pillarbox.ops.failures.reading import Grouper, Selection, from_outbox_row, from_parked_row
+from pillarbox.ops.failures.reading import FailedEvent, Grouper, Selection, from_outbox_row, from_parked_row
 from pillarbox.ops.sql import consumer_failures, relay_failures, repair
 from pillarbox.ops.sql.consumer_failures import ParkedRow
 from pillarbox.ops.sql.deliveries import read_deliveries
@@ -179,18 +179,27 @@ def _failed_after(row: FailureRow | ParkedRow, cutoff: datetime | None) -> bool:
 
 
 def take_snapshot(
-    connection: Connection, selection: Selection, *, dead_by: datetime | None = None, consumer: str | None = None
+    connection: Connection,
+    selection: Selection,
+    *,
+    dead_by: datetime | None = None,
+    consumer: str | None = None,
+    only: Callable[[FailedEvent], bool] | None = None,
 ) -> tuple[FailureSnapshot, Grouper]:
     """Record the selected failures, and group them by error.
 
-    With `dead_by`, include only the events that had become dead letters by that time.
+    With `dead_by`, include only the events that had become dead letters by that time. With `only`, include only the
+    failures for which that function returns True.
     """
     grouper = Grouper()
 
     def accept(row: FailureRow | ParkedRow) -> bool:
         if dead_by is not None and (row.state != "DEAD" or _failed_after(row, dead_by)):
             return False
-        grouper.add(from_outbox_row(row) if isinstance(row, FailureRow) else from_parked_row(row))
+        failure = from_outbox_row(row) if isinstance(row, FailureRow) else from_parked_row(row)
+        if only is not None and not only(failure):
+            return False
+        grouper.add(failure)
         return True
 
     if consumer is None:

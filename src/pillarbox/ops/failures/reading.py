@@ -79,7 +79,7 @@ class FailureDetails(NamedTuple):
 
 
 def read_page(
-    connection: Connection, criteria: FailureFilter, limit: int, offset: int = 0, consumer: str | None = None
+    connection: Connection, criteria: Selection, limit: int, offset: int = 0, consumer: str | None = None
 ) -> tuple[list[FailedEvent], int]:
     """Skip up to `offset` failures. Return the next `limit` failures, and the number that was skipped."""
     if consumer is None:

@@ -15,7 +15,7 @@ from shop.models import Reservation
 from shop.orders import OrderPlaced, place_order
 
 from pillarbox import ConsumerSettings, Event, FailurePolicy, RetryPolicy
-from pillarbox.frameworks.django import Consumer, clear_tables, outbox
+from pillarbox.frameworks.django import Consumer, clear_tables, dead_letters_for, outbox
 
 from .case_adding import column, refused, with_settings
 
@@ -235,6 +235,9 @@ class Parking(TransactionTestCase):
             running.wait_until(lambda: running.stats.dead == 2, 30)
         assert column("SELECT event_key FROM outbox_event WHERE event_type = 'stock.failed'") == ["good"]
         assert column("SELECT state FROM inbox_parked") == ["DEAD", "DEAD"]
+        dead_letters = dead_letters_for()
+        assert dead_letters.discard(dead_letters.list(key="bad"), by="ann", reason="a test order") == 1
+        assert [letter.key for letter in dead_letters.list()] == ["good"]
 
     @skipUnless(connection.vendor == "mysql", "needs MySQL's gap locks")
     def test_at_repeatable_read_a_running_handler_does_not_block_the_parking_of_other_keys(self):

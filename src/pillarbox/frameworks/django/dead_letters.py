@@ -1,0 +1,28 @@
+"""The Python API for dead letters, on a database from ``DATABASES``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from pillarbox.frameworks.django import conf, engines
+
+if TYPE_CHECKING:
+    from pillarbox.ops import DeadLetters
+
+
+def dead_letters_for(using: conf.Using = None) -> DeadLetters:
+    """Access the dead letters of the relay and of all consumers in one of the project's databases.
+
+    Args:
+        using: A database alias, or a model whose database to use. Defaults to the database of Pillarbox's models.
+
+    Returns:
+        A `pillarbox.ops.DeadLetters`. It has its own connections, so its changes are not part of your ``atomic`` block.
+
+    Example:
+        dead_letters = dead_letters_for()
+        dead_letters.replay(dead_letters.find(event_id), by=request.user.username, reason="address corrected")
+    """
+    from pillarbox.wiring import failures  # Every Django process imports this module, but few need the repair code.
+
+    return failures.dead_letters_for(engines.standalone_engine(conf.resolve_alias(using)))
