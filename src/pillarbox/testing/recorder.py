@@ -34,6 +34,9 @@ from pillarbox.outbox.cancel import CANCELED_IN_KEY
 from pillarbox.outbox.tracking import find_transaction_state
 from pillarbox.schemas.payloads import load_stored
 from pillarbox.schemas.stored import STORED_TYPES, OutboxPayload
+from pillarbox.text.logs import get_logger
+
+_log = get_logger("pillarbox.testing")
 
 P = TypeVar("P")
 
@@ -200,8 +203,10 @@ class OutboxRecorder:
                 stored += _read_events(connection, naming, [*event_ids])
             for naming in namings:
                 schedule |= read_schedule(connection, naming)
-        except DBAPIError:
-            return []  # If this query fails, the commit will fail too.
+        except DBAPIError as error:
+            # Usually the commit fails too, and the code under test must get that error instead of this one.
+            _log.warning("the test's events are not recorded, because they cannot be read: %s", error.orig)
+            return []
         with self._lock:
             self._stored += stored
             self._schedule |= schedule

@@ -20,6 +20,7 @@ from pillarbox import (
     Event,
     Exchange,
     Outbox,
+    Pillarbox,
     Received,
     after_commit,
     event_type,
@@ -296,3 +297,28 @@ def test_outboxes_with_a_table_prefix_are_recorded(engine: Engine, pillarbox_out
 
     pillarbox_outbox.deliver_to(consumer, at=tomorrow + timedelta(days=1))
     assert handled == [0, 1, 2]
+
+
+def test_an_application_with_a_prefix_and_an_async_session_is_recorded(
+    pillarbox_outbox: OutboxRecorder, tmp_path: Path
+) -> None:
+    engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db")
+    app = Pillarbox(engine, broker="database", table_prefix="shop_")
+    app.install()
+
+    async def place_order() -> None:
+        async with AsyncSession(engine) as session, session.begin():
+            await app.add(session, Event(OrderCreated(Decimal(1))), to="orders")
+        await engine.dispose()
+
+    asyncio.run(place_order())
+    assert pillarbox_outbox.one(OrderCreated).payload.total == 1
+
+
+def test_events_that_cannot_be_read_are_reported(
+    pillarbox_outbox: OutboxRecorder, engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    with engine.begin() as connection:
+        connection.execute(text("DROP TABLE outbox_parked"))
+        Outbox().add(connection, Event(OrderCreated(Decimal(1))), to="orders")
+    assert "not recorded, because they cannot be read: no such table: outbox_parked" in caplog.text
