@@ -280,7 +280,7 @@ class Pillarbox:
             The new consumer, on which you register handlers.
 
         Raises:
-            InvalidConsumerError: The name is already used, or the application's broker is a publisher object (PB-041).
+            ConsumerError: The name is already used, or the application's broker is a publisher object (PB-041).
         """
         if name in self.consumers:
             raise InvalidConsumerError(
@@ -416,7 +416,7 @@ class Pillarbox:
             A plugin for ``Litestar(plugins=[pillarbox.litestar_plugin()])``.
 
         Raises:
-            MissingDependencyError: Litestar is not installed (PB-003).
+            SetupError: Litestar is not installed (PB-003).
         """
         from pillarbox.frameworks.litestar import PillarboxPlugin
 

@@ -60,8 +60,8 @@ class BrokerAdapter:
             destinations and the known (consumer, source) pairs. Unlike the factories, it connects. It returns a
             `SubscriptionReport` or raises a ``PillarboxError`` within the timeout, and must not affect any consumer.
         client_module: The top-level module of the client library. If it is missing, Pillarbox raises
-            ``MissingDependencyError`` instead of ``ModuleNotFoundError``. Defaults to no client library.
-        requirement: The pip requirement that ``MissingDependencyError`` suggests. Defaults to ``client_module``.
+            the error PB-003 instead of ``ModuleNotFoundError``. Defaults to no client library.
+        requirement: The pip requirement that the error PB-003 suggests. Defaults to ``client_module``.
         may_route: Called as ``may_route(destination, source)``. Returns False if a message published to the destination
             can never arrive at the source. By default, the two names must be equal.
 

@@ -86,7 +86,7 @@ class Consumer:
         stats: The counters of received, applied and failed messages, as a ``ConsumerStats``.
 
     Raises:
-        InvalidConsumerError: The name or the sources are invalid (PB-041).
+        ConsumerError: The name or the sources are invalid (PB-041).
         InvalidUrlError: The broker URL has an unknown scheme (PB-002).
 
     Example:
@@ -160,7 +160,7 @@ class Consumer:
             A decorator that returns the function unchanged.
 
         Raises:
-            InvalidHandlerError: The consumer cannot supply one of the function's parameters (PB-040).
+            ConsumerError: The consumer cannot supply one of the function's parameters (PB-040).
 
         Example:
             @consumer.on(OrderCreated)
@@ -192,7 +192,7 @@ class Consumer:
             A decorator that returns the function unchanged.
 
         Raises:
-            InvalidHandlerError: The consumer cannot supply one of the function's parameters (PB-040).
+            ConsumerError: The consumer cannot supply one of the function's parameters (PB-040).
 
         Example:
             @consumer.on_batch(OrderCreated)
@@ -238,7 +238,7 @@ class Consumer:
             The function, unchanged.
 
         Raises:
-            InvalidHandlerError: A parameter cannot be supplied, or the consumer already has a callback (PB-040).
+            ConsumerError: A parameter cannot be supplied, or the consumer already has a callback (PB-040).
 
         Example:
             @consumer.on_dead_letter
@@ -273,7 +273,7 @@ class Consumer:
             The function, unchanged.
 
         Raises:
-            InvalidHandlerError: The function is async, or the consumer already has a parser (PB-040).
+            ConsumerError: The function is async, or the consumer already has a parser (PB-040).
 
         Example:
             @consumer.message_parser
@@ -326,9 +326,9 @@ class Consumer:
         it logs the error and reconnects.
 
         Raises:
-            InvalidConsumerError: The consumer has no handlers, is already running, or is misconfigured (PB-041).
+            ConsumerError: The consumer has no handlers, is already running, or is misconfigured (PB-041).
             InvalidUrlError: The database or broker URL is invalid (PB-002).
-            MissingDependencyError: The database driver or the broker client is not installed (PB-003).
+            SetupError: The database driver or the broker client is not installed (PB-003).
 
         Example:
             if __name__ == "__main__":
@@ -352,7 +352,7 @@ class Consumer:
             TimeoutError: The consumer was not connected within ``timeout``.
             DatabaseUnavailableError: The database cannot be reached (PB-004).
             BrokerUnavailableError: The broker cannot be reached (PB-005).
-            TablesMissingError: The inbox is not installed (PB-006).
+            DatabaseError: The inbox is not installed (PB-006).
             AccessDeniedError: The credentials were rejected (PB-008).
             SourceMissingError: A topic or queue does not exist (PB-042).
 

@@ -34,6 +34,7 @@ from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.inbox import heartbeats
 from pillarbox.inbox.claims import have_scheduled_holds
 from pillarbox.process.background_work import create_thread
+from pillarbox.process.clock import Clock
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -50,6 +51,7 @@ class SampledRuntime(MonitoredRuntime, Protocol):
     sources: tuple[str, ...]
     stop_flag: Flag
     settings: ConsumerSettings
+    clock: Clock
     failures: FailurePolicy
     handlers: HandlerRegistry
     pause_flag: Flag

@@ -65,7 +65,7 @@ class ConsumerSettings:
             the others are on standby. Other brokers divide the keys between the processes, and ignore this setting.
 
     Raises:
-        InvalidConsumerError: A value is out of range (PB-041).
+        ConsumerError: A value is out of range (PB-041).
 
     Example:
         >>> from pillarbox import Consumer, ConsumerSettings
@@ -160,7 +160,7 @@ class FailurePolicy:
         max_parked_bytes: The same limit for the total size of the parked events. Defaults to 1 GiB.
 
     Raises:
-        InvalidConsumerError: A value is out of range or not one of the allowed choices (PB-041).
+        ConsumerError: A value is out of range or not one of the allowed choices (PB-041).
 
     Example:
         >>> from pillarbox import Consumer, FailurePolicy

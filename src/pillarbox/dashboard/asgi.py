@@ -44,7 +44,7 @@ class Dashboard:
         options: Further settings. Defaults to `DashboardOptions()`.
 
     Raises:
-        AuthenticationRequiredError: `login` is not callable (PB-082).
+        SetupError: `login` is not callable (PB-082).
         ConfigError: `database` or `secret` is invalid (PB-001).
 
     Example:

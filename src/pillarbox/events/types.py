@@ -50,7 +50,7 @@ class Codec(Protocol):
     content_type: str
 
     def encode(self, payload: Any) -> bytes:
-        """Encode a payload. If this raises an error, `add` raises SerializationError (PB-011).
+        """Encode a payload. If this raises an error, `add` raises EventError (PB-011).
 
         Args:
             payload: An instance of the event's class.
@@ -93,8 +93,8 @@ def event_type(
         A class decorator that returns the same class.
 
     Raises:
-        InvalidEventError: The name, the version or the codec is invalid, or the class does not match its Avro or
-            Protobuf codec (PB-010).
+        EventError: The name, the version or the codec is invalid, or the class does not match its Avro or Protobuf
+            codec (PB-010).
 
     Example:
         >>> from dataclasses import dataclass

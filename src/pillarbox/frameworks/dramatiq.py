@@ -88,9 +88,9 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
         The message's ID.
 
     Raises:
-        InvalidEventError: ``actor`` is not an actor, a message or a pipeline (PB-010).
-        SerializationError: Dramatiq cannot encode the arguments.
-        InvalidConsumerError: ``configure()`` has not been called (PB-041).
+        EventError: ``actor`` is not an actor, a message or a pipeline (PB-010).
+        EventError: Dramatiq cannot encode the arguments (PB-011).
+        ConsumerError: ``configure()`` has not been called (PB-041).
         PillarboxError: The other errors of ``Outbox.add()``.
 
     Example:
@@ -153,7 +153,7 @@ def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Fun
         A decorator for the actor's function.
 
     Raises:
-        InvalidHandlerError: The decorated object is not a plain function (PB-040).
+        ConsumerError: The decorated object is not a plain function (PB-040).
 
     Example:
         @dramatiq.actor

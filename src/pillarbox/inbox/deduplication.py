@@ -48,7 +48,7 @@ class Inbox:
             Defaults to the session's engine.
 
     Raises:
-        InvalidEventError: The name is empty or too long (PB-010).
+        EventError: The name is empty or too long (PB-010).
 
     Example:
         >>> from sqlalchemy.orm import Session
@@ -83,12 +83,12 @@ class Inbox:
             True if the event is new and should be applied. False if it is a duplicate.
 
         Raises:
-            InvalidEventError: The ID is invalid (PB-010).
-            NoTransactionError: The connection is in autocommit mode (PB-020).
-            EngineMismatchError: The session does not use the inbox's engine (PB-021).
-            SessionClosedError: The session is closed (PB-022).
-            UnsafeSavepointError: On SQLite, releasing the current savepoint could commit the record early (PB-024).
-            SessionTypeError: The session is async; use ``AsyncInbox`` (PB-027).
+            EventError: The ID is invalid (PB-010).
+            TransactionError: The connection is in autocommit mode (PB-020).
+            TransactionError: The session does not use the inbox's engine (PB-021).
+            TransactionError: The session is closed (PB-022).
+            TransactionError: On SQLite, releasing the current savepoint could commit the record early (PB-024).
+            TransactionError: The session is async; use ``AsyncInbox`` (PB-027).
 
         Example:
             with Session(engine) as session, session.begin():
@@ -172,7 +172,7 @@ class AsyncInbox:
     """The equivalent of ``Inbox`` for SQLAlchemy's async sessions and connections, and for asyncpg and async psycopg.
 
     Await each call. A coroutine object is always true, so ``if inbox.once(...)`` without ``await`` would apply
-    duplicates. To prevent that, the session's commit raises NotAwaitedError (PB-026) if a call was not awaited. With
+    duplicates. To prevent that, the session's commit raises the error PB-026 if a call was not awaited. With
     a plain driver's connection, the ``if`` itself raises that error.
 
     Args:
@@ -181,7 +181,7 @@ class AsyncInbox:
             Defaults to the session's engine.
 
     Raises:
-        InvalidEventError: The name is empty or too long (PB-010).
+        EventError: The name is empty or too long (PB-010).
 
     Example:
         >>> from sqlalchemy.ext.asyncio import AsyncSession

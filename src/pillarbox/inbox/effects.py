@@ -45,7 +45,7 @@ class Effects:
             (``pillarbox init --part inbox``): a file allows only one writer, and the handler is already writing.
 
     Raises:
-        InvalidEventError: The name is empty or longer than 100 characters (PB-010).
+        EventError: The name is empty or longer than 100 characters (PB-010).
 
     Example:
         >>> from pillarbox import install, sqlite_engine

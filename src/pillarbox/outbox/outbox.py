@@ -84,7 +84,7 @@ class Outbox:
             ``search_path`` or current database.
 
     Raises:
-        InvalidTablePrefixError: ``table_prefix`` is invalid (PB-033).
+        SetupError: ``table_prefix`` is invalid (PB-033).
 
     Example:
         >>> from sqlalchemy.orm import Session
@@ -147,7 +147,7 @@ class Outbox:
             TransactionError: The event would not commit together with your data, for example in AUTOCOMMIT mode, or
                 the transaction is too large (PB-020 to PB-029).
             DatabaseError: The tables are missing or have another schema version (PB-006, PB-007).
-            UsedAfterForkError: The connection was opened before ``os.fork()`` (PB-028).
+            SetupError: The connection was opened before ``os.fork()`` (PB-028).
         """
         return self.add_all(session, (event,), to, available_at=available_at)[0]
 
@@ -212,9 +212,9 @@ class Outbox:
             Whether the event was canceled, and if not, why.
 
         Raises:
-            InvalidEventIdError: ``event_id`` is not a UUID (PB-077).
-            NoTransactionError: The connection is in AUTOCOMMIT mode (PB-020).
-            UnsupportedWithDebeziumError: Debezium publishes this outbox (PB-114).
+            EventError: ``event_id`` is not a UUID (PB-077).
+            TransactionError: The connection is in AUTOCOMMIT mode (PB-020).
+            EventError: Debezium publishes this outbox (PB-114).
 
         Example:
             with Session(engine) as session, session.begin():
@@ -255,7 +255,7 @@ class Outbox:
 class AsyncOutbox:
     """The `Outbox` for AsyncSession, async_scoped_session, AsyncConnection, and plain asyncpg or psycopg connections.
 
-    If a call is never awaited, SQLAlchemy's commit fails with NotAwaitedError (PB-026). With a plain connection, Python
+    If a call is never awaited, SQLAlchemy's commit fails with the error PB-026. With a plain connection, Python
     only prints a warning.
 
     Args:
@@ -271,7 +271,7 @@ class AsyncOutbox:
         sync: An `Outbox` with the same settings, for synchronous sessions.
 
     Raises:
-        InvalidTablePrefixError: ``table_prefix`` is invalid (PB-033).
+        SetupError: ``table_prefix`` is invalid (PB-033).
 
     Example:
         >>> outbox = AsyncOutbox(routes={"order.created": "orders"})

@@ -125,7 +125,7 @@ class Relay:
 
         Args:
             until_empty: Return as soon as no event is ready to be published. The relay still waits for an outage to
-                end, but raises all other errors, such as AccessDeniedError and TablesMissingError. It does not prune
+                end, but raises all other errors, such as denied access and missing tables. It does not prune
                 old events. Defaults to False.
             broker_timeout: The maximum number of seconds to wait for an unavailable broker. If it is set, the relay
                 also raises unexpected errors instead of restarting. Defaults to waiting indefinitely.
@@ -134,9 +134,9 @@ class Relay:
 
         Raises:
             BrokerUnavailableError: The broker was unavailable for ``broker_timeout`` seconds (PB-005).
-            BrokerMismatchError: ``until_empty`` is set and the outbox is recorded as using another broker (PB-155).
-            PillarboxError: An error that waiting cannot resolve, such as InvalidUrlError, MissingDependencyError or
-                DuplicateRelayIdError.
+            SetupError: ``until_empty`` is set and the outbox is recorded as using another broker (PB-155).
+            PillarboxError: An error that waiting cannot resolve, such as an invalid URL, a missing client library or
+                a duplicate relay ID.
 
         Example:
             Publish the backlog from a scheduled job:
@@ -180,7 +180,7 @@ class Relay:
             The relay itself.
 
         Raises:
-            UsedAfterForkError: The relay was created in another process.
+            SetupError: The relay was created in another process (PB-028).
 
         Example:
             with relay_for(engine, "amqp://localhost/").started() as relay:
@@ -219,7 +219,7 @@ class Relay:
         """Make the relay check for new events now instead of at its next poll. Safe to call from any thread.
 
         Raises:
-            UsedAfterForkError: The relay was created in another process.
+            SetupError: The relay was created in another process (PB-028).
 
         Example:
             session.commit()
@@ -235,7 +235,7 @@ class Relay:
             Whether the relay is live and ready, and if not, why.
 
         Raises:
-            UsedAfterForkError: The relay was created in another process.
+            SetupError: The relay was created in another process (PB-028).
 
         Example:
             status_code = 200 if relay.health().ready else 503

@@ -53,10 +53,10 @@ class AvroCodec:
         registry: Whether the events use the schema registry.
 
     Raises:
-        InvalidEventError: A schema is invalid, ``schema`` does not describe a record, one of ``other_schemas`` cannot
-            be converted to it, or ``registry`` is True and the record has no data (PB-010). `event_type` raises the
-            same error if the class does not match the schema.
-        MissingDependencyError: fastavro is not installed (PB-003).
+        EventError: A schema is invalid, ``schema`` does not describe a record, one of ``other_schemas`` cannot be
+            converted to it, or ``registry`` is True and the record has no data (PB-010). `event_type` raises the same
+            error if the class does not match the schema.
+        SetupError: fastavro is not installed (PB-003).
 
     Example:
         >>> from dataclasses import dataclass

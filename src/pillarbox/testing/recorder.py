@@ -132,7 +132,7 @@ class OutboxRecorder:
             The numbers of applied, duplicate and unhandled events.
 
         Raises:
-            UnknownEventTypeError: An event has no handler, and would block its key in production (PB-048).
+            ConsumerError: An event has no handler, and would block its key in production (PB-048).
         """
         at = datetime.now(UTC) if at is None else to_utc("at", at)
         not_due = {event_id for event_id, due in self._get_schedule().items() if due is None or due > at}

@@ -98,12 +98,12 @@ def install(
         One sentence for each part, describing what was done.
 
     Raises:
-        MigrationLockedError: The ``timeout`` passed while waiting for a lock (PB-009).
-        SchemaMismatchError: The tables belong to an incompatible newer release, an earlier development checkout or
-            another application (PB-007).
-        InvalidTablePrefixError: The prefix is not valid (PB-033).
+        DatabaseUnavailableError: The ``timeout`` passed while waiting for a lock (PB-009).
+        DatabaseError: The tables belong to an incompatible newer release, an earlier development checkout or another
+            application (PB-007).
+        SetupError: The prefix is not valid (PB-033).
         ConfigError: A part or the schema does not exist, or ``database`` has an unsupported type (PB-001).
-        SessionTypeError: ``database`` is an async connection or session (PB-027).
+        TransactionError: ``database`` is an async connection or session (PB-027).
         InvalidUrlError: The URL cannot be used (PB-002).
         DatabaseUnavailableError: The database at the URL cannot be reached (PB-004).
 

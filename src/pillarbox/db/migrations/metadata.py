@@ -85,7 +85,7 @@ def tables(metadata: MetaData, *, table_prefix: str = "", schema: str = "") -> N
         schema: The PostgreSQL schema of the tables. Defaults to the connection's ``search_path``.
 
     Raises:
-        InvalidTablePrefixError: The prefix is not valid (PB-033).
+        SetupError: The prefix is not valid (PB-033).
         ConfigError: The schema name is not valid (PB-001).
 
     Example:

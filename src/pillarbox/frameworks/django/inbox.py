@@ -28,7 +28,7 @@ def once(consumer: str, event_id: UUID | str, *, using: conf.Using = None) -> bo
         True if the event is new and you should process it, or False if this consumer has already processed it.
 
     Raises:
-        NoTransactionError: The call is outside ``transaction.atomic()`` (PB-020).
+        TransactionError: The call is outside ``transaction.atomic()`` (PB-020).
 
     Example:
         In a webhook view:
@@ -55,7 +55,7 @@ def receive_webhook(receiver: WebhookReceiver, request: HttpRequest, *, using: c
 
     Raises:
         InvalidWebhookError: The verification failed, so nothing was recorded. Respond with 401 (PB-180).
-        NoTransactionError: The call is outside ``transaction.atomic()`` (PB-020).
+        TransactionError: The call is outside ``transaction.atomic()`` (PB-020).
 
     Example:
         with transaction.atomic():

@@ -66,8 +66,8 @@ def add(
         The stored event's ID.
 
     Raises:
-        NoTransactionError: The call is outside ``transaction.atomic()`` (PB-020).
-        TransactionAbortedError: An earlier error has broken the ``atomic`` block (PB-029).
+        TransactionError: The call is outside ``transaction.atomic()`` (PB-020).
+        TransactionError: An earlier error has broken the ``atomic`` block (PB-029).
         ConfigError: The database is not in ``PILLARBOX["DATABASES"]``, so no relay reads it (PB-001).
         EventError: The event is invalid, too large or has no destination (PB-010 to PB-015).
 
@@ -162,9 +162,9 @@ def cancel(event_id: UUID | str, *, using: conf.Using = None) -> CancelResult:
         Whether the event was canceled, and if not, why.
 
     Raises:
-        NoTransactionError: The call is outside ``transaction.atomic()`` (PB-020).
-        InvalidEventIdError: ``event_id`` is not a UUID (PB-077).
-        UnsupportedWithDebeziumError: Debezium publishes this outbox (PB-114).
+        TransactionError: The call is outside ``transaction.atomic()`` (PB-020).
+        EventError: ``event_id`` is not a UUID (PB-077).
+        EventError: Debezium publishes this outbox (PB-114).
 
     Example:
         In a view:

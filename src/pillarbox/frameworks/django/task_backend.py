@@ -115,8 +115,8 @@ class TaskBackend(BaseTaskBackend):
             A result with the status ``READY``, which is never updated. Its ``id`` is the event's ID.
 
         Raises:
-            InvalidEventError: A consumer could not find the task by its name (PB-010).
-            NoTransactionError: An ``atomic`` block is open, but only on another database (PB-020).
+            EventError: A consumer could not find the task by its name (PB-010).
+            TransactionError: An ``atomic`` block is open, but only on another database (PB-020).
             PillarboxError: For the same reasons as `pillarbox.frameworks.django.outbox.add`.
         """
         self.validate_task(task)
@@ -166,8 +166,8 @@ class TaskConsumer(Consumer):
         broker_options: Options for the broker's client.
 
     Raises:
-        InvalidConsumerError: The backend is not a `TaskBackend`, or does not have this queue (PB-041).
-        ObjectImportError: An app's ``tasks.py`` cannot be imported (PB-051).
+        ConsumerError: The backend is not a `TaskBackend`, or does not have this queue (PB-041).
+        SetupError: An app's ``tasks.py`` cannot be imported (PB-051).
 
     Example:
         In ``shop/consumers.py``:
