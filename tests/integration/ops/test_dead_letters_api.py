@@ -8,13 +8,24 @@ import pytest
 from sqlalchemy import Engine, text
 from typer.testing import CliRunner
 
-from pillarbox import Event, Exchange, FailurePolicy, Pillarbox, Received, RetryPolicy, dead_letters_for, relay_for
+from pillarbox import (
+    Event,
+    FailurePolicy,
+    Pillarbox,
+    Received,
+    RelaySettings,
+    RetryPolicy,
+    dead_letters_for,
+    relay_for,
+)
 from pillarbox.brokers import Rejected
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.cli.app import make_app
 from pillarbox.errors import ConfigError, DatabaseError, OperationError
 from tests.integration.consumer.deployments import make_engine
 from tests.integration.shop import open_engine
+
+pytestmark = pytest.mark.matrix("each_case")
 
 PREFIX = "shop_"
 AUDIT: dict[str, Any] = {"by": "ann", "reason": "fixed"}
@@ -33,10 +44,11 @@ class Shop:
             return [str(queued.id) for queued in self.app.add_all(connection, events, to=to)]
 
     def publish(self, broker: Any) -> None:
-        relay_for(self.engine, broker, table_prefix=PREFIX).run(until_empty=True)
+        settings = RelaySettings(retry=RetryPolicy(max_attempts=1))
+        relay_for(self.engine, broker, settings, table_prefix=PREFIX).run(until_empty=True)
 
     def reject_all(self) -> None:
-        self.publish(MemoryPublisher(lambda _: Rejected("too large", permanent=True)))
+        self.publish(MemoryPublisher(lambda _: Rejected("too large", permanent=False)))
 
     def execute(self, sql: str) -> None:
         with self.engine.begin() as connection:
@@ -51,10 +63,10 @@ def shop(database_url: str) -> Iterator[Shop]:
 
 
 def test_each_destination_of_the_relay_is_repaired_separately(shop: Shop) -> None:
-    (event_id,) = shop.add("a", to=[Exchange("orders", "eu"), Exchange("orders", "us")])
+    (event_id,) = shop.add("a", to=["eu", "us"])
     shop.reject_all()
     europe, america = shop.dead_letters.find(event_id)
-    assert (europe.consumer, europe.key, europe.error, europe.attempts) == (None, "a", "too large", 1)
+    assert (europe.consumer, europe.key, europe.error, europe.attempts) == (None, "a", "retryable: too large", 1)
     details = shop.dead_letters.show(europe)
     assert (details.payload, details.headers["tenant"], details.history) == (b'{"n":0}', "acme", [])
 
@@ -64,7 +76,7 @@ def test_each_destination_of_the_relay_is_repaired_separately(shop: Shop) -> Non
     assert shop.dead_letters.discard(europe, **AUDIT) == 1
     assert shop.dead_letters.discard(america, **AUDIT) == 0, "it now waits to be published"
     shop.publish(broker := MemoryPublisher())
-    assert [(message.event_id, message.routing_key) for message in broker.arrived] == [(event_id, "us")]
+    assert [(message.event_id, message.destination) for message in broker.arrived] == [(event_id, "us")]
 
 
 def test_each_consumer_is_repaired_separately_and_in_order(shop: Shop) -> None:
@@ -124,7 +136,8 @@ def test_the_command_shares_the_audit_log_and_a_stale_dead_letter_is_left_out(sh
 def test_many_dead_letters_are_filtered_paged_and_replayed(shop: Shop, database_url: str) -> None:
     event_ids = shop.add(*map(str, range(600)))
     shop.reject_all()
-    dead_letters = dead_letters_for(make_engine(database_url, is_async=True), table_prefix=PREFIX)
+    database = database_url if shop.engine.name == "sqlite" else make_engine(database_url, is_async=True)
+    dead_letters = dead_letters_for(database, table_prefix=PREFIX)
     assert [letter.event_id for letter in dead_letters.list(offset=450)] == event_ids[450:550]
     filters: dict[str, Any] = {"key": "7", "event_type": "placed", "destination": "orders", "error": "large"}
     assert [letter.event_id for letter in dead_letters.list(**filters)] == [event_ids[7]]
