@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 PACKAGES = ("SQLAlchemy", "PyMySQL", "psycopg", "confluent-kafka", "pika")
+MAX_IDLE_UTILIZATION = 0.2
 
 
 def facts() -> dict[str, Any]:

@@ -55,7 +55,8 @@ def _connect(client: socket.socket, server: socket.socket, seconds: float, round
 
 
 def _forward(source: socket.socket, target: socket.socket, before_sending: Callable[[], None]) -> None:
-    with suppress(ConnectionError):  # The benchmark ends by killing its client.
+    with suppress(OSError):  # The benchmark ends by killing its client.
         while data := source.recv(65_536):
             before_sending()
             target.sendall(data)
+        target.shutdown(socket.SHUT_WR)  # asyncpg waits until the server has closed the connection.

@@ -22,16 +22,19 @@ class Run(NamedTuple):
 _SOURCES = "--sides log polling tuned batching --events 150000 --seconds 2 --rounds 3"
 _WRITE = "--transactions 100 --delay 1 --rounds 3"
 _IDLE = "--seconds 8 --events 1 --rest 0"
+_HISTORY = "--sent 10000000 --pending 100000"
 
 RUNS = (
     Run("peers", "peers --rounds 3 --steady-seconds 3 --events 40000", 245),
-    Run("handlers-latency", "handlers latency --rounds 3", 28),
-    Run("handlers-empty", "handlers empty --rounds 3", 27),
-    Run("handlers-wait", "handlers wait --rounds 3", 45),
-    Run("handlers-session", "handlers session --rounds 5", 37),
-    Run("handlers-connection", "handlers connection --rounds 3", 29),
-    Run("handlers-wait-session", "handlers wait-session --rounds 3", 30),
-    Run("web", "web", 170),
+    Run("web", "web", 250),
+    Run("handlers-latency", "handlers latency", 35),
+    Run("handlers-empty", "handlers empty", 135),
+    Run("handlers-wait", "handlers wait", 205),
+    Run("handlers-session", "handlers session", 125),
+    Run("handlers-network", "handlers network", 125),
+    Run("handlers-connection", "handlers connection", 125),
+    Run("handlers-wait-session", "handlers wait-session", 125),
+    Run("handlers-equal-connections", "handlers equal-connections", 125),
     Run("sources-postgres-kafka", f"sources --database postgres {_SOURCES}", 370),
     Run("sources-mysql-kafka", f"sources --database mysql {_SOURCES}", 335),
     Run("write-postgres", f"write --database postgres {_WRITE}", 28),
@@ -53,4 +56,14 @@ RUNS = (
     Run("sizing-mysql", "sizing --database mysql", 95),
     Run("idle-postgres", f"idle --database postgres {_IDLE}", 24),
     Run("idle-mysql", f"idle --database mysql {_IDLE}", 24),
+    Run("wake-cost", "latency --database postgres --broker null --writers 16 --seconds 5 --rounds 3", 80),
+    Run("scenarios-recovery", "scenarios recovery", 650),
+    Run("scenarios-slow-retries", "scenarios slow-retries", 20),
+    Run("scenarios-busy-key", "scenarios busy-key", 20),
+    Run("scenarios-round-trips", "scenarios round-trips", 20),
+    Run("scenarios-one-key", "scenarios one-key", 45),
+    Run("history-postgres", f"history --database postgres {_HISTORY}", 360),
+    Run("history-mysql", f"history --database mysql {_HISTORY}", 600),
+    Run("orders", "orders", 90),
+    Run("lab", "lab --publish", 600),
 )

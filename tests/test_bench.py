@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from unittest.mock import Mock
 from xml.etree import ElementTree
 
 import pika
@@ -15,13 +16,13 @@ from bench.bulk import BulkSpec, bulk, insert_hold, make_ready
 from bench.chart import Bar, bar_chart
 from bench.commands import peers, sources
 from bench.commands.drain import Task, alternate_sides, format_table, summarize, verify
-from bench.commands.figures import render_charts, render_files, render_sections, render_sizing_sections, replace_figures
+from bench.commands.figures import render_charts, render_sections
 from bench.commands.latency import latency_percentiles
-from bench.commands.record import RESULTS, load_results
 from bench.commands.scenarios import SCENARIOS
 from bench.counters import Counters, dedicated_account, difference, per_event
 from bench.fill import fill
-from bench.handlers.cases import CASES
+from bench.handlers.cases import CASES, SYNC
+from bench.handlers.pipeline import Pipeline
 from bench.job import Figures
 from bench.machine import facts
 from bench.peers import KEYS, payload_of
@@ -157,6 +158,8 @@ class TestEachCommand:
         assert summary["machine"]["cores"] >= 1
         assert len(summary["machine"]["load_average_before"]) == 3
         assert 0 <= summary["machine"]["busy_before"] <= 1
+        if section := {"history": "history", "write": "writes", "idle": "idle"}.get(command):
+            assert render_sections({command: summary})[section].startswith("|")
 
     @pytest.mark.long
     @pytest.mark.usefixtures("postgres_url")
@@ -190,7 +193,7 @@ def test_requests_are_measured_with_and_without_a_relay(capsys: pytest.CaptureFi
     for variants in summary["results"].values():
         assert variants["steady none"]["events_per_second"] == 0
         assert variants["steady embedded"]["event_milliseconds"] > 0
-    assert "| Flask | FastAPI |" in render_sections({"web": summary})["web"]
+    assert "| FastAPI | None |" in render_sections({"web": summary})["web"]
 
 
 class TestBulk:
@@ -266,26 +269,6 @@ class TestFigures:
         assert ElementTree.fromstring(svg).tag.endswith("svg")
         assert "prefers-color-scheme:dark" in svg
         assert ">1,200<" in svg
-
-    def test_new_figures_replace_the_old_ones(self) -> None:
-        page = "a <!-- figures: idle -->{}<!-- end --> b"
-
-        assert replace_figures(page.format("old"), {"idle": "new"}) == page.format("\n\nnew\n\n")
-
-    def test_every_recorded_result_is_shown(self) -> None:
-        results = load_results()
-        assert {path.stem for path in RESULTS.iterdir()} == set(results)
-        shown = render_sections(results) | render_sizing_sections(results) | {"machine": ""}
-        for name in results:
-            others = {other: summary for other, summary in results.items() if other != name}
-            assert render_sections(others) | render_sizing_sections(others) | {"machine": ""} != shown, (
-                f"No page uses {name}."
-            )
-
-    def test_documentation_shows_the_recorded_results(self) -> None:
-        """If this fails, run ``python -m bench figures``."""
-        for path, content in render_files(load_results()).items():
-            assert path.read_text(encoding="utf-8") == content
 
 
 class TestRounds:
@@ -385,24 +368,21 @@ class TestSources:
 
         summary = run | {"rounds": 3} | sources.summarize(rounds)
 
-        assert "| MySQL → Kafka | Pillarbox, CDC | 500 | 4 | 9 |" in render_sections({"sources": summary})["senders"]
+        assert "| MySQL → Kafka | Pillarbox, CDC | 500 (400" in render_sections({"sources": summary})["senders"]
 
 
 class TestHandlers:
-    def test_best_figure_is_bold(self) -> None:
-        medians = {"Pillarbox, sync": 8.0, "Pillarbox, async": 1.0, "PgQueuer": 2.0}
-        summary = {"bench": "handlers", "median": medians, "rounds": {"PgQueuer": [2.0]}}
-        summary["machine"] = facts() | {"busy_before": 0.02}
+    def test_a_round_lasts_long_enough_if_the_worker_becomes_faster(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(Pipeline, "send", lambda _, count: count / 500)
+        pipeline = Pipeline(SYNC, Mock(), "", Path(), rate=100)
 
-        table = render_sections({"handlers-latency": summary, "handlers-empty": summary})["handlers"]
-
-        assert "| 8.0 ms | **1.0 ms** | 2.0 ms | - | - |" in table
-        assert "| **8** | 1 | 2 | - | - |" in table
+        assert pipeline.measure_rate(10) >= 10
+        assert pipeline.rate == pytest.approx(500)
 
     @pytest.mark.long
     @pytest.mark.timeout(600)
     @pytest.mark.usefixtures("postgres_url", "redis_url")
-    @pytest.mark.parametrize("case", ["latency", "wait", "connection", "wait-session"])
+    @pytest.mark.parametrize("case", ["latency", "wait", "connection", "network", "equal-connections"])
     def test_every_contender_is_measured_and_shown(self, case: str, capsys: pytest.CaptureFixture[str]) -> None:
         sizes = "--rounds 1 --seconds 0.1 --sparse-events 1 --waiting 20"
         assert main(["handlers", case, *sizes.split(), "--json"]) == 0
@@ -418,7 +398,19 @@ class TestHandlers:
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_scenario_is_measured(scenario: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["scenarios", scenario, "--seconds", "1", "--json"]) == 0
-    assert min(value for values in json.loads(capsys.readouterr().out)["rounds"].values() for value in values) > 0
+    summary = json.loads(capsys.readouterr().out)
+    assert min(value for values in summary["rounds"].values() for value in values) > 0
+    assert render_sections({scenario: summary})["scenarios"].startswith("|")
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("mysql_url", "postgres_url", "rabbitmq_url")
+def test_orders_fail_as_often_as_requested(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["orders", "--failures", "20", "--rate", "10", "--json"]) == 0
+    summary = json.loads(capsys.readouterr().out)
+
+    assert summary["totals"]["cancelled, no stock"] >= 20
+    assert "| Time to drain" in render_sections({"orders": summary})["orders"]
 
 
 class TestPeers:

@@ -96,7 +96,8 @@ def compare(broker: str, engine: Engine, options: argparse.Namespace) -> dict[st
         for field in Round._fields
     }
     rates = medians["events_per_second"]
-    return {**medians, "ratio": round(rates["product"] / rates["raw"], 3)}
+    every_round = {side: [round(result.events_per_second, 1) for result in rounds[side]] for side in SIDES}
+    return {**medians, "rates": every_round, "ratio": round(rates["product"] / rates["raw"], 3)}
 
 
 def insert_rows(events: Sequence[tuple[str, Any]], session: Session) -> None:

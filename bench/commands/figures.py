@@ -6,23 +6,23 @@ In the benchmarks page and in the READMEs, the text between ``<!-- figures: NAME
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from statistics import mean
-from typing import Any, Literal
+from typing import Any
 
 from bench.chart import Bar, bar_chart
-from bench.commands import sizing
+from bench.commands import sizing, sources, web
 from bench.commands.record import load_results
 from bench.handlers import report as handlers_report
 from bench.peers import report
 from bench.processes.child import CHECKOUT
+from bench.readme import render_overview
 from bench.runs import Summary
+from bench.tables import NOT_RECORDED, Figure, Results, Row, describe_recording, markdown_table, recorded_table
 
 PAGE = CHECKOUT / "docs" / "internals" / "benchmarks.md"
 IMAGES = CHECKOUT / "docs" / "images"
 END = "<!-- end -->"
-NOT_RECORDED = "This benchmark has no result from an idle machine yet."
 SERVERS = {
     "postgres": "PostgreSQL",
     "mysql": "MySQL",
@@ -33,6 +33,7 @@ SERVERS = {
     "kafka": "Kafka",
     "rabbitmq": "RabbitMQ",
     "nats": "NATS",
+    "debezium": "Debezium",
     "null": "no broker",
 }
 SENDERS = {
@@ -41,37 +42,48 @@ SENDERS = {
     "batching": "Debezium, large batches",
     "tuned": "Debezium, low latency",
 }
-CHINESE_SENDERS = {
-    "log": "Pillarbox，CDC",
-    "polling": "Pillarbox，轮询",
-    "batching": "Debezium，大批次",
-    "tuned": "Debezium，低延迟",
+SENDER_CHARTS = {
+    "benchmark-throughput.svg": "Events per second from a backlog, for Pillarbox and Debezium",
+    "benchmark-latency.svg": "Median milliseconds from commit to consumer, for Pillarbox and Debezium",
 }
-KINDS_WITH_ROUNDS = {
-    "senders": "sources",
-    "takeover": "takeover",
-    "hand-written": "drain",
-    "consumers": "consume",
-    "handlers": "handlers",
-    "brokers": "throughput",
-}
-"""The kind of result in each section that states its number of rounds."""
 FAULTS = {
     "kill": "`kill -9`, with a second relay running",
     "restart": "`kill -9` and a restart, without its start-up time",
     "freeze": "A frozen process, with a second relay running",
 }
 WEB_VARIANTS = {
-    "steady none": {"en": "No relay", "zh": "没有中继"},
-    "steady separate": {"en": "Standalone relay", "zh": "独立中继"},
-    "steady embedded": {"en": "Embedded relay", "zh": "内嵌中继"},
-    "backlog separate": {"en": "Standalone relay, with a backlog", "zh": "独立中继，有积压"},
-    "backlog embedded": {"en": "Embedded relay, with a backlog", "zh": "内嵌中继，有积压"},
+    "steady none": "None",
+    "steady separate": "Standalone",
+    "steady embedded": "Embedded",
+    "backlog separate": "Standalone, with a backlog",
+    "backlog embedded": "Embedded, with a backlog",
 }
-WEB_HEADINGS = {"en": ("Request latency, median / p99", "Events/s"), "zh": ("请求延迟，中位数 / p99", "每秒发送数")}
-
-Results = Mapping[str, Summary]
-Row = Sequence[str]
+SCENARIOS = {
+    "recovery": "A called service is down for {seconds:g} s, while 2 events/s arrive",
+    "slow-retries": "The retries of 20 events each take 30 s",
+    "busy-key": "One key gets 600 events that take 100 ms each",
+    "round-trips": "A relay and three consumers handle 9.3 events/s",
+    "one-key": "One key has a backlog for at least {seconds:g} s, with a {delay_ms:g} ms network",
+}
+SCENARIO_METRICS = {
+    "recovery_seconds": ("Time to catch up afterwards, s", ".1f"),
+    "failed_calls": ("Failed calls", ",.0f"),
+    "median_wait_seconds": ("Median wait of other keys, s", ".2f"),
+    "longest_wait_seconds": ("Longest wait of other keys, s", ".2f"),
+    "round_trips_per_event": ("Database round trips per event", ".1f"),
+    "events_per_second": ("Events/s", ",.0f"),
+}
+ORDER_TOTALS = {
+    "cancelled, no stock": "Cancelled for lack of stock",
+    "refused by their own transaction (voucher)": "Rolled back after their event was added",
+    "confirmed": "Confirmed",
+    "ghosts": "Messages about orders that do not exist",
+    "lost": "Orders that were never decided",
+    "reserved twice": "Duplicate reservations",
+    "longest backlog, events": "Largest backlog in the outboxes, events",
+    "all orders sent after, s": "Time to send the orders, s",
+    "all decided after, s more": "Time to drain: from the last order until all are decided, s",
+}
 
 
 def add_parser(commands: Any) -> None:
@@ -98,20 +110,11 @@ def render_files(results: Results) -> dict[Path, str]:
     pages = {
         PAGE: render_sections(results),
         CHECKOUT / "docs/operations/sizing.md": render_sizing_sections(results),
-        CHECKOUT / "README.md": _readme_sections(results, "en"),
-        CHECKOUT / "README.zh-CN.md": _readme_sections(results, "zh"),
+        CHECKOUT / "README.md": {"overview": render_overview(results, "en")},
+        CHECKOUT / "README.zh-CN.md": {"overview": render_overview(results, "zh")},
     }
     files = {path: replace_figures(path.read_text(encoding="utf-8"), sections) for path, sections in pages.items()}
     return files | {IMAGES / name: svg for name, svg in render_charts(results).items()}
-
-
-def _readme_sections(results: Results, language: Literal["en", "zh"]) -> dict[str, str]:
-    headings, rows = handlers_report.overview(results, language)
-    return {
-        "peers": _table(*report.overview(results["peers"], language)) if "peers" in results else "",
-        "handlers": _table(headings, rows) if rows else "",
-        "web": _web(results["web"], language) if "web" in results else "",
-    }
 
 
 def replace_figures(text: str, sections: Mapping[str, str]) -> str:
@@ -127,11 +130,11 @@ def replace_figures(text: str, sections: Mapping[str, str]) -> str:
 def render_charts(results: Results) -> dict[str, str]:
     """Return the SVG charts by file name."""
 
-    def groups(metric: str, labels: Mapping[str, str] = SENDERS) -> dict[str, list[Bar]]:
+    def groups(metric: str) -> dict[str, list[Bar]]:
         return {
             _route(summary): [
                 Bar(label, summary["median"][sender][metric], highlighted=label.startswith("Pillarbox"))
-                for sender, label in labels.items()
+                for sender, label in SENDERS.items()
                 if sender in summary["median"]
             ]
             for summary in _of_kind(results, "sources")
@@ -141,15 +144,9 @@ def render_charts(results: Results) -> dict[str, str]:
     if not _of_kind(results, "sources"):
         return charts
     return charts | {
-        "zh/benchmark-throughput.svg": bar_chart(
-            "发送积压事件的速度（个/秒）",
-            "越高越好。所有服务共用两个 CPU 核。",
-            groups("events_per_second", CHINESE_SENDERS),
-            language="zh-CN",
-        ),
         "benchmark-throughput.svg": bar_chart(
             "Events per second from a backlog",
-            "Higher is better. All servers share two CPU cores.",
+            "Higher is better. All servers share one machine.",
             groups("events_per_second"),
         ),
         "benchmark-latency.svg": bar_chart(
@@ -162,27 +159,33 @@ def render_charts(results: Results) -> dict[str, str]:
 
 def render_sections(results: Results) -> dict[str, str]:
     """Return the generated Markdown by section name."""
-    sections = {
+
+    def table(kind: str, rows_of: Callable[[Summary], Iterable[Row]], *headings: str) -> str:
+        return recorded_table(headings, _of_kind(results, kind), rows_of)
+
+    comparison = ("Events per second", "Pillarbox", "Hand-written loop", "Ratio")
+    writes = ("Without Pillarbox, ms", "With an event, ms", "Increase", "CPU increase without an event")
+    history = ("Published events", "Read a batch, ms", "Record a batch, ms", "Rows examined per event")
+    charts = _link_charts(SENDER_CHARTS) if _of_kind(results, "sources") else ""
+    return {
         "peers": _peers(results["peers"]) if "peers" in results else NOT_RECORDED,
-        "senders": _table(("Route", "Sender", "Events/s", "Median, ms", "p99, ms"), _senders(results)),
-        "web": _web(results["web"], "en") + _describe_web_run(results["web"]) if "web" in results else NOT_RECORDED,
-        "idle": _table(("Database", "Relay, share of a core", "Database server, share of a core"), _idle(results)),
-        "takeover": _table(("Failure", "Database", "Median wait, s"), _takeover(results)),
-        "consumers": _table(("Events per second", "Pillarbox", "Hand-written loop", "Ratio"), _consumers(results)),
-        "writes": _table(
-            ("Database", "Without Pillarbox, ms", "With an event, ms", "Increase", "CPU increase without an event"),
-            _writes(results),
-        ),
-        "hand-written": _table(("Events per second", "Pillarbox", "Hand-written loop", "Ratio"), _relays(results)),
-        "brokers": _table(("Events per second", "Pillarbox", "Hand-written loop", "Ratio"), _brokers(results)),
-        "shards": _table(("", "One outbox", "32 outboxes"), _shards(results)),
-        "handlers": _table(*handlers_report.overview(results, "en")),
-        "machine": _machine(results),
+        "senders": charts + table("sources", _senders, "Route", "Sender", "Events/s", "Median, ms", "p99, ms"),
+        "web": _web(results["web"]) if "web" in results else NOT_RECORDED,
+        "idle": table("idle", _idle, "Database", "Relay, share of a core", "Database server, share of a core"),
+        "wake-cost": table("wake-cost", _wake_cost, "Commits per second", "With waking", "Without", "Ratio"),
+        "takeover": table("takeover", _takeover, "Failure", "Database", "Wait, s"),
+        "writes": table("write", _writes, "Database", *writes),
+        "history": table("history", _history, "Database", *history),
+        "hand-written": table("drain", _relays, *comparison),
+        "consumers": table("consume", _consumers, *comparison),
+        "brokers": table("throughput", _brokers, *comparison),
+        "handlers": table("handlers", handlers_report.rows, *handlers_report.HEADINGS),
+        "scenarios": table("scenarios", _scenarios, "Situation", "Measurement", "Result"),
+        "shards": table("shards", _shards, "", "One outbox", "32 outboxes"),
+        "orders": table("orders", _orders, "Measurement", "Result"),
+        "lab": _lab(results["lab"]) if "lab" in results else NOT_RECORDED,
+        "servers": _servers(results),
     }
-    for section, kind in KINDS_WITH_ROUNDS.items():
-        if counts := sorted({_count_rounds(summary) for summary in _of_kind(results, kind)}):
-            sections[section] += f"\n\nEach figure is the median of {' or '.join(map(str, counts))} rounds."
-    return sections
 
 
 def render_sizing_sections(results: Results) -> dict[str, str]:
@@ -193,49 +196,10 @@ def render_sizing_sections(results: Results) -> dict[str, str]:
     for section, describe in (("event", sizing.describe_event), ("day", sizing.describe_day)):
         columns = [*map(describe, summaries)]
         labels = columns[0] if columns else ()
-        sections[section] = _table(headings, ((label, *(column[label] for column in columns)) for label in labels))
-    return sections
-
-
-def _count_rounds(summary: Summary) -> int:
-    match summary["bench"]:
-        case "handlers":
-            return min(map(len, summary["rounds"].values()))
-        case "takeover":
-            return len(summary["results"][0]["seconds"])
-        case _:
-            return int(summary["rounds"])
-
-
-def _table(headings: Row, rows: Iterable[Row]) -> str:
-    if not (rows := list(rows)):
-        return NOT_RECORDED
-    return "\n".join(f"| {' | '.join(row)} |" for row in (headings, ["---"] * len(headings), *rows))
-
-
-def _peers(summary: Summary) -> str:
-    charts = (f"![{description}](../images/{name})" for name, description in report.CHARTS.items())
-    return "\n\n".join([*charts, _table(*report.overview(summary, "en")), report.describe_run(summary)])
-
-
-def _web(summary: Summary, language: Literal["en", "zh"]) -> str:
-    """Return the table of request latencies. Its last column is the mean of the frameworks' rates."""
-    rows = []
-    for variant, labels in WEB_VARIANTS.items():
-        cells = [variants[variant] for variants in summary["results"].values()]
-        rate = mean(cell["events_per_second"] for cell in cells)
-        rows.append(
-            (labels[language], *(f"{cell['p50']:.1f} / {cell['p99']:.0f} ms" for cell in cells), f"{rate:,.0f}")
+        sections[section] = markdown_table(
+            headings, ((label, *(column[label] for column in columns)) for label in labels)
         )
-    title, rate_heading = WEB_HEADINGS[language]
-    return _table((title, *summary["results"], rate_heading), rows)
-
-
-def _describe_web_run(summary: Summary) -> str:
-    return (
-        f"\n\nEach figure covers {summary['rounds']} rounds of {summary['seconds']:g} s,"
-        f" at {summary['requests_per_second']:g} requests per second."
-    )
+    return sections
 
 
 def _of_kind(results: Results, kind: str) -> list[Summary]:
@@ -246,86 +210,145 @@ def _route(summary: Summary) -> str:
     return f"{SERVERS[summary['database']]} → {SERVERS[summary['broker']]}"
 
 
-def _senders(results: Results) -> Iterator[Row]:
-    for summary in _of_kind(results, "sources"):
-        route = _route(summary)
-        for sender, label in SENDERS.items():
-            if median := summary["median"].get(sender):
-                keys = ("events_per_second", "p50_ms", "p99_ms")
-                yield route, label, *(f"{median[key]:,.0f}" if key in median else "-" for key in keys)
-                route = ""
+def _link_charts(descriptions: Mapping[str, str]) -> str:
+    return "".join(f"![{description}](../images/{name})\n\n" for name, description in descriptions.items())
 
 
-def _idle(results: Results) -> Iterator[Row]:
-    for summary in _of_kind(results, "idle"):
-        shares = (summary["processor_share"], summary["server_processor_share"])
-        yield SERVERS[summary["database"]], *("not measured" if share is None else f"{share:.1%}" for share in shares)
+def _peers(summary: Summary) -> str:
+    table = recorded_table((_route(summary), "Pillarbox", *summary["peers"]), [summary], report.rows)
+    return f"{_link_charts(report.CHARTS)}{table}\n\n{report.describe_run(summary)}"
 
 
-def _takeover(results: Results) -> Iterator[Row]:
-    cases = [case for summary in _of_kind(results, "takeover") for case in summary["results"]]
-    for fault, label in FAULTS.items():
-        for case in (case for case in cases if case["fault"] == fault):
-            mode = "CDC" if case["source"] == "log" else "polling"
-            yield label, f"{SERVERS[case['database']]}, {mode}", f"{case['median_seconds']:.1f}"
-
-
-def _shards(results: Results) -> Iterator[Row]:
-    labels = {"rss_mib": "memory, MiB", "threads": "threads", "database_connections": "database connections"}
-    for summary in _of_kind(results, "shards"):
-        yield "`pillarbox status`, s", *(f"{summary['status_seconds'][case]:.1f}" for case in ("one", "all"))
-        for name, label in labels.items():
-            yield f"A relay's {label}", *(f"{summary['relay'][case][name]:,.0f}" for case in ("one", "all"))
-
-
-def _writes(results: Results) -> Iterator[Row]:
-    for summary in _of_kind(results, "write"):
-        mode = "CDC" if summary.get("source") == "log" else "polling"
-        times = (f"{summary['p50_microseconds'][side] / 1000:.1f}" for side in ("without", "with"))
-        increases = (f"{summary[ratio] - 1:.0%}" for ratio in ("ratio", "listeners_cpu_ratio"))
-        yield f"{SERVERS[summary['database']]}, {mode}", *times, *increases
-
-
-def _relays(results: Results) -> Iterator[Row]:
-    for summary in _of_kind(results, "drain"):
-        label = f"Relay, {_route(summary)}{', one key' if summary.get('keys') == 1 else ''}"
-        yield _comparison(label, summary["product"]["events_per_second"], summary["raw"]["events_per_second"])
-        if "unordered" in summary:
-            yield f"{label}, `ordered=False`", f"{summary['unordered']['events_per_second']:,}", "-", "-"
-
-
-def _consumers(results: Results) -> Iterator[Row]:
-    for summary in _of_kind(results, "consume"):
-        mode = "single events" if summary["batch"] == 1 else f"batches of {summary['batch']}"
-        for broker, figures in summary["brokers"].items():
-            rates, route = figures["events_per_second"], f"{SERVERS[broker]} → {SERVERS[summary['database']]}"
-            yield _comparison(f"{route}, {mode}", rates["product"], rates["raw"])
-
-
-def _brokers(results: Results) -> Iterator[Row]:
-    for summary in _of_kind(results, "throughput"):
-        database, broker = SERVERS[summary["database"]], summary["title"]
-        labels = {"relay": f"Relay, {database} → {broker}", "consumer": f"Consumer, {broker} → {database}"}
-        for part, label in labels.items():
-            if part in summary:
-                rates = summary[part]["events_per_second"]
-                yield _comparison(label, rates["product"], rates["raw"])
-
-
-def _comparison(label: str, pillarbox: float, hand_written: float) -> Row:
-    return label, f"{pillarbox:,.0f}", f"{hand_written:,.0f}", f"{pillarbox / hand_written:.2f}"
-
-
-def _machine(results: Results) -> str:
-    results = {name: summary for name, summary in results.items() if summary["bench"] != "sizing"}  # It times nothing.
-    machines = [summary["machine"] for summary in results.values()]
-    processors = " or ".join(sorted({machine["processor"] for machine in machines}))
-    days, facts = sorted(machine["at"][:10] for machine in machines), machines[0]
-    when = f"on {days[0]}" if days[0] == days[-1] else f"between {days[0]} and {days[-1]}"
-    commits = " and ".join(sorted({summary.get("commit", "unknown") for summary in results.values()}))
-    busy = max(machine["busy_before"] for machine in machines)
+def _web(summary: Summary) -> str:
+    table = recorded_table(("Application", "Relay", "Median, ms", "p99, ms", "Events/s"), [summary], _requests)
+    rate, seconds = summary["requests_per_second"], summary["seconds"]
     return (
-        f"The results were recorded {when} (commit: {commits}), with {facts['cores']} cores ({processors}),"
-        f" {facts['memory_gib']} GiB of memory, Linux and Python {facts['python']}."
-        f" Before each run, the CPU was at most {busy:.0%} busy."
+        f"{table} A round lasts {seconds:g} s, at {rate:g} requests per second."
+        f" A row's percentiles cover the {round(rate * seconds) * summary['rounds']:,} requests of all its rounds."
     )
+
+
+def _requests(summary: Summary) -> Iterator[Row]:
+    specs = {"p50": ".1f", "p99": ".0f", "events_per_second": ",.0f"}
+    for framework, variants in summary["results"].items():
+        for number, (variant, figures) in enumerate(variants.items()):
+            cells = (format(web.read_figure(figures, metric), spec) for metric, spec in specs.items())
+            yield "" if number else framework, WEB_VARIANTS[variant], *cells
+
+
+def _senders(summary: Summary) -> Iterator[Row]:
+    route, metrics = _route(summary), ("events_per_second", "p50_ms", "p99_ms")
+    for sender, label in SENDERS.items():
+        if medians := summary["median"].get(sender):
+            cells = (f"{sources.read_figure(summary, sender, key):,.0f}" if key in medians else "-" for key in metrics)
+            yield route, label, *cells
+            route = ""
+
+
+def _idle(summary: Summary) -> Iterator[Row]:
+    shares = (summary["processor_share"], summary["server_processor_share"])
+    yield SERVERS[summary["database"]], *("not measured" if share is None else f"{share:.1%}" for share in shares)
+
+
+def _wake_cost(summary: Summary) -> Iterator[Row]:
+    rates = (Figure.median_of(summary["rounds"][side]) for side in ("with", "without"))
+    yield _comparison(f"{SERVERS[summary['database']]}, {summary['writers']} writers", *rates)
+
+
+def _takeover(summary: Summary) -> Iterator[Row]:
+    for fault, label in FAULTS.items():
+        for case in (case for case in summary["results"] if case["fault"] == fault):
+            mode = "CDC" if case["source"] == "log" else "polling"
+            yield label, f"{SERVERS[case['database']]}, {mode}", f"{Figure.median_of(case['seconds']):.1f}"
+
+
+def _shards(summary: Summary) -> Iterator[Row]:
+    labels = {"rss_mib": "memory, MiB", "threads": "threads", "database_connections": "database connections"}
+    cases, seconds, rounds = ("one", "all"), summary["status_seconds"], summary.get("status_rounds", {})
+    yield "`pillarbox status`, s", *(f"{Figure(seconds[case], rounds.get(case, ())):.1f}" for case in cases)
+    for name, label in labels.items():
+        yield f"A relay's {label}", *(f"{summary['relay'][case][name]:,.0f}" for case in cases)
+
+
+def _writes(summary: Summary) -> Iterator[Row]:
+    mode = "CDC" if summary.get("source") == "log" else "polling"
+    times = (f"{summary['p50_microseconds'][side] / 1000:.1f}" for side in ("without", "with"))
+    increase = Figure(summary["ratio"] - 1, [ratio - 1 for ratio in summary["ratios"]])
+    cpu_increase = summary["listeners_cpu_ratio"] - 1
+    yield f"{SERVERS[summary['database']]}, {mode}", *times, f"{increase:.0%}", f"{cpu_increase:.0%}"
+
+
+def _history(summary: Summary) -> Iterator[Row]:
+    label = f"{SERVERS[summary['database']]}, batches of up to {summary['batch']:,}"
+    for published, result in ((0, summary["without"]), (summary["sent"], summary["with"])):
+        medians, ranges = result["milliseconds"], result["range_milliseconds"]
+        times = (f"{Figure(medians[part], ranges[part]):.1f}" for part in ("take", "settle"))
+        examined = result["database_work_per_event"].get("rows_examined")
+        yield label, f"{published:,}", *times, "-" if examined is None else f"{examined:.2f}"
+        label = ""
+
+
+def _scenarios(summary: Summary) -> Iterator[Row]:
+    situation = SCENARIOS[summary["scenario"]].format_map(summary)
+    for name, rounds in summary["rounds"].items():
+        label, spec = SCENARIO_METRICS[name.removeprefix("Pillarbox: ")]
+        yield situation, label, format(Figure.median_of(rounds), spec)
+        situation = ""
+
+
+def _orders(summary: Summary) -> Iterator[Row]:
+    totals = summary["totals"]
+    yield "Processes killed", f"{sum(count for name, count in totals.items() if name.startswith('kill')):g}"
+    yield "Orders", f"{summary['orders']:,}"
+    for name, label in ORDER_TOTALS.items():
+        yield label, f"{totals[name]:,g}"
+
+
+def _lab(summary: Summary) -> str:
+    not_run = f" The report marks {summary['not_run']} more as not run." if summary["not_run"] else ""
+    return (
+        "Read the report in [English](../lab-report/report.html) or [Chinese](../lab-report/report.zh.html), or"
+        f" `lab/REPORT.md` in the repository. For {_route(summary)}, {summary['measured']} experiments ran with"
+        f" {summary['events']} events each, and all had the expected result.{not_run}\n\n{describe_recording(summary)}"
+    )
+
+
+def _relays(summary: Summary) -> Iterator[Row]:
+    label = f"Relay, {_route(summary)}{', one key' if summary.get('keys') == 1 else ''}"
+    yield _comparison(label, *(Figure.median_of(summary[side]["rates"]) for side in ("product", "raw")))
+    if "unordered" in summary:
+        yield f"{label}, `ordered=False`", f"{Figure.median_of(summary['unordered']['rates']):,.0f}", "-", "-"
+
+
+def _consumers(summary: Summary) -> Iterator[Row]:
+    mode = "single events" if summary["batch"] == 1 else f"batches of {summary['batch']}"
+    for broker, figures in summary["brokers"].items():
+        yield _comparison(f"{SERVERS[broker]} → {SERVERS[summary['database']]}, {mode}", *_read_rates(figures))
+
+
+def _brokers(summary: Summary) -> Iterator[Row]:
+    database, broker = SERVERS[summary["database"]], summary["title"]
+    labels = {"relay": f"Relay, {database} → {broker}", "consumer": f"Consumer, {broker} → {database}"}
+    for part, label in labels.items():
+        if part in summary:
+            yield _comparison(label, *_read_rates(summary[part]))
+
+
+def _read_rates(figures: Summary) -> list[Figure]:
+    rounds = figures.get("rates", {})
+    return [Figure(figures["events_per_second"][side], rounds.get(side, ())) for side in ("product", "raw")]
+
+
+def _comparison(label: str, rate: Figure, baseline: Figure) -> Row:
+    return label, f"{rate:,.0f}", f"{baseline:,.0f}", f"{rate.value / baseline.value:.2f}"
+
+
+def _servers(results: Results) -> str:
+    summaries = [summary for summary in results.values() if summary["bench"] != "sizing"]  # It has its own page.
+    versions = {f"Python {summary['machine']['python']}" for summary in summaries}
+    for summary in summaries:
+        for name, version in summary.get("versions", {}).items():
+            if name in SERVERS and version:
+                number = f"({version})" if name == "kafka" else version.split()[0]
+                versions.add(f"{SERVERS[name]} {number}")
+    return f"The benchmarks used {', '.join(sorted(versions))}." if versions else ""

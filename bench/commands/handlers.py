@@ -1,9 +1,10 @@
-"""Compare handlers on the database broker with the same handlers in job queues, all with their default settings.
+"""Compare handlers on the database broker with the same handlers in job queues.
 
 Each contender has one worker and its own PostgreSQL database. The workers start once, and take turns.
+They have their default settings, except in the case ``equal-connections``.
 
 - Rate: one transaction adds a backlog, and the time runs from its commit until the last handler ends. This includes
-  Pillarbox's relay. Each contender gets a backlog that takes it about ``--seconds``.
+  Pillarbox's relay. Each round lasts at least ``--seconds``.
 - Latency: the time from the commit to the handler, for one event per second.
 
 The ``retries`` cases compare two Pillarbox workers. In one of them, many events of other keys wait for a retry.
@@ -34,8 +35,8 @@ WARM_UP_EVENTS = 12  # Drivers prepare a statement only after several uses.
 def add_parser(commands: Any) -> None:
     parser: argparse.ArgumentParser = commands.add_parser("handlers", help="compare handlers with job queues")
     parser.add_argument("case", choices=CASES)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=1.5, help="the duration of a backlog")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=10, help="the minimum duration of a round")
     parser.add_argument("--sparse-events", type=int, default=5, help="events per round for the latency")
     parser.add_argument("--waiting", type=int, default=WAITING_EVENTS, help="events that wait for a retry")
     parser.add_argument("--baseline", metavar="PYTHON", help="also measure the Pillarbox of this interpreter")
@@ -51,6 +52,7 @@ def run(options: argparse.Namespace) -> Summary:
     if options.baseline:
         contenders += [each._replace(name=f"{each.name} (baseline)", python=options.baseline) for each in own]
     peers = {peer.name: install_peers()[peer.package] for peer in contenders if peer.is_peer}
+    conditions = {"delay_ms": case.delay_ms, "connections": case.connections}
     with ExitStack() as stack:
         pipelines = [stack.enter_context(start_pipeline(contender, case)) for contender in contenders]
         for pipeline in pipelines:
@@ -62,7 +64,7 @@ def run(options: argparse.Namespace) -> Summary:
         if case.is_latency:
             rounds = measure_latencies(pipelines, options.rounds, options.sparse_events)
         else:
-            rounds = measure_rates(pipelines, options.rounds, options.seconds)
+            rounds, conditions["shortest_seconds"] = measure_rates(pipelines, options.rounds, options.seconds)
         for pipeline in pipelines:
             pipeline.verify(case)
     return {
@@ -71,22 +73,25 @@ def run(options: argparse.Namespace) -> Summary:
         "unit": "ms" if case.is_latency else "events/s",
         "median": {name: round(median(values), 2) for name, values in rounds.items()},
         "rounds": rounds,
+        **conditions,
         "peers": peers,
         "versions": {"postgres": find_server("postgres").version},
         "machine": machine.facts(),
     }
 
 
-def measure_rates(pipelines: Sequence[Pipeline], rounds: int, seconds: float) -> dict[str, list[float]]:
-    """Return each contender's events per second in each round."""
-    backlogs = [(pipeline, pipeline.choose_backlog(seconds)) for pipeline in pipelines]
+def measure_rates(pipelines: Sequence[Pipeline], rounds: int, seconds: float) -> tuple[dict[str, list[float]], float]:
+    """Return each contender's events per second in each round, and the duration of the shortest round."""
+    for pipeline in pipelines:
+        pipeline.warm_up()
     rates: dict[str, list[float]] = {pipeline.contender.name: [] for pipeline in pipelines}
-    for pipeline, count in backlogs * rounds:
+    durations = []
+    for pipeline in [*pipelines] * rounds:
         time.sleep(0.1)  # The previous worker records its last results.
-        name = pipeline.contender.name
-        rates[name].append(round(count / pipeline.send(count), 1))
-        log_progress(f"{name}: {rates[name][-1]:,.0f} events/s for {count:,} events")
-    return rates
+        durations.append(pipeline.measure_rate(seconds))
+        rates[pipeline.contender.name].append(round(pipeline.rate, 1))
+        log_progress(f"{pipeline.contender.name}: {pipeline.rate:,.0f} events/s for {durations[-1]:.1f} s")
+    return rates, round(min(durations), 2)
 
 
 def measure_latencies(pipelines: Sequence[Pipeline], rounds: int, events: int) -> dict[str, list[float]]:

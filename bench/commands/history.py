@@ -10,6 +10,8 @@ import time
 from statistics import median
 from typing import Any
 
+from sqlalchemy import NullPool, create_engine
+
 from bench import machine
 from bench.bulk import BulkSpec, bulk
 from bench.commands.drain import count_database_work
@@ -56,6 +58,11 @@ def measure_with_history(options: argparse.Namespace, sent: int) -> dict[str, An
         install_tables(url)
         start = time.monotonic()
         bulk(url, BulkSpec(sent, options.pending, "bench", options.payload))
+        if options.database == "postgres":
+            # Otherwise the server would do this work for the whole history during the measurement.
+            with create_engine(url, poolclass=NullPool, isolation_level="AUTOCOMMIT").connect() as connection:
+                connection.exec_driver_sql("VACUUM outbox_event, outbox_receipt, outbox_ready")
+                connection.exec_driver_sql("CHECKPOINT")
         filled = time.monotonic() - start
         log_progress(f"{sent:,} sent and {options.pending:,} pending on {options.database}: {filled:.0f} s")
         watch = LimitedWatch(min(options.measured, options.pending))
@@ -64,6 +71,10 @@ def measure_with_history(options: argparse.Namespace, sent: int) -> dict[str, An
             drain(account_url, options.batch, watch)
         return {
             "milliseconds": {part: round(median(durations) * 1e3, 2) for part, durations in watch.durations.items()},
+            "range_milliseconds": {
+                part: [round(extreme(durations) * 1e3, 2) for extreme in (min, max)]
+                for part, durations in watch.durations.items()
+            },
             "batches": len(watch.durations["settle"]),
             "database_work_per_event": per_event(work, watch.events),
             "filled_in_seconds": round(filled),

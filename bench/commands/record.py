@@ -16,6 +16,7 @@ from itertools import groupby
 from typing import Any
 
 from bench import machine
+from bench.machine import MAX_IDLE_UTILIZATION
 from bench.processes.child import CHECKOUT
 from bench.runs import RUNS, Run, Summary
 from bench.servers import find_server, log_progress
@@ -23,7 +24,6 @@ from services.process import ServiceError
 from tests.kafka_connect import kafka_connect
 
 RESULTS = CHECKOUT / "bench" / "results"
-MAX_IDLE_UTILIZATION = 0.2
 IDLE_TIMEOUT = 10.0
 
 
@@ -74,6 +74,8 @@ def record_result(benchmark: Run) -> str:
         return f"FAILED after {duration}"
     summary = json.loads(process.stdout)
     summary["commit"] = _git("rev-parse", "--short=8", "HEAD").stdout.strip()
+    if summary["bench"] == "history":  # It checks the CPU again after it has filled the tables.
+        busy = summary["machine"]["busy_before"]
     summary["machine"]["busy_before"] = busy
     (RESULTS / f"{benchmark.name}.json").write_text(json.dumps(summary, indent=1) + "\n")
     return duration if busy <= MAX_IDLE_UTILIZATION else f"{duration}, but the CPU was {busy:.0%} BUSY"

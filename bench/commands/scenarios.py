@@ -114,11 +114,15 @@ def measure_round_trips(app: Application, seconds: float) -> Figures:
 
 
 def measure_one_key(app: Application, seconds: float) -> Figures:
-    """Handle a backlog of one key, which takes ``seconds`` at 100 events per second."""
-    count, label = int(100 * seconds), f"backlog {time.monotonic()}"
-    app.send(label, ["one"] * count)
-    calls = app.wait_for_calls(label, count)
-    return {"events_per_second": (count - 1) / (calls[-1].started_at - calls[0].started_at)}
+    """Handle backlogs of one key, until they have taken at least ``seconds`` together."""
+    events, elapsed = 0, 0.0
+    while elapsed < seconds:
+        count, label = max(10, int(30 * seconds)), f"backlog {time.monotonic()}"
+        app.send(label, ["one"] * count)
+        calls = app.wait_for_calls(label, count)
+        events += count - 1
+        elapsed += calls[-1].started_at - calls[0].started_at
+    return {"events_per_second": events / elapsed}
 
 
 class Scenario(NamedTuple):
@@ -136,7 +140,7 @@ SCENARIOS = {
     "slow-retries": Scenario(measure_slow_retries, 8),
     "busy-key": Scenario(measure_busy_key, 8),
     "round-trips": Scenario(measure_round_trips, 10, consumers=3, delay_ms=0),
-    "one-key": Scenario(measure_one_key, 1.5, delay_ms=2, rounds=3),
+    "one-key": Scenario(measure_one_key, 10, delay_ms=2, rounds=3),
 }
 
 
@@ -169,14 +173,22 @@ def add_parser(commands: Any) -> None:
 def run(options: argparse.Namespace) -> Summary:
     """Measure one scenario. With a baseline, the two versions take turns."""
     scenario = SCENARIOS[options.scenario]
+    seconds = options.seconds or scenario.seconds
     pythons = {"Pillarbox": sys.executable} | ({"Baseline": options.baseline} if options.baseline else {})
     rounds: dict[str, list[float]] = {}
     with ExitStack() as stack:
         apps = [(name, stack.enter_context(start_application(scenario, python))) for name, python in pythons.items()]
         for name, app in apps * scenario.rounds:
-            for figure, value in scenario.measure(app, options.seconds or scenario.seconds).items():
+            for figure, value in scenario.measure(app, seconds).items():
                 rounds.setdefault(f"{name}: {figure}", []).append(round(value, 3))
-    return {"bench": "scenarios", "scenario": options.scenario, "rounds": rounds, "machine": machine.facts()}
+    return {
+        "bench": "scenarios",
+        "scenario": options.scenario,
+        "seconds": seconds,
+        "delay_ms": scenario.delay_ms,
+        "rounds": rounds,
+        "machine": machine.facts(),
+    }
 
 
 def format_table(summary: Summary) -> str:

@@ -60,6 +60,8 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         **describe_servers(options.database, options.broker),
         "shards": len(urls),
         "status_seconds": seconds,
+        "rounds": options.rounds,
+        "status_rounds": {name: [round(times[name], 3) for times in rounds] for name in cases},
         "status_ratio": round(seconds["all"] / seconds["one"], 2),
         "relay": relay,
         "machine": machine.facts(),

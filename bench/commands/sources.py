@@ -29,6 +29,7 @@ from bench.servers import (
     install_tables,
     log_progress,
 )
+from bench.tables import Figure
 from bench.topic_rate import current_end_offsets, read_topic_stats
 from services.connect import VERSIONS
 from tests import servers
@@ -176,6 +177,10 @@ def summarize(rounds: dict[str, list[Figures]]) -> dict[str, Any]:
 def cells(result: Figures) -> list[str]:
     """Format the values in column order, with a dash for those that were not measured."""
     return [f"{result[name]:,.{min(index, 1)}f}" if name in result else "-" for index, name in enumerate(COLUMNS)]
+
+
+def read_figure(summary: dict[str, Any], side: str, metric: str) -> Figure:
+    return Figure.median_of([figures[metric] for figures in summary["every_round"][side] if metric in figures])
 
 
 def format_table(summary: dict[str, Any]) -> str:

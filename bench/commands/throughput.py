@@ -110,7 +110,8 @@ def summarize(sides: dict[Side, list[Rate]]) -> dict[str, Any]:
         for field in Rate._fields
     }
     rates = medians["events_per_second"]
-    return {**medians, "ratio": round(rates["product"] / rates["raw"], 3)}
+    every_round = {side: [round(rate.events_per_second, 1) for rate in sides[side]] for side in SIDES}
+    return {**medians, "rates": every_round, "ratio": round(rates["product"] / rates["raw"], 3)}
 
 
 def format_table(summary: dict[str, Any]) -> str:

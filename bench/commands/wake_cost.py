@@ -28,7 +28,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         **describe_servers(options.database, options.broker),
         "writers": options.writers,
         "commits_per_second": {side: median(values) for side, values in rates.items()},
-        "every_round": rates,
+        "rounds": rates,
         "ratio": round(median(a / b for a, b in zip(rates["with"], rates["without"], strict=True)), 3),
         "machine": machine.facts(),
     }

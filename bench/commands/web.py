@@ -28,10 +28,11 @@ from sqlalchemy import Connection, NullPool, create_engine, text
 
 import pillarbox
 from bench import machine
+from bench.bulk import BulkSpec, bulk
 from bench.commands.latency import quantile
-from bench.fill import fill
 from bench.processes.child import CHECKOUT
 from bench.servers import BROKERS, Broker, describe_servers, fresh_broker, fresh_database, log_progress
+from bench.tables import Figure
 from tests.waiting import wait_until
 
 SERVERS = {
@@ -59,9 +60,9 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--broker", choices=("database", *BROKERS[:-1]), default="database")
     parser.add_argument("--frameworks", nargs="+", choices=SERVERS, default=list(SERVERS))
     parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=VARIANTS)
-    parser.add_argument("--events", type=int, default=130_000, help="the size of the backlog")
-    parser.add_argument("--requests", type=float, default=30, help="requests per second")
-    parser.add_argument("--seconds", type=float, default=3, help="the duration of each measurement")
+    parser.add_argument("--events", type=int, default=200_000, help="the size of the backlog")
+    parser.add_argument("--requests", type=float, default=40, help="requests per second")
+    parser.add_argument("--seconds", type=float, default=6, help="the duration of each measurement")
     parser.add_argument("--rounds", type=int, default=3)
     parser.set_defaults(run=run, table=format_table)
 
@@ -74,9 +75,8 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             broker = stack.enter_context(fresh_broker(options.broker))
         pillarbox.install(url)
         connection = stack.enter_context(create_engine(url, poolclass=NullPool).connect())
-        fill(connection, options.events, broker.destination, 300)
+        bulk(url, BulkSpec(0, options.events, broker.destination))
         connection.execution_options(isolation_level="AUTOCOMMIT")
-        connection.execute(text(f"SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), {options.events})"))
         connection.execute(text("CREATE TABLE backlog AS SELECT * FROM outbox_ready"))
         connection.execute(text("VACUUM outbox_event"))
         variables = {"PILLARBOX_DATABASE": url, "PILLARBOX_BROKER": broker.url, "BENCH_DESTINATION": broker.destination}
@@ -99,7 +99,7 @@ class Benchmark:
     connection: Connection
     variables: dict[str, str]
 
-    def measure_framework(self, framework: str) -> dict[str, dict[str, float]]:
+    def measure_framework(self, framework: str) -> dict[str, dict[str, Any]]:
         rounds: dict[str, list[Round]] = {variant: [] for variant in self.options.variants}
         with (
             socket.create_server(("127.0.0.1", 0)) as listener,
@@ -111,7 +111,10 @@ class Benchmark:
                 for variant in reversed(rounds) if number % 2 else rounds:
                     rounds[variant].append(self._measure_variant(port, variant, seed=number))
                     log_progress(f"{framework}, {variant}: {summarize(rounds[variant][-1:])}")
-        return {variant: summarize(results) for variant, results in rounds.items()}
+        return {
+            variant: {**summarize(results), "rounds": [summarize([result]) for result in results]}
+            for variant, results in rounds.items()
+        }
 
     def _measure_variant(self, port: int, variant: str, seed: int) -> Round:
         load, relay = variant.split()
@@ -184,9 +187,14 @@ def summarize(rounds: list[Round]) -> dict[str, float]:
     }
 
 
+def read_figure(variant: dict[str, Any], metric: str) -> Figure:
+    return Figure(variant[metric], [figures[metric] for figures in variant.get("rounds", ())])
+
+
 def format_table(summary: dict[str, Any]) -> str:
     lines = [f"{'':25} {'p50 ms':>9} {'p99 ms':>9} {'events/s':>9} {'event ms':>9}"]
     for framework, variants in summary["results"].items():
         for variant, figures in variants.items():
-            lines.append(f"{framework:8} {variant:16} " + " ".join(f"{value:>9,.1f}" for value in figures.values()))
+            values = [value for name, value in figures.items() if name != "rounds"]
+            lines.append(f"{framework:8} {variant:16} " + " ".join(f"{value:>9,.1f}" for value in values))
     return "\n".join(lines)

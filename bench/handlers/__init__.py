@@ -32,6 +32,7 @@ class Worker(NamedTuple):
         waits: The handler sleeps for `WAIT_SECONDS`, as if it called another service.
         insert: The handler then inserts a row, through a SQLAlchemy session or the library's cheapest connection.
         has_failures: Events with a negative number fail, and wait for a retry. Only Pillarbox supports this.
+        connections: The number of database connections for handlers, or None for the library's default.
     """
 
     database: str
@@ -41,6 +42,7 @@ class Worker(NamedTuple):
     waits: bool
     insert: Insert | None
     has_failures: bool
+    connections: int | None
 
     def open_log(self) -> Callable[[dict[str, Any]], object]:
         """Return a function that records a payload as handled. Threads and forked processes can share it."""

@@ -34,12 +34,17 @@ MANY_WAITING = "Events wait for a retry"
 
 
 class Case(NamedTuple):
-    """The work of a handler (see `Worker`). The figure is events per second, or milliseconds with ``is_latency``."""
+    """The work of a handler (see `Worker`). The figure is events per second, or milliseconds with ``is_latency``.
+
+    ``delay_ms`` is added to each round trip between the worker and the database.
+    """
 
     contenders: tuple[Contender, ...]
     waits: bool = False
     insert: Insert | None = None
     is_latency: bool = False
+    delay_ms: float = 0
+    connections: int | None = None
 
 
 def _with_and_without_retries(contender: Contender) -> tuple[Contender, ...]:
@@ -53,6 +58,9 @@ CASES = {
     "session": Case((SYNC, ASYNC, PGQUEUER), insert="session"),
     "connection": Case((SYNC, ASYNC, PGQUEUER), insert="connection"),
     "wait-session": Case((SYNC, ASYNC, PGQUEUER), waits=True, insert="session"),
+    "network": Case((SYNC, ASYNC, PGQUEUER), insert="session", delay_ms=2),
+    # A default SQLAlchemy engine, which PgQueuer's handlers use in the other cases, opens up to 15 connections.
+    "equal-connections": Case((SYNC, ASYNC, PGQUEUER), waits=True, insert="session", connections=15),
     "retries-session": Case(_with_and_without_retries(SYNC), insert="session"),
     "retries-empty": Case(_with_and_without_retries(ASYNC)),
 }

@@ -15,6 +15,7 @@ from sqlalchemy import make_url
 
 from bench.handlers import RECORD, Worker
 from bench.handlers.cases import CELERY, Case, Contender
+from bench.network_delay import delayed
 from bench.peers.contenders import PEER_PYTHON
 from bench.processes.child import Child, start_child
 from bench.servers import find_server, fresh_database
@@ -22,6 +23,7 @@ from tests.servers import unique
 
 TIMEOUT = 120.0
 MIN_BACKLOG = 8
+WARM_UP_SECONDS = 0.5
 
 
 @dataclass(slots=True)
@@ -33,6 +35,7 @@ class Pipeline:
     database: str
     log: Path
     written: int = 0
+    rate: float = 0.0
 
     def send(self, count: int) -> float:
         """Commit events in one transaction, and return the seconds from the commit until the last handler ended."""
@@ -43,12 +46,25 @@ class Pipeline:
         # Celery has no transaction, so its worker starts with the first message.
         return float(ended_at - (began_at if self.contender == CELERY else committed_at))
 
-    def choose_backlog(self, seconds: float) -> int:
-        """Warm up the worker, and return the number of events that it handles in about ``seconds``."""
+    def warm_up(self) -> None:
+        """Send growing backlogs, for a first estimate of ``rate``."""
         count = MIN_BACKLOG
-        while (elapsed := self.send(count)) < seconds / 3:
-            count = int(count * min(8.0, seconds / 2 / max(elapsed, 0.001)))
-        return max(MIN_BACKLOG, int(count * seconds / elapsed))
+        while (elapsed := self.send(count)) < WARM_UP_SECONDS:
+            count = int(count * min(8.0, 1.5 * WARM_UP_SECONDS / max(elapsed, 0.001)))
+        self.rate = count / elapsed
+
+    def measure_rate(self, seconds: float) -> float:
+        """Keep the worker busy for at least ``seconds``, set ``rate``, and return the actual duration.
+
+        If a backlog ends too early, another one follows. Discarding such a round would discard the fastest rounds.
+        """
+        events, elapsed = 0, 0.0
+        while elapsed < seconds:
+            count = max(MIN_BACKLOG, int(self.rate * (1.1 * seconds - elapsed)))
+            elapsed += self.send(count)
+            events += count
+            self.rate = events / elapsed
+        return elapsed
 
     def park(self, count: int) -> None:
         """Add events that fail, each with its own key, and wait until all of them wait for a retry."""
@@ -91,7 +107,10 @@ def start_pipeline(contender: Contender, case: Case) -> Iterator[Pipeline]:
             url = libpq_url
         log = stack.enter_context(NamedTemporaryFile(prefix="pillarbox-bench-")).name
         has_failures = any(other.has_waiting_events for other in case.contenders)
-        settings = Worker(url, queue, log, contender.is_async, case.waits, case.insert, has_failures)
+        worker_url = stack.enter_context(delayed(url, case.delay_ms))
+        settings = Worker(
+            worker_url, queue, log, contender.is_async, case.waits, case.insert, has_failures, case.connections
+        )
         module = f"bench.handlers.with_{contender.package}"
         config = {"module": module, "is_peer": contender.is_peer, "database": url, "queue": queue}
         python = str(PEER_PYTHON) if contender.is_peer else contender.python

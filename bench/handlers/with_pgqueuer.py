@@ -42,7 +42,8 @@ def run_worker(worker: Worker) -> None:
 
 async def _work(worker: Worker) -> None:
     record = worker.open_log()
-    engine = create_async_engine(make_url(worker.database).set(drivername="postgresql+asyncpg"))
+    pool_options = {"pool_size": worker.connections, "max_overflow": 0} if worker.connections else {}
+    engine = create_async_engine(make_url(worker.database).set(drivername="postgresql+asyncpg"), **pool_options)
     pool = await asyncpg.create_pool(worker.database, min_size=0)
     queuer = PgQueuer.from_asyncpg_connection(await asyncpg.connect(worker.database))
 

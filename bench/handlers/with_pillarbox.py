@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 from bench.handlers import INSERT, WAIT_SECONDS, Worker
 from bench.peers import Write, key_of, payload_of
 from bench.peers.with_pillarbox import install
-from pillarbox import Event, Outbox, Pillarbox, Received, Topic, cli
+from pillarbox import ConsumerSettings, Event, Outbox, Pillarbox, Received, Topic, cli
 from pillarbox.errors import RetryLaterError
 
 __all__ = ["install", "open_writer", "run_worker"]
@@ -44,7 +44,7 @@ def _create_event(number: int) -> Event[dict[str, Any]]:
 
 def run_worker(worker: Worker) -> None:
     app = Pillarbox((create_async_engine if worker.is_async else create_engine)(worker.database), broker="database")
-    consumer = app.consumer("bench", sources=[worker.queue])
+    consumer = app.consumer("bench", sources=[worker.queue], settings=ConsumerSettings(workers=worker.connections))
     consumer.on("order.created")((_async_handler if worker.is_async else _sync_handler)(worker))
     if worker.has_failures:
         consumer.on("order.failing")(_fail_async if worker.is_async else _fail)

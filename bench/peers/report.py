@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Literal
+from collections.abc import Iterator, Mapping
 
 from bench.chart import Bar, bar_chart
 from bench.peers.contenders import PILLARBOX, PILLARBOX_ON_MYSQL
 from bench.runs import Summary
+from bench.tables import Figure, Row, format_contenders
 
 CHARTS = {
     "benchmark-peers-latency.svg": "Milliseconds from commit to consumer, for Pillarbox and other Python libraries",
@@ -16,18 +16,17 @@ CHARTS = {
 """The file name and the description of each chart."""
 
 LATENCIES = {
-    ("sparse", "p50_ms"): {"en": "One event every 3 s, median", "zh": "每 3 秒一个事件，延迟中位数"},
-    ("steady", "p50_ms"): {"en": "200 events/s, median", "zh": "每秒 200 个事件，延迟中位数"},
-    ("steady", "p99_ms"): {"en": "200 events/s, 99th percentile", "zh": "每秒 200 个事件，p99 延迟"},
+    ("sparse", "p50_ms"): "One event every 3 s, median",
+    ("steady", "p50_ms"): "200 events/s, median",
+    ("steady", "p99_ms"): "200 events/s, 99th percentile",
 }
-BACKLOG = {"en": "Backlog of {:,} to a quorum queue, events/s", "zh": "{:,} 个积压事件发往仲裁队列，每秒发送数"}
 
 
 def render_charts(summary: Summary) -> dict[str, str]:
     """Return the SVG charts by file name. Each group of bars starts with its best value."""
     latencies = {
-        labels["en"]: _bars(_medians(summary[case], figure), highest_first=False)
-        for (case, figure), labels in LATENCIES.items()
+        label: _bars(_medians(summary[case], figure), highest_first=False)
+        for (case, figure), label in LATENCIES.items()
     }
     backlog = summary["backlog"]
     finalists = _medians(backlog, "events_per_second")
@@ -52,23 +51,21 @@ def render_charts(summary: Summary) -> dict[str, str]:
     return dict(zip(CHARTS, charts, strict=True))
 
 
-def overview(summary: Summary, language: Literal["en", "zh"]) -> tuple[Sequence[str], list[Sequence[str]]]:
-    """Return the headings and rows of a table with one column per library. The best value of each row is bold."""
-    names = [PILLARBOX.name, *summary["peers"]]
+def read_figures(case: Summary, metric: str) -> dict[str, Figure]:
+    return {name: Figure.median_of([figures[name][metric] for figures in case["rounds"]]) for name in case["median"]}
 
-    def row(label: str, values: Mapping[str, float], template: str, *, highest_wins: bool) -> Sequence[str]:
-        best = (max if highest_wins else min)(values[name] for name in names)
-        return label, *(
-            (f"**{template}**" if values[name] == best else template).format(values[name]) for name in names
-        )
 
-    rows = [
-        row(labels[language], _medians(summary[case], figure), "{:,.1f} ms", highest_wins=False)
-        for (case, figure), labels in LATENCIES.items()
-    ]
-    backlog = summary["backlog"]
-    rows.append(row(BACKLOG[language].format(backlog["events"]), _backlog_rates(backlog), "{:,.0f}", highest_wins=True))
-    return ("PostgreSQL → RabbitMQ", *names), rows
+def rows(summary: Summary) -> Iterator[Row]:
+    """Yield the rows of a table with one column per library."""
+    names, backlog = [PILLARBOX.name, *summary["peers"]], summary["backlog"]
+    for (case, metric), label in LATENCIES.items():
+        yield f"{label}, ms", *format_contenders(read_figures(summary[case], metric), names, is_rate=False)
+    rates = {name: Figure(rate) for name, rate in _backlog_rates(backlog).items()}
+    rates |= read_figures(backlog, "events_per_second")
+    label = f"Backlog of {backlog['events']:,} to a quorum queue, events/s"
+    yield label, *format_contenders(rates, names, is_rate=True)
+    rates = read_figures(backlog["classic"], "events_per_second")
+    yield "Backlog to a classic queue, first seconds, events/s", *format_contenders(rates, names, is_rate=True)
 
 
 def describe_run(summary: Summary) -> str:
@@ -90,8 +87,8 @@ def describe_run(summary: Summary) -> str:
         f"On the backlog, Pillarbox's rate is {on_quorum:.1f} times that of {finalist} with a quorum queue, and"
         f" {on_classic:.1f} times with a classic queue. Pillarbox published {reordered[PILLARBOX.name]:,} events out of"
         f" order for their key, and {finalist} published {reordered[finalist]:,}.\n\n"
-        f"The figures are medians of {len(backlog['rounds'])} rounds, except for the backlog rates that cover only the"
-        f" first seconds. Each round at 200 events/s starts from an idle relay and lasts {steady['seconds']:g} s."
+        "A backlog rate without a range covers only the first seconds of one round."
+        f" Each round at 200 events/s starts from an idle relay and lasts {steady['seconds']:g} s."
         f" The versions were {versions}."
     )
 

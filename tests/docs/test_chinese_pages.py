@@ -55,12 +55,3 @@ def test_the_glossaries_define_the_same_terms() -> None:
     assert len(chinese) == len(english)
     for term, heading in zip(english, chinese, strict=True):
         assert term.partition(" (")[0] in heading
-
-
-def test_the_benchmark_charts_show_the_same_results() -> None:
-    english, chinese = (
-        re.findall(r">([\d,]+)<", (DOCS / folder / "benchmark-throughput.svg").read_text(encoding="utf-8"))
-        for folder in ("images", "images/zh")
-    )
-    assert english
-    assert chinese == english, "Run `python -m bench figures`."

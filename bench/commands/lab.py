@@ -1,0 +1,76 @@
+"""Run the fault lab on MySQL and Kafka with Debezium, for the report that the documentation links to.
+
+RocketMQ is included after ``python -m services up rocketmq``. The report marks the cells that did not run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import subprocess
+import sys
+from typing import Any
+
+from bench import machine
+from bench.processes.child import CHECKOUT
+from bench.runs import Summary
+from bench.servers import describe_servers, find_server
+from pillarbox_lab.model import NotRun
+from pillarbox_lab.results import load_run
+from services.connect import Connect
+from services.layout import Layout
+from tests.servers import PREFIX, read_settings
+
+OUTPUT = CHECKOUT / ".bench" / "lab"
+PUBLISHED_FILES = {
+    "report.html": CHECKOUT / "docs/lab-report/report.html",
+    "report.zh.html": CHECKOUT / "docs/lab-report/report.zh.html",
+    "report.md": CHECKOUT / "lab/REPORT.md",
+}
+
+
+def add_parser(commands: Any) -> None:
+    parser: argparse.ArgumentParser = commands.add_parser("lab", help="run the fault lab", description=__doc__)
+    parser.add_argument("--events", type=int, default=5, help="events per cell")
+    parser.add_argument("--strategies", nargs="+", default=(), metavar="ID", help="default: all")
+    parser.add_argument("--publish", action="store_true", help="copy the report into the documentation")
+    parser.set_defaults(run=run, table=format_table)
+
+
+def run(options: argparse.Namespace) -> Summary:
+    """Return the numbers of cells. Raise CalledProcessError if a cell fails or has an unexpected result."""
+    settings = read_settings()
+    needs_debezium = not options.strategies or "S6d" in options.strategies
+    arguments = {
+        "database": find_server("mysql").url,
+        "broker": find_server("kafka").url,
+        "kafka-via": settings.get(f"{PREFIX}KAFKA_VIA"),
+        "rocketmq": settings.get(f"{PREFIX}ROCKETMQ"),
+        "debezium": Connect(Layout.of_checkout()).home() if needs_debezium else None,
+        "rounds": options.events,
+        "out": OUTPUT,
+    }
+    command = [sys.executable, "-m", "pillarbox", "lab", "run"]
+    command += [f"--{name}={value}" for name, value in arguments.items() if value]
+    command += [f"--strategy={strategy}" for strategy in options.strategies]
+    if OUTPUT.exists():
+        shutil.rmtree(OUTPUT)
+    OUTPUT.mkdir(parents=True)
+    subprocess.run(command, stdout=sys.__stderr__, check=True)
+    if options.publish:
+        for name, target in PUBLISHED_FILES.items():
+            target.parent.mkdir(exist_ok=True)
+            shutil.copyfile(OUTPUT / name, target)
+    cells = load_run(OUTPUT).cells
+    return {
+        "bench": "lab",
+        **describe_servers("mysql", "kafka"),
+        "events": options.events,
+        "measured": sum(cell.ran for cell in cells),
+        "not_run": sum(isinstance(cell.plan, NotRun) for cell in cells),
+        "machine": machine.facts(),
+    }
+
+
+def format_table(summary: Summary) -> str:
+    return f"{summary['measured']} cells ran. The report is in {OUTPUT}."

@@ -1,0 +1,85 @@
+"""The documentation says what the recorded benchmark results say, whichever of them exist."""
+
+from __future__ import annotations
+
+import pytest
+
+from bench.commands.figures import render_files, render_sections, render_sizing_sections, replace_figures
+from bench.commands.record import RESULTS, load_results
+from bench.readme import render_overview
+from bench.runs import Summary
+from bench.tables import Results
+
+MACHINE = {"at": "2026-01-02T03:04:05Z", "cores": 2, "processor": "Slow", "python": "3.11", "busy_before": 0.02}
+
+
+def handlers_result(case: str, pillarbox: list[float], pgqueuer: list[float]) -> Summary:
+    rounds = {"Pillarbox, sync": pillarbox, "PgQueuer": pgqueuer}
+    unit = "ms" if case == "latency" else "events/s"
+    return {"bench": "handlers", "case": case, "unit": unit, "rounds": rounds, "machine": MACHINE, "commit": "aaa"}
+
+
+def test_documentation_shows_the_recorded_results() -> None:
+    """If this fails, run ``python -m bench figures``."""
+    for path, content in render_files(load_results()).items():
+        assert path.read_text(encoding="utf-8") == content
+
+
+def test_every_recorded_result_is_shown_and_may_be_missing() -> None:
+    def render_tables(results: Results) -> dict[str, str]:
+        assert render_files(results)
+        return render_sections(results) | render_sizing_sections(results) | {"servers": ""}
+
+    results = load_results()
+    assert {path.stem for path in RESULTS.iterdir()} == set(results)
+    for name, summary in results.items():
+        assert render_tables({name: summary}) != render_tables({}), f"No page uses {name}."
+
+
+def test_new_figures_replace_the_old_ones() -> None:
+    page = "a <!-- figures: idle -->{}<!-- end --> b"
+
+    assert replace_figures(page.format("old"), {"idle": "new"}) == page.format("\n\nnew\n\n")
+
+
+@pytest.mark.parametrize(
+    ("case", "pgqueuer", "cells", "verdict"),
+    [
+        ("session", [1, 2, 3], "| **5 (4–6)** | - | 2 (1–3) |", "faster"),
+        ("session", [1, 2, 4], "| 5 (4–6) | - | 2 (1–4) |", "similar"),
+        ("session", [7, 8, 9], "| 5 (4–6) | - | **8 (7–9)** |", "slower"),
+        ("latency", [1, 2, 3], "| 5.0 (4.0–6.0) | - | **2.0 (1.0–3.0)** |", "slower"),
+    ],
+)
+def test_a_library_wins_only_if_the_ranges_do_not_overlap(
+    case: str, pgqueuer: list[float], cells: str, verdict: str
+) -> None:
+    results = {f"handlers-{case}": handlers_result(case, [6, 4, 5], pgqueuer)}
+
+    assert cells in render_sections(results)["handlers"]
+    assert f"| {verdict} |" in render_overview(results, "en")
+
+
+def test_each_row_names_its_own_recording_and_duration() -> None:
+    old = handlers_result("empty", [1], [1]) | {"target_seconds": 1.5}
+    new = handlers_result("wait", [1], [1]) | {"shortest_seconds": 10.9, "commit": "bbb"}
+    new["machine"] = MACHINE | {"processor": "Fast", "cores": 8, "busy_before": 0.9}
+
+    assert render_sections({"old": old, "new": new})["handlers"].splitlines()[2:] == [
+        "| Empty handler<sup>1</sup> | 1 | - | 1 | - | - | about 1.5 |",
+        "| Waits 50 ms<sup>2</sup> | 1 | - | 1 | - | - | at least 10 |",
+        "",
+        "<sup>1</sup> Recorded on 2026-01-02 at commit aaa, with 2 cores (Slow).",
+        "",
+        "<sup>2</sup> Recorded on 2026-01-02 at commit bbb, with 8 cores (Fast). The CPU was already 90% busy.",
+    ]
+
+
+def test_the_readme_shows_the_framework_that_an_embedded_relay_slows_most() -> None:
+    def variants(without: float, embedded: float) -> Summary:
+        latencies = {"steady none": without, "steady embedded": embedded, "backlog embedded": embedded}
+        return {variant: {"p50": value, "p99": value} for variant, value in latencies.items()}
+
+    summary = {"results": {"Flask": variants(10, 11), "FastAPI": variants(2, 4)}, "machine": MACHINE}
+
+    assert render_overview({"web": summary}, "en").count("| 4.0 | FastAPI without a relay: 2.0 | slower |") == 2
