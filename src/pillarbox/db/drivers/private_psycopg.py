@@ -36,7 +36,7 @@ class RelayConnection(psycopg.Connection[Any]):
     def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
         """Run one exchange with the server. psycopg resumes ``gen`` at least every ``interval`` seconds."""
         kwargs.setdefault("interval", _TIMEOUT_CHECK_INTERVAL)
-        return super().wait(self._with_timeout(gen), *args, **kwargs)
+        return super().wait(self.apply_timeout(gen), *args, **kwargs)
 
     def cursor(self, *args: Any, **kwargs: Any) -> Any:
         """Return a cursor, which fetches binary results while ``binary_rows`` is set."""
@@ -44,7 +44,7 @@ class RelayConnection(psycopg.Connection[Any]):
             kwargs.setdefault("binary", True)
         return super().cursor(*args, **kwargs)
 
-    def _with_timeout(self, exchange: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
+    def apply_timeout(self, exchange: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
         deadline = time.monotonic() + self.response_timeout
         try:
             wait_for = next(exchange)
