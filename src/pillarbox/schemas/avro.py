@@ -38,6 +38,7 @@ class AvroCodec:
     """Encodes a dataclass, a msgspec Struct or a Pydantic model as Avro. Requires `pillarbox[avro]`.
 
     A consumer converts an event from the schema that it was written with to its own, by Avro's schema resolution rules.
+    A conversion that could change a value, such as from a string to a decimal, fails instead.
     In a union of several records or enums, each class must have the name (or an alias) of its Avro type.
 
     Args:
@@ -99,9 +100,9 @@ class AvroCodec:
     def _add_other_schema(self, other: _LocalSchema) -> None:
         if self._schemas_by_header.setdefault(other.header, other).content_type != other.content_type:
             raise InvalidEventError(
-                "Two Avro schemas differ only in a decimal's scale or in a time type. They have the same fingerprint, "
-                "so a consumer could not tell their events apart.",
-                fix="Rename the changed field and give it its old name as an alias, or use a schema registry.",
+                "Two Avro schemas differ only in a logical type or in a decimal's scale. They have the same "
+                "fingerprint, so a consumer could not tell their events apart.",
+                fix="Rename the changed field. If only its scale or unit changes, give it its old name as an alias.",
             )
         try:
             check_resolution(other.root, self._schema.root, set())
@@ -168,8 +169,8 @@ class AvroCodec:
             raise ValueError(f"its schema (fingerprint {header[2:].hex()}) is not in the codec's other_schemas")
         if _UNITS_PARAMETER in content_type and content_type != writer.content_type:
             raise ValueError(
-                "its schema has another decimal scale or time type. Rename the changed field, give it its old name as "
-                "an alias, and list the old schema in the codec's other_schemas"
+                "its schema has another logical type or decimal scale. Rename the changed field, and list the old "
+                "schema in the codec's other_schemas. If only the scale or unit differs, keep the old name as an alias"
             )
         return self._read(value, writer, into)
 
@@ -188,12 +189,13 @@ class AvroSchema:
         self.text = text
         self.root = parse_type(json.loads(text), named_types)
 
-    def read_record_name(self, body: bytes) -> str:
-        """Return the full name of the type of a record in Confluent's wire format."""
+    def read_record_names(self, body: bytes) -> tuple[str, ...]:
+        """Return the full name and then the aliases of the type of a record in Confluent's wire format."""
         position = stored.read_varint(body, stored.PREFIX_BYTES)[0] if self.root.kind == "union" else 0
         if not 0 <= position < len(self.root.branches) or not self.root.branches[position].name:
             raise ValueError("its schema does not give it a name")
-        return self.root.branches[position].name
+        record = self.root.branches[position]
+        return record.name, *record.aliases
 
     def parse(self, value: bytes) -> Any:
         return read_datum(value, self.root, self.root)
@@ -222,7 +224,7 @@ class _LocalSchema(AvroSchema):
     Attributes:
         header: The header of Avro's single-object encoding, which contains the schema's fingerprint.
         content_type: The media type of that encoding. The fingerprint ignores logical types, so a parameter adds a
-            checksum of the scales and time types. Without it, a new scale would silently change every amount.
+            checksum of the logical types and scales. Without it, a new scale would silently change every amount.
     """
 
     def __init__(self, schema: Mapping[str, Any] | Sequence[Any] | str) -> None:
@@ -241,10 +243,10 @@ class _LocalSchema(AvroSchema):
         units = [
             (position, avro.logical_name, avro.attributes.get("scale", 0))
             for position, avro in enumerate(walk_types(self.root))
-            if avro.kind in ("int", "long", "bytes", "fixed") and avro.logical_name not in (None, "uuid")
+            if avro.kind in ("int", "long", "bytes", "fixed") and avro.logical_name
         ]
         checksum = zlib.crc32(json.dumps(units).encode())
-        self.content_type = f"{stored.AVRO}{_UNITS_PARAMETER}{checksum:08x}" if units else stored.AVRO
+        self.content_type = f"{stored.AVRO}{_UNITS_PARAMETER}{checksum:08x}"
 
 
 def _check_type(avro: AvroType) -> None:

@@ -122,13 +122,15 @@ class _Decoder:
 
 def _convert_scalar(value: Any, writer: AvroType, reader: AvroType) -> Any:
     if reader.logical:  # The writer's scale or unit gives the number its meaning.
-        return from_underlying(writer if writer.logical else reader, value)
+        return from_underlying(writer, value)
     match reader.kind:
         case "string":
             return value.decode()
-        case "float":
+        case "float" if writer.kind == "float":
             return round_to_float(value)
-        case "double":
+        case "float" | "double":
+            if writer.kind == "long" and float(value) != value:
+                raise ValueError(f"it contains a long that would be rounded as a {reader}")
             return float(value)
         case "enum" if value not in reader.attributes["symbols"]:
             if "default" not in reader.attributes:

@@ -1,4 +1,12 @@
-"""Avro's schema resolution: match the types that a value was written with to the types of its reader."""
+"""Avro's schema resolution: match the types that a value was written with to the types of its reader.
+
+A reader gets the value that was written, or an error. Avro's specification also allows conversions that change a value
+or guess its meaning, so these rules differ from it:
+
+* Both types must have the same meaning. A plain number is not a timestamp, and text or plain bytes are not a decimal.
+* If a name or an alias matches several types or fields equally well, none of them is chosen.
+* The writer's aliases apply too. Otherwise an older reader would replace a renamed field with its default.
+"""
 
 from __future__ import annotations
 
@@ -23,34 +31,43 @@ def match_branch(writer: AvroType, position: int, reader: AvroType) -> int:
     A type that is not a union counts as a union with one branch.
     """
     written = writer.branches[position]
-    written_names = {branch.name for branch in writer.branches if branch.name}
-    matches = [
-        (candidate.kind != written.kind, candidate.name != written.name, index)
-        for index, candidate in enumerate(reader.branches)
-        # If the writer has both `deposits.Booked` and `withdrawals.Booked`, one must not be read as the other.
-        if _can_read(written, candidate) and (candidate.name == written.name or candidate.name not in written_names)
-    ]
+    matches = [candidate for candidate in reader.branches if _can_read(written, candidate)]
+    if written.name:
+        matches = _match_name(written, writer, matches)
+        if len(matches) > 1:
+            raise ValueError(f"the type {written} matches both {matches[0]} and {matches[1]}")
     if not matches:
         raise ValueError(f"the type {written} cannot be read as {reader}")
-    return min(matches)[-1]
+    return reader.branches.index(min(matches, key=lambda candidate: candidate.kind != written.kind))
 
 
 def _can_read(writer: AvroType, reader: AvroType) -> bool:
-    if writer.logical_name and reader.logical_name:
-        # Another unit or scale is converted. Another meaning, such as a date and a timestamp, cannot be.
-        if _get_meaning(writer) != _get_meaning(reader):
-            return False
-    elif writer.logical_name and writer.kind == "bytes" and reader.kind == "string":
+    if _get_meaning(writer) != _get_meaning(reader):
         return False
     if writer.kind != reader.kind:
         return reader.kind in _PROMOTIONS.get(writer.kind, ())
-    if writer.kind == "fixed" and writer.attributes["size"] != reader.attributes["size"]:
-        return False
-    return not writer.name or reader.has_short_name(writer.name)
+    return writer.kind != "fixed" or writer.attributes["size"] == reader.attributes["size"]
 
 
 def _get_meaning(avro: AvroType) -> object:
-    return (avro.logical.cls, avro.logical.epoch) if avro.logical else avro.logical_name
+    """Return the same value for types that differ at most in a unit or a scale that the decoder converts."""
+    if avro.logical:
+        return avro.logical.cls, avro.logical.epoch
+    return None if avro.kind in ("string", "record", "enum") else avro.logical_name
+
+
+def _match_name(written: AvroType, writer: AvroType, candidates: list[AvroType]) -> list[AvroType]:
+    """Return the candidates with the same full name, or else with an alias, or else in another namespace."""
+    if same_name := [candidate for candidate in candidates if candidate.name == written.name]:
+        return same_name
+    if renamed := [item for item in candidates if written.name in item.aliases or item.name in written.aliases]:
+        return renamed
+    # If the writer has both `deposits.Booked` and `withdrawals.Booked`, the namespace cannot be ignored.
+    return [
+        candidate
+        for candidate in candidates
+        if [branch for branch in writer.branches if candidate.has_short_name(branch.name)] == [written]
+    ]
 
 
 class RecordPlan(NamedTuple):
@@ -62,19 +79,29 @@ class RecordPlan(NamedTuple):
 
 @lru_cache(maxsize=4_096)
 def match_fields(writer: AvroType, reader: AvroType) -> RecordPlan:
-    """Match the fields of two records by name, or else by alias. Raise ValueError if a field gets no value."""
+    """Match the fields of two records by name, or else by alias.
+
+    Raise ValueError if a field gets no value, or if the aliases are ambiguous.
+    """
     written_names = {item.name for item in writer.fields}
     targets = {item.name: item for item in reader.fields if item.name in written_names}
     defaults = {}
     for item in reader.fields:
         if item.name in written_names:
             continue
-        if alias := next((alias for alias in item.aliases if alias in written_names and alias not in targets), None):
-            targets[alias] = item
+        sources = [other.name for other in writer.fields if other.name in item.aliases or item.name in other.aliases]
+        if len(sources) > 1 or not targets.keys().isdisjoint(sources):
+            raise ValueError(f"the aliases for the field {item.name!r} of {reader} are ambiguous")
+        if sources:
+            targets[sources[0]] = item
         elif item.default is NO_DEFAULT:
             raise ValueError(f"the field {item.name!r} of {reader} is missing, and has no default")
         else:
             defaults[item.name] = parse_default(item.type, item.default)
+    for item in writer.fields:
+        # The writer has renamed a field, and has given the old name to a new field.
+        if item.name not in targets and not targets.keys().isdisjoint(item.aliases):
+            raise ValueError(f"the aliases for the field {item.name!r} of {writer} are ambiguous")
     return RecordPlan(tuple((item, targets.get(item.name)) for item in writer.fields), defaults)
 
 

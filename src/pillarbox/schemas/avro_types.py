@@ -69,6 +69,7 @@ class AvroType:
     Attributes:
         kind: The name of a primitive type, or record, enum, fixed, array, map or union.
         name: The full name of a record, enum or fixed type.
+        aliases: The full names that the type had before it was renamed.
         children: The branches of a union, or the type of the items of an array or a map.
         attributes: The type's JSON object.
         logical: None if the type has no logical type, or one that is treated as its underlying type.
@@ -76,6 +77,7 @@ class AvroType:
 
     kind: str
     name: str = ""
+    aliases: tuple[str, ...] = ()
     children: tuple[AvroType, ...] = ()
     fields: tuple[Field, ...] = ()
     attributes: dict[str, Any] = field(default_factory=dict)
@@ -92,7 +94,7 @@ class AvroType:
 
     def has_short_name(self, name: str) -> bool:
         """Compare ``name`` with the type's name and aliases, without their namespaces."""
-        names = (self.name, *self.attributes.get("aliases", ()))
+        names = (self.name, *self.aliases)
         return name.rpartition(".")[2] in (own.rpartition(".")[2] for own in names)
 
     def __str__(self) -> str:
@@ -125,8 +127,10 @@ def parse_type(schema: Any, named_types: dict[str, AvroType], namespace: str = "
     if kind not in _PRIMITIVES:
         parsed.name = _qualify(schema["name"], schema.get("namespace", namespace))
         named_types[parsed.name] = parsed
-    if kind == "record":
         namespace = parsed.name.rpartition(".")[0]
+        # An alias such as ".Order" refers to a name without a namespace.
+        parsed.aliases = tuple(_qualify(alias, namespace).removeprefix(".") for alias in schema.get("aliases", ()))
+    if kind == "record":
         parsed.fields = tuple(
             Field(
                 item["name"],

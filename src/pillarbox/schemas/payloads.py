@@ -105,20 +105,20 @@ def _may_have_format(content_type: str, name: str) -> bool:
     return name in content_type.lower() or content_type.lower().startswith("application/octet-stream")
 
 
-def find_record_name(cls: Any) -> str | None:
-    """Return the full name of a class's Avro record or Protobuf message, or None if it has neither codec."""
+def find_record_names(cls: Any) -> tuple[str, ...]:
+    """Return the full name and then the aliases of a class's Avro record or Protobuf message, if it has one."""
     codec = find_codec(cls)
-    if isinstance(codec, protobuf.ProtobufCodec):
-        return getattr(getattr(cls, "DESCRIPTOR", None), "full_name", None)
-    return codec.record_name if isinstance(codec, avro.AvroCodec) else None
+    if isinstance(codec, protobuf.ProtobufCodec) and hasattr(cls, "DESCRIPTOR"):
+        return (cls.DESCRIPTOR.full_name,)
+    return (codec.record_name, *codec._schema.root.aliases) if isinstance(codec, avro.AvroCodec) else ()
 
 
-def read_record_name(body: bytes, registry: SchemaRegistry) -> str:
-    """Return the full name of the type of a record in Confluent's wire format.
+def read_record_names(body: bytes, registry: SchemaRegistry) -> tuple[str, ...]:
+    """Return the full name and then the aliases of the type of a record in Confluent's wire format.
 
     Raise ValueError if the record has no such name, or an error of `SchemaRegistry.get_schema`.
     """
     schema = registry.get_schema(body)
     if isinstance(schema, str):
         raise ValueError(f"its schema has the format {schema}, but only Avro and Protobuf are supported")
-    return schema.read_record_name(body)
+    return schema.read_record_names(body)

@@ -217,14 +217,14 @@ class RegisteredProtobufSchema:
             elif not token.startswith("/"):
                 words.append(token)
 
-    def read_record_name(self, body: bytes) -> str:
+    def read_record_names(self, body: bytes) -> tuple[str, ...]:
         names, message_types = [self._file.package], self._file.message_type
         for index in _read_indexes(body)[0]:
             if not 0 <= index < len(message_types):
                 raise ValueError("it selects a message type that its schema does not have")
             names.append(message_types[index].name)
             message_types = message_types[index].nested_type
-        return ".".join(filter(None, names))
+        return (".".join(filter(None, names)),)
 
 
 @lru_cache(maxsize=64)

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -37,7 +37,7 @@ from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.config import load
 from pillarbox.db.connections.engines import relay_engine, sqlite_engine
 from pillarbox.inbox.operator_actions import Operator, act
-from pillarbox.schemas.payloads import add_schema_id, read_record_name
+from pillarbox.schemas.payloads import add_schema_id, read_record_names
 from pillarbox.schemas.registry import SchemaRegistry
 from pillarbox.schemas.stored import STORED_AVRO
 from pillarbox.wiring.relays import build_relay
@@ -59,6 +59,7 @@ from tests.schemas import (
 )
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
+from tests.unit.schemas.test_avro_resolution import named
 from tests.unit.schemas.test_codecs import encode
 from tests.waiting import wait_until
 
@@ -384,6 +385,27 @@ def test_a_record_of_a_top_level_union_reaches_the_handler_for_its_branch(shop: 
     assert consumer.stats.dead == 2
 
 
+def test_a_renamed_record_reaches_its_handler_through_an_alias_of_either_schema(shop: Shop) -> None:
+    broker = MemoryBroker()
+    with small_registry() as server, SchemaRegistryClient({"url": server.url}) as client:
+        consumer, received = create_consumer(shop, broker, server.url)
+        for names in ("Paid Settled old.Booked OrderCreated Shared", "Refunded Shared"):
+            codec = AvroCodec(SCHEMA_V1 | named(names))
+            cls = event_type(codec.record_name, codec=codec)(make_dataclass("Payload", [("cents", int)]))
+            consumer.on(cls, atomic=True)(lambda event: received.append(event))
+        expected = {"Settled": "shop.Paid", "old.Booked": "shop.Paid", "Newer Paid": "shop.Paid"}
+        expected |= {"OrderCreated Paid": "order.created"}  # A name has priority over an alias.
+        unmatched = ["other.Settled", "Shared", "Merged Paid Refunded"]
+        for number, names in enumerate([*expected, *unmatched]):
+            schema_id = client.register_schema(str(number), Schema(json.dumps(SCHEMA_V1 | named(names)), "AVRO"))
+            headers = {"occurredAt": "2026-01-01T00:00:00Z", "contentType": "application/avro", "id": str(number)}
+            broker.publish("orders", b"\0" + schema_id.to_bytes(4, "big") + b"\x0e", headers)
+        with consumer.start():
+            wait_until(lambda: consumer.stats.applied + consumer.stats.dead == len(expected) + len(unmatched))
+    assert {int(event.id): event.type for event in received} == dict(enumerate(expected.values()))
+    assert {event.payload.cents for event in received} == {7}
+
+
 PROTO_TEXT = """
     syntax = "proto3";
     package shop.v1;  // message Comment {
@@ -402,5 +424,5 @@ def test_the_type_of_a_record_is_found_in_a_protobuf_schema_that_was_registered_
     with SchemaRegistryClient({"url": registry_url, "timeout": 60}) as client:
         prefix = b"\0" + client.register_schema("other", Schema(PROTO_TEXT, "PROTOBUF")).to_bytes(4, "big")
     registry = SchemaRegistry(f"{registry_url}?timeout=60")
-    names = [read_record_name(prefix + indexes, registry) for indexes in (b"\0", b"\2\2", b"\4\2\0")]
+    names = [read_record_names(prefix + indexes, registry)[0] for indexes in (b"\0", b"\2\2", b"\4\2\0")]
     assert names == ["shop.v1.First", "shop.v1.Second", "shop.v1.Second.Nested"]

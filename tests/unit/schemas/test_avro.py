@@ -147,7 +147,7 @@ def test_a_new_scale_or_unit_never_changes_a_value(old: Any, new: Any, value: An
     reader = declare(new, type(value))
     assert decode_payload(encode(declare(old, type(value), registry=True)(value)), reader).value == value
     message = encode(declare(old, type(value))(value))  # The two schemas have the same fingerprint.
-    with pytest.raises(DeserializationError, match="another decimal scale or time type"):
+    with pytest.raises(DeserializationError, match="another logical type or decimal scale"):
         decode_payload(message, reader)
     with pytest.raises(InvalidEventError, match="same fingerprint"):
         declare(new, type(value), other_schemas=[record(value=old)])

@@ -38,7 +38,7 @@ from pillarbox.events.message import ID, TYPE, VERSION, Message, from_wire
 from pillarbox.events.types import DECLARED_NAMES, EventType, declared_type, find_codec, find_declared_type
 from pillarbox.introspection import signature_of
 from pillarbox.schemas.avro import AvroCodec
-from pillarbox.schemas.payloads import find_record_name, read_record_name
+from pillarbox.schemas.payloads import find_record_names, read_record_names
 from pillarbox.schemas.registry import SchemaRegistry
 from pillarbox.schemas.stored import has_schema_id
 
@@ -163,6 +163,7 @@ class HandlerRegistry:
         self._payload_classes: dict[EventType, type] = {}
         self._session_class: type[Any] | None = None
         self._types_by_record_name: dict[str, set[EventType]] = {}
+        self._types_by_record_alias: dict[str, set[EventType]] = {}
         self.schemas: SchemaRegistry | None = None
 
     def add(self, handler: Handler) -> None:
@@ -181,8 +182,9 @@ class HandlerRegistry:
                     f"Version {declared.version} of {declared.name!r} is already declared by {_full_name(existing)}, "
                     f"but the handler {handler.name!r} takes {_full_name(handler.payload_type)}."
                 )
-            if record_name := find_record_name(handler.payload_type):
-                self._types_by_record_name.setdefault(record_name, set()).add(declared)
+            for position, name in enumerate(find_record_names(handler.payload_type)):
+                index = self._types_by_record_alias if position else self._types_by_record_name
+                index.setdefault(name, set()).add(declared)
         self._update_session_class(handler)
         DECLARED_NAMES.add(handler.event_type)
         handlers = (*self.for_type(handler.event_type), handler._replace(middleware=self.middleware))
@@ -243,12 +245,17 @@ class HandlerRegistry:
         if self.schemas is None or ID not in headers or not has_schema_id(incoming.body):
             return headers
         try:
-            record_name = read_record_name(incoming.body, self.schemas)
+            record_name, *aliases = read_record_names(incoming.body, self.schemas)
         except ValueError as error:
             raise MalformedMessageError(
                 f"A message has no event type, and {error}.", fix=f"Make the producer send the header {TYPE}."
             ) from error
-        types = self._types_by_record_name.get(record_name) or {EventType(record_name[:MAX_NAME_LENGTH])}
+        types = (
+            self._types_by_record_name.get(record_name)
+            or self._types_by_record_alias.get(record_name)
+            or {declared for alias in aliases for declared in self._types_by_record_name.get(alias, ())}
+            or {EventType(record_name[:MAX_NAME_LENGTH])}
+        )
         if len({declared.name for declared in types}) > 1:
             raise DeserializationError(
                 f"A message has no event type, and several event types use its schema {record_name!r}.",
