@@ -19,13 +19,14 @@ from typing import Final
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.events.message import Message
+from pillarbox.relay.outages import MAX_HELD_KEYS
 from pillarbox.relay.store import Delivery, DeliveryKey
 
 EVENTS_PER_OUTAGE: Final = 3
 """A route is down if this many different events fail in a row, not counting events that had failed before."""
 
 _RECOVERY_PENALTY: Final = 10  # An event that succeeds after a failure outweighs this many that succeed at once.
-_MAX_ENTRIES: Final = 10_000  # The limit for the number of routes, and for the number of failed deliveries.
+_MAX_ROUTES: Final = 10_000
 _MAX_AGE: Final = 600.0  # Seconds without a failure, after which a route is forgotten.
 
 _RouteName = tuple[str, str | None]
@@ -56,11 +57,15 @@ class FailureHistory:
         route = self._routes.get((message.destination, message.routing_key))
         return route is not None and route.is_down
 
+    def failed_first(self, key: DeliveryKey) -> bool:
+        """Return True if this is one of the first few deliveries that failed since their route accepted an event."""
+        return key in self._failures and key in self._failures[key][0].new_failures
+
     def attribute(self, deliveries: Sequence[Delivery], outcomes: Sequence[Outcome], now: float) -> Sequence[Outcome]:
         """Record a batch. Return its outcomes, in which the failures that their event causes count as attempts."""
         while self._routes:
             name, oldest = next(iter(self._routes.items()))
-            if len(self._routes) <= _MAX_ENTRIES and now - oldest.last_failure_at <= _MAX_AGE:
+            if len(self._routes) <= _MAX_ROUTES and now - oldest.last_failure_at <= _MAX_AGE:
                 break
             del self._routes[name]
         if not self._routes:
@@ -77,7 +82,8 @@ class FailureHistory:
         routes = [self._record_failure(delivery, outcome, now) for _, delivery, outcome in failures]
         attributed = list(outcomes)
         for route, (index, delivery, outcome) in zip(routes, failures, strict=True):
-            if not outcome.known_outage and self._fails_alone(delivery.key, route):
+            is_suspected = not isinstance(outcome, Rejected) and outcome.suspected_outage
+            if not outcome.known_outage and self._fails_alone(delivery.key, route) and not is_suspected:
                 is_unknown = isinstance(outcome, Unknown)
                 attributed[index] = Unknown(outcome.reason, True) if is_unknown else Rejected(outcome.reason, False)
         return attributed
@@ -104,7 +110,7 @@ class FailureHistory:
     def _fails_alone(self, key: DeliveryKey, route: _Route) -> bool:
         """Remember this failure. Return True if the route has worked for other events since the previous one."""
         previous_route, previous_score = self._failures.pop(key, (None, 0))
-        if len(self._failures) >= _MAX_ENTRIES:
+        if len(self._failures) >= MAX_HELD_KEYS:
             del self._failures[next(iter(self._failures))]
         self._failures[key] = route, route.score
         return previous_route is route and route.score > previous_score and not route.is_down

@@ -11,6 +11,7 @@ A hold is due when the relay should try to publish them again. `Hold.mode` is on
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import NamedTuple
@@ -35,6 +36,7 @@ class Holds:
 
     def __init__(self, holds: Iterable[Hold], now: float) -> None:
         self._entries: dict[OrderingKey, HoldEntry] = {}  # All holds except those in mode "dead".
+        self.counts: Counter[int] = Counter()  # The number of those holds, by destination hash.
         # For holds in mode "dead": (partition, destination hash) -> key hash -> row ID of the dead letter.
         self._dead_head_ids: dict[tuple[int, int], dict[int, int]] = {}
         self._schedule: list[tuple[float, OrderingKey]] = []  # A heap. It may contain outdated items.
@@ -93,6 +95,7 @@ class Holds:
             return
         due_at = 0.0 if hold.mode == "drain" else None if hold.due_in is None else now + hold.due_in
         self._entries[hold.ordering_key] = HoldEntry(hold._replace(destination="", reason=""), due_at)
+        self.counts[hold.ordering_key.destination_hash] += 1
         if due_at is not None:
             heapq.heappush(self._schedule, (due_at, hold.ordering_key))
             if len(self._schedule) > 2 * len(self._entries) + 64:  # Rebuild the heap without its outdated items.
@@ -101,17 +104,23 @@ class Holds:
                 ]
                 heapq.heapify(self._schedule)
 
-    def reschedule_outage_holds(self, max_delay: float, now: float) -> None:
+    def reschedule_outage_holds(self, max_delay: float, now: float, destination_hash: int | None = None) -> None:
         """Spread "outage" holds evenly over the next `max_delay` seconds if they would otherwise be due later."""
         late_holds = [
-            hold for hold, due_at in self._entries.values() if hold.mode == "outage" and (due_at or 0) > now + max_delay
+            hold
+            for hold, due_at in self._entries.values()
+            if hold.mode == "outage" and (due_at or 0) > now + max_delay
+            if destination_hash in (None, hold.ordering_key.destination_hash)
         ]
         for position, hold in enumerate(late_holds, start=1):
             self.put(hold._replace(due_in=max_delay * position / len(late_holds)), now)
 
     def remove(self, key: OrderingKey) -> None:
         partition_no, key_hash, destination_hash = key
-        self._entries.pop(key, None)
+        if self._entries.pop(key, None) is not None:
+            self.counts[destination_hash] -= 1
+            if not self.counts[destination_hash]:
+                del self.counts[destination_hash]
         if self._dead_head_ids:
             self._dead_head_ids.get((partition_no, destination_hash), {}).pop(key_hash, None)
 

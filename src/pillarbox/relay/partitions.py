@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
+from pillarbox.events.partitions import hash_of
 from pillarbox.relay.holds import Holds
 from pillarbox.relay.store import DeliveryKey, Lease, Partition, Progress, Span
 
@@ -90,6 +91,16 @@ class OwnedPartitions:
     def count_holds(self) -> int:
         """Return the total number of holds. Safe to call from any thread."""
         return sum(len(partition.holds) for partition in list(self))
+
+    def count_held_keys(self, destination: str) -> int:
+        """Return the number of a destination's holds that the relay will retry."""
+        destination_hash = hash_of(destination)
+        return sum(partition.holds.counts[destination_hash] for partition in self)
+
+    def retry_within(self, seconds: float, destination: str, now: float) -> None:
+        """Make every hold that waits for an outage of this destination due within ``seconds``."""
+        for partition in self:
+            partition.holds.reschedule_outage_holds(seconds, now, hash_of(destination))
 
     def add(self, acquired: Partition, now: float) -> OwnedPartition:
         """Add a newly acquired partition.

@@ -3,9 +3,6 @@
 One rule preserves order: if the broker does not confirm a delivery, it stays in the outbox together with all later
 deliveries of its ordering key.
 
-An outage's scope is a label for what is unavailable: "orders" for a whole destination, "orders (eu)" for one of its
-routing keys, or literally "orders (some keys)" if the destination accepts some events but is unavailable for others.
-
 This module does not do any I/O, so every combination of outcomes can be tested without a broker or a database.
 """
 
@@ -21,11 +18,20 @@ from pillarbox.config.retry import RetryPolicy
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import is_ordered
 from pillarbox.relay.batch import AllSent, Batch, park_behind
-from pillarbox.relay.outages import MAX_CONSECUTIVE_REJECTIONS, MAX_PROBE_DELAY, partial_scope, route_scope
+from pillarbox.relay.outages import (
+    MAX_CONSECUTIVE_REJECTIONS,
+    MAX_HELD_KEYS,
+    MAX_PROBE_DELAY,
+    Scope,
+    extra_probe_delay,
+    partial_scope,
+    route_scope,
+)
 from pillarbox.relay.store import (
     EVERY_KEY,
     Attempt,
     Delivery,
+    DeliveryKey,
     FailureCause,
     Hold,
     OrderingKey,
@@ -106,14 +112,18 @@ class FailureRules(NamedTuple):
         probe_delay: Returns the seconds until an unavailable destination is tried again, given the outage's scope.
         count_rejections: Returns the number of permanent rejections since a destination last accepted an event.
         is_down: Returns True if a failed message's destination fails for other events too.
+        failed_first: Returns True for the first few deliveries that failed since their destination last worked.
+        count_held_keys: Returns the number of a destination's keys that wait for a retry.
     """
 
     retry: RetryPolicy
     on_failure: Literal["hold", "skip"]
     rng: Callable[[], float]
-    probe_delay: Callable[[str], float]
+    probe_delay: Callable[[Scope], float]
     count_rejections: Callable[[str], int] = lambda destination: 0
     is_down: Callable[[Message], bool] = lambda message: True
+    failed_first: Callable[[DeliveryKey], bool] = lambda key: False
+    count_held_keys: Callable[[str], int] = lambda destination: 0
 
 
 @dataclass(slots=True)
@@ -131,7 +141,7 @@ class Decision:
     broker_answered: bool = False
     unknown: int = 0  # The number of deliveries that the broker neither confirmed nor rejected.
     skipped: int = 0  # The number of failed deliveries that got no hold, because `on_failure` is "skip".
-    destination_outages: dict[str, str] = field(default_factory=dict)  # The error message for each scope.
+    destination_outages: dict[Scope, str] = field(default_factory=dict)  # The error message for each scope.
     rejections: Counter[str] = field(default_factory=Counter)  # Permanent rejections by destination.
     attempts: list[Attempt] = field(default_factory=list)
 
@@ -160,6 +170,7 @@ class _DecisionBuilder:
         }
         self._deferred: list[tuple[Delivery, OrderingKey]] = []  # Not confirmed, but not counted as an attempt.
         self._blocked_keys: set[OrderingKey] = set()  # Keys with an unconfirmed event in this batch.
+        self._failed_keys: Counter[str] = Counter()  # By destination, the keys that this batch holds for an outage.
         self._unfinished_holds: set[OrderingKey] = set()  # Holds that still have parked rows after this drain.
 
     def build(self) -> Decision:
@@ -237,12 +248,8 @@ class _DecisionBuilder:
     ) -> None:
         """Park a delivery until its destination is available again, without counting an attempt.
 
-        The whole destination is held if it is down. It is not held if it accepted other events of this batch, if the
-        error concerns only one routing key, or if too few events have failed.
-
-        The event may be the cause of the failure, unless the publisher reports a ``destination_wide`` error. It
-        therefore gets its own hold, so that the relay tests the destination with a different key next. If the
-        destination accepts that other event, the failed event can become a dead letter.
+        Unless the error is ``destination_wide``, the key gets its own hold, so that the relay tries a different key
+        next. `outages` explains when the whole destination is held too.
 
         ``was_rejected`` marks a permanent rejection that is treated as an outage, because every event is rejected.
         """
@@ -252,18 +259,24 @@ class _DecisionBuilder:
         elif destination in self._working_destinations:
             scope = partial_scope(destination)
         else:
-            scope = destination
+            scope = Scope(destination)
         reason = f"{'the destination rejects every event' if was_rejected else 'destination-outage'}: {outcome.reason}"
         cause: OutageCause = outcome.cause or "destination-rejects"
         due_in = self._rules.probe_delay(scope)
         self._decision.destination_outages.setdefault(scope, outcome.reason)
         blocks_key = self._rules.on_failure == "hold" and is_ordered(delivery.message.key, delivery.key_hash)
         rejects_all = isinstance(outcome, Rejected) and outcome.destination_wide
-        if scope == destination:
-            holds_key = not rejects_all
-            holds_destination = rejects_all or was_rejected or self._rules.is_down(delivery.message)
-        else:
+        if scope.part:
             holds_key, holds_destination = was_rejected or blocks_key or self._batch.is_drain, False
+        else:
+            self._failed_keys[destination] += 1
+            held_keys = self._rules.count_held_keys(destination) + self._failed_keys[destination]
+            is_down = was_rejected or self._rules.is_down(delivery.message)
+            holds_key = not rejects_all
+            holds_destination = rejects_all or (is_down and (outcome.known_outage or held_keys > MAX_HELD_KEYS))
+            # The destination accepted events until the first keys failed, so these are the best probes.
+            if not holds_destination and not self._rules.failed_first(delivery.key):
+                due_in += extra_probe_delay(held_keys, self._rules.rng())
         if holds_key:
             self._add_hold(delivery, ordering_key, "outage", due_in, reason, cause)
         if holds_destination:

@@ -156,7 +156,7 @@ class TestErrors:
     @pytest.mark.parametrize(
         ("status", "code", "expected"),
         [
-            (400, "RequestThrottled", Unavailable("", broker_reachable=True)),
+            (400, "RequestThrottled", Unavailable("", broker_reachable=True, known_outage=True)),
             (400, "KmsAccessDenied", Rejected("", permanent=False, destination_wide=True, cause="access-denied")),
             (403, "ExpiredToken", Unavailable("", cause="access-denied")),
             (503, "ServiceUnavailable", Unknown("", destination_healthy=False)),

@@ -381,8 +381,35 @@ def test_pause_after_410_grows_to_five_minutes() -> None:
     assert pauses == [0, 0, 5, 5, 10, 20, 40, 80, 160, 300, 300]
 
 
-def test_failing_endpoint_does_not_get_the_whole_batch(server: WebhookServer, make_publisher: MakePublisher) -> None:
-    server.behaviors["shop"] = lambda request: 500
+@pytest.mark.parametrize("failure", [400, 500, 503, b""])
+def test_event_is_sent_although_all_earlier_events_failed(
+    server: WebhookServer, make_publisher: MakePublisher, failure: int | bytes
+) -> None:
+    server.behaviors["shop"] = lambda request: 200 if request.data == 19 else failure
+    *_, failed, last = make_publisher(concurrency=1).publish(messages(SHOP, 20, keys=20))
+    assert (failed.suspected_outage, failed.known_outage, last) == (True, False, Confirmed())
+
+
+@pytest.mark.parametrize("are_retries", [True, False])
+def test_requests_that_are_likely_to_time_out_leave_connections_for_others(
+    server: WebhookServer, make_publisher: MakePublisher, are_retries: bool
+) -> None:
+    publisher, hanging, respond = make_publisher(concurrency=4), messages(SHOP, 10, keys=10), threading.Event()
+    server.behaviors["shop"] = lambda request: 500 if are_retries else b""
+    publisher.publish(hanging if are_retries else [message(SHOP, event_id="same-type")])
+    server.behaviors["shop"] = lambda request: (request.data == -1 or respond.wait(FOREVER)) and 200
+    publisher.begin([*hanging, message(SHOP, key="other", event_type="other", payload=b"-1")])(0)
+    try:
+        wait_until(lambda: server.accepted["shop"], 20)
+    finally:
+        respond.set()
+    assert publisher.publish(hanging) == [Confirmed()] * 10
+
+
+def test_rate_limited_endpoint_does_not_get_the_whole_batch(
+    server: WebhookServer, make_publisher: MakePublisher
+) -> None:
+    server.behaviors["shop"] = lambda request: 429
     outcomes = make_publisher(concurrency=2).publish(messages(SHOP, 100, keys=100))
     assert set(map(classify, outcomes)) == {"destination-outage"}
     assert len(server.requests["shop"]) <= 4

@@ -1,5 +1,6 @@
 """While a destination is misconfigured, its events wait without using attempts. They are published once it is fixed."""
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any, NamedTuple
@@ -217,3 +218,35 @@ def test_event_that_never_fits_into_its_destination_becomes_a_dead_letter(
             wait_until(lambda: relay.stats.retried)
             add("small", 1)
             wait_until(lambda: (relay.stats.dead, relay.stats.sent) == (1, 1), 20, lambda: f"{relay.stats}")
+
+
+@contextmanager
+def small_kafka_topic(request: pytest.FixtureRequest) -> Iterator[tuple[str, str, str | None]]:
+    yield request.getfixturevalue("kafka_url"), request.getfixturevalue("make_topic")(1, max_message_bytes="5000"), None
+
+
+@contextmanager
+def compacted_kafka_topic(request: pytest.FixtureRequest) -> Iterator[tuple[str, str, str | None]]:
+    yield request.getfixturevalue("kafka_url"), request.getfixturevalue("make_topic")(1, cleanup_policy="compact"), None
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+@pytest.mark.parametrize("strict", [small_rabbitmq_queue, small_nats_stream, small_kafka_topic, compacted_kafka_topic])
+def test_thousand_failing_events_do_not_block_other_keys(
+    harness: RelayHarness, strict: Any, request: pytest.FixtureRequest
+) -> None:
+    """The failing events are too large or, for the compacted topic, lack a key."""
+    with strict(request) as (url, destination, routing_key):
+
+        def add(keys: list[str | None], payload: bytes) -> None:
+            rows = [event(key=key, destination=destination, routing_key=routing_key, payload=payload) for key in keys]
+            with harness.database.engine.begin() as connection:
+                insert.insert(connection, [insert.build_row(message, ()) for message in rows])
+
+        add([None] * 1_000, os.urandom(6_000))
+        with running_relay(harness.url, make_publisher(url, timeout=20), lease=60) as relay:
+            wait_until(lambda: relay.stats.retried > 3, 100, lambda: f"{relay.stats}")
+            add(list("abcde"), b"1")
+            wait_until(lambda: relay.stats.sent == 5, 100, lambda: f"{relay.stats}")

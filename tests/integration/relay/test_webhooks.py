@@ -332,11 +332,22 @@ def test_waiting_events_can_be_discarded_with_cdc(server: WebhookServer) -> None
 
 
 @pytest.mark.long
-def test_events_that_fail_in_every_partition_do_not_block_other_keys(shop: Shop, server: WebhookServer) -> None:
-    server.behaviors["shop"] = lambda request: 400 if request.data < 100 else 200
-    shop.add("webhook:shop", range(200), keys=200)
-    with shop.relay(server.endpoints("shop")).started():
-        wait_until(lambda: len(server.accepted["shop"]) == 100, 100)
+@pytest.mark.parametrize("failure", [400, 422, 500, b"", "timeout"])
+def test_thousand_failing_events_do_not_block_other_keys(shop: Shop, server: WebhookServer, failure: Any) -> None:
+    def respond(request: Request) -> int | bytes:
+        if request.data < 0:
+            return 200
+        time.sleep(3 if failure == "timeout" else 0.02)
+        return b"" if failure == "timeout" else failure
+
+    server.behaviors["shop"] = respond
+    shop.add("webhook:shop", range(1_000), keys=1_000)
+    with shop.relay(server.endpoints("shop", timeout=2)).started() as relay:
+        wait_until(lambda: relay.stats.retried > 3)
+        event_type = "other" if failure == "timeout" else "counted"
+        with shop.engine.begin() as connection:
+            Outbox().add_all(connection, [Event(-1, type=event_type, key=key) for key in "abcde"], to="webhook:shop")
+        wait_until(lambda: relay.stats.sent == 5, 40)
 
 
 def test_doctor_reports_unknown_and_unreachable_endpoints(shop: Shop, server: WebhookServer) -> None:

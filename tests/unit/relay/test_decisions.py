@@ -201,7 +201,7 @@ def test_outage_parks_nothing_and_records_the_first_unpublished_id() -> None:
 
 
 def test_unavailable_destination_is_held_entirely_unless_some_of_its_events_succeeded() -> None:
-    no_leader = Unavailable("no leader", broker_reachable=True)
+    no_leader = Unavailable("no leader", broker_reachable=True, known_outage=True)
     decision = decide_batch([delivery(1), delivery(2, 2)], [no_leader, no_leader])
     assert [ordering_key.key_hash for ordering_key in decision.holds] == [1, EVERY_KEY]
     assert [(parked.key.id, parked.state) for parked in decision.parked] == [(1, "RETRY"), (2, "HELD")]
@@ -234,7 +234,7 @@ def test_failed_event_is_not_parked_while_an_earlier_event_is_unconfirmed(first:
 
 
 def test_unavailable_destination_also_parks_its_events_that_a_broker_outage_stopped() -> None:
-    no_leader = Unavailable("no leader", broker_reachable=True)
+    no_leader = Unavailable("no leader", broker_reachable=True, known_outage=True)
     decision = decide_batch(
         [delivery(1), delivery(2, 2), delivery(3)], [Unavailable("down"), no_leader, Withheld("behind 1")]
     )

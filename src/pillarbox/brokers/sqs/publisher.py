@@ -192,7 +192,7 @@ def to_outcome(error: RequestError) -> Rejected | Unavailable | Unknown:
         case "denied":
             return Rejected(reason, permanent=False, destination_wide=True, cause="access-denied")
         case "throttled":
-            return Unavailable(reason, broker_reachable=True)
+            return Unavailable(reason, broker_reachable=True, known_outage=True)
         case "credentials":
             return Unavailable(reason, cause="access-denied")
         case "unreachable":

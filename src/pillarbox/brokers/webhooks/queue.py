@@ -5,6 +5,8 @@ for an endpoint that is as fast as a broker. The requests of any other endpoint 
 reported as `Withheld` with ``retry_after``. The relay parks these events and passes them again after that delay.
 It then gets the outcomes of the requests that have finished, without a second request.
 
+A request that is likely to fail gets only half of the connections, because it may occupy one until its timeout.
+
 Everything in this module runs on the publisher's event loop.
 """
 
@@ -20,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from pillarbox.brokers.ordering import BlockedKeys, OrderingKey, withheld_behind
-from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unknown, Withheld
 from pillarbox.brokers.webhooks.health import EndpointHealth
 from pillarbox.brokers.webhooks.http import Connection, Endpoint, build_request
 from pillarbox.events.message import Message
@@ -93,6 +95,9 @@ class EndpointQueue:
         self._finished: dict[str, _Request] = {}  # by event ID, oldest first
         self._unfinished_bytes = 0
         self._ready: deque[_Request] = deque()
+        self._likely_failures: deque[_Request] = deque()  # These are ready too, but wait for their share.
+        self._free_share = max(1, endpoint.concurrency // 2)  # How many more of them may be in flight.
+        self._unanswered_types: deque[str] = deque(maxlen=100)  # Event types whose latest new event got no response.
         # Has an entry for each key with a ready or in-flight request. The value holds the key's later requests.
         self._successors: dict[OrderingKey, deque[_Request]] = {}
         self._connections = [Connection(endpoint) for _ in range(endpoint.concurrency)]
@@ -189,19 +194,34 @@ class EndpointQueue:
             worker.add_done_callback(self._workers.discard)
 
     async def _send_ready_requests(self, connection: Connection) -> None:
-        while self._ready:
-            request = self._ready.popleft()
+        while self._ready or (self._likely_failures and self._free_share):
+            uses_share = bool(self._likely_failures and self._free_share)
+            request = (self._likely_failures if uses_share else self._ready).popleft()
+            is_retry, event_type = self._health.has_failed(request.message.event_id), request.message.event_type
+            if not uses_share and (is_retry or event_type in self._unanswered_types):
+                self._likely_failures.append(request)
+                continue
             if request.waiter is None and time.monotonic() - request.updated_at > _QUEUED_SECONDS:
                 self._finish(request, _EXPIRED)
                 continue
+            self._free_share -= uses_share
             outcome = await self._send(connection, request.message)
+            self._free_share += uses_share
+            if not is_retry:
+                self._track_unanswered_type(event_type, outcome)
             self._finish(request, outcome)
             # Keep the outcome for the relay, but not the payload.
             request.message, request.updated_at = request.message._replace(payload=b""), time.monotonic()
             self._finished[request.message.event_id] = request
-            while self._ready and self._health.outage is not None:
-                self._finish(self._ready.popleft(), self._health.outage)
+            while self._health.outage is not None and (waiting := self._ready or self._likely_failures):
+                self._finish(waiting.popleft(), self._health.outage)
         self._idle_connections.append(connection)
+
+    def _track_unanswered_type(self, event_type: str, outcome: Outcome) -> None:
+        if event_type in self._unanswered_types:
+            self._unanswered_types.remove(event_type)
+        if isinstance(outcome, Unknown):
+            self._unanswered_types.append(event_type)
 
     async def _send(self, connection: Connection, message: Message) -> Outcome:
         started_at = time.monotonic()

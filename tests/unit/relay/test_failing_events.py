@@ -1,0 +1,164 @@
+"""Failing events delay only their keys. An outage uses no attempts, and causes one try per key and a few probes.
+
+The relay runs in simulated time, which passes only while it has nothing to do.
+"""
+
+import itertools
+from collections import Counter
+from collections.abc import Iterator
+from random import Random
+
+import pytest
+
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable, Unknown
+from pillarbox.config.retry import RetryPolicy
+from pillarbox.events.message import Message
+from pillarbox.process.clock import FakeClock
+from pillarbox.relay import Relay, RelaySettings, retries
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.store import MemoryStore
+from tests.unit.relay.test_failures import message
+
+ERROR = Unavailable("error", broker_reachable=True)
+AMBIGUOUS = [ERROR, ERROR._replace(reason="suspected", suspected_outage=True), Unknown("timeout", False, True)]
+EVENT_FAILURES = [
+    *AMBIGUOUS,
+    Rejected("invalid", permanent=True),
+    Rejected("retryable", permanent=False),
+    Rejected("nack", permanent=False, route_wide=True),
+    Unknown("unconfirmed", destination_healthy=True),
+]
+KNOWN_OUTAGES = [ERROR._replace(reason="no-leader", known_outage=True), Rejected("missing", False, True)]
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))]
+LEASE = 3_600
+
+
+class Simulation:
+    """The destination "orders" answers with ``outage`` if that is set. Events also fail as `add` specifies."""
+
+    def __init__(self, seed: int) -> None:
+        self.random, self.clock = Random(seed), FakeClock()
+        self.outbox = MemoryOutbox(self.clock)
+        self.outage: Outcome | None = None
+        self.tries: Counter[str] = Counter()  # by destination
+        self.accepted: list[Message] = []
+        self._failures: dict[str, Outcome | None] = {}
+        self._numbers = itertools.count()
+
+    def add(self, count: int, failure: Outcome | None = None, **fields: str) -> set[Message]:
+        """Add events. By default, each has its own key or no key."""
+        added = [
+            message(number)._replace(key=self.random.choice([str(number), None]))._replace(**fields)
+            for number in itertools.islice(self._numbers, count)
+        ]
+        self._failures |= {item.event_id: failure for item in added}
+        self.outbox.add(added)
+        return set(added)
+
+    def run(self, script: Iterator[int], max_attempts: int = 10) -> None:
+        """Run a new relay until the script ends. The script yields a number of seconds to let them pass."""
+        settings = RelaySettings(
+            lease=LEASE,
+            batch=self.random.choice([7, 100, 2_000]),
+            on_failure=self.random.choice(["hold", "skip"]),
+            retry=RetryPolicy(max_attempts=max_attempts),
+        )
+        relay = Relay(MemoryStore(self.outbox, lease=LEASE), MemoryPublisher(self._answer), settings, clock=self.clock)
+        steps = (1 for seconds in script for _ in range(seconds))
+        relay._run_state.sleep = lambda _: self.clock.advance(1) if next(steps, 0) else relay.stop()
+        relay.run(broker_timeout=LEASE)  # With this argument, the relay raises the script's errors.
+
+    def _answer(self, published: Message) -> Outcome | None:
+        self.tries[published.destination] += 1
+        failure = (self.outage if published.destination == "orders" else None) or self._failures[published.event_id]
+        if failure is None:
+            self.accepted.append(published)
+        return failure
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("failure", EVENT_FAILURES, ids=lambda failure: failure.reason)
+def test_other_keys_never_wait_for_failing_events(failure: Outcome, seed: int) -> None:
+    simulation = Simulation(seed)
+    random = simulation.random
+
+    def script() -> Iterator[int]:
+        for count in random.sample([0, 3, 300 if seed else 60], 3):
+            simulation.add(count, failure)
+            yield random.choice([0, 1, 5])
+            healthy = simulation.add(random.randint(1, 3))
+            simulation.add(random.choice([0, 30]), random.choice(EVENT_FAILURES))
+            yield 1
+            assert healthy <= set(simulation.accepted)
+
+    simulation.run(script())
+    simulation.run(script())  # The second relay has only the stored holds.
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("outage", [*AMBIGUOUS, *KNOWN_OUTAGES], ids=lambda outage: outage.reason)
+def test_outage_uses_no_attempts_and_causes_few_retries(outage: Outcome, seed: int) -> None:
+    simulation = Simulation(seed)
+    keys = [200, 1, 30, 1_000][seed]
+
+    def script() -> Iterator[int]:
+        simulation.outage = outage
+        waiting = simulation.add(keys) | simulation.add(20, key="busy")
+        for _ in range(20):  # Another destination fails and recovers all the time.
+            simulation.add(1, Rejected("nack", False, route_wide=True, known_outage=True), destination="other")
+            yield 1
+            simulation.add(1, destination="other")
+            yield 2
+        assert simulation.tries["orders"] <= keys + 9 * 60
+        simulation.outage = None
+        waiting |= simulation.add(5, key="busy")
+        yield 25
+        assert waiting <= set(simulation.accepted)
+
+    simulation.run(script(), max_attempts=1)
+    busy = [int(item.event_id[2:]) for item in simulation.accepted if item.key == "busy"]
+    assert busy == sorted(busy)
+
+
+def test_events_that_fail_in_a_short_outage_are_not_retried_behind_those_that_always_fail() -> None:
+    simulation = Simulation(0)
+
+    def script() -> Iterator[int]:
+        simulation.add(500, ERROR)
+        yield 1
+        simulation.add(1)
+        yield 10
+        simulation.outage = ERROR
+        healthy = simulation.add(1)
+        yield 2
+        simulation.outage = None
+        yield 16
+        assert healthy <= set(simulation.accepted)
+
+    simulation.run(script())
+
+
+def test_all_failing_events_become_dead_letters_while_others_are_accepted() -> None:
+    simulation = Simulation(0)
+
+    def script() -> Iterator[int]:
+        simulation.add(100, ERROR)
+        for _ in range(10):
+            yield 3
+            simulation.add(1)
+
+    simulation.run(script(), max_attempts=3)
+    assert Counter(simulation.outbox.states().values())["DEAD"] == 100
+
+
+def test_outage_holds_a_limited_number_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retries, "MAX_HELD_KEYS", 20)
+    simulation = Simulation(0)
+    simulation.outage = ERROR
+    waiting = simulation.add(300)
+    simulation.run(iter([]))
+    assert len(simulation.outbox.tables.holds) <= 20 + 2 * simulation.outbox.partitions
+    simulation.outage = None
+    simulation.run(iter([20]))
+    assert waiting == set(simulation.accepted)
