@@ -42,7 +42,9 @@ telemetry: $(VENV)/.dev  ## Measure sensor readings with and without the outbox;
 check: $(VENV)/.check  ## Check lint, formatting, types and import rules (needs no server)
 	@$(VENV)/bin/ruff check .
 	@$(VENV)/bin/ruff format --check .
-	@$(VENV)/bin/mypy
+	@$(VENV)/bin/mypy --platform linux
+	@$(VENV)/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin src lab/src
+	@$(VENV)/bin/mypy --platform win32 --cache-dir .mypy_cache/win32 src lab/src
 	@$(VENV)/bin/lint-imports
 
 docs: $(VENV)/.docs  ## Build the documentation site in site/; fails on a broken link

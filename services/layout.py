@@ -6,7 +6,6 @@ socket is limited to 107 characters (unix(7), sun_path). Otherwise a temporary f
 `place.json`.
 """
 
-import fcntl
 import json
 import os
 import shutil
@@ -15,6 +14,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+
+from filelock import FileLock
 
 from pillarbox_lab.ports import port_is_free
 
@@ -86,8 +87,7 @@ def user_for(name: str) -> str | None:
 def locked(path: Path) -> Iterator[None]:
     """Hold an advisory lock on `path`, waiting for it without a timeout."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with path.open("w") as handle:
-        fcntl.flock(handle, fcntl.LOCK_EX)
+    with FileLock(path):
         yield
 
 

@@ -88,6 +88,7 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "lab-mysql-kafka": Part([f"{LAB_MATRIX}_on_mysql_and_kafka_with_debezium_and_rocketmq"], workers=1),
     "lab-postgres-rabbitmq": Part([f"{LAB_MATRIX}_on_postgresql_and_rabbitmq"], workers=1),
     "deploy": Part(["deploy/"], workers=1),
+    "platforms": Part(["platforms/"], workers=1),
     "bench": Part(["test_bench.py"], workers=1),
     "soak": Part(["crash/test_soak.py"], workers=1),
     "soak-log": Part([f"{SOAK}[log-"], workers=1),

@@ -50,6 +50,7 @@ jobs:
           - lab-mysql-kafka
           - lab-postgres-rabbitmq
           - deploy
+          - platforms
           - bench
           - soak
           - soak-log

@@ -42,6 +42,35 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make test
 
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.13"
+      - run: make demo
+      - run: make test
+      - run: .venv/bin/pytest -m long tests/platforms/test_portable.py
+
+  windows: # These are the commands of "macOS and Windows" in CONTRIBUTING.md.
+    runs-on: windows-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.13"
+      - run: python -m pip install -r requirements/test.txt -r requirements/check.txt
+      - run: python -m pip install --no-deps --no-build-isolation -e . -e lab
+      - run: pillarbox demo
+      - run: pytest -m long tests/platforms/test_portable.py
+
   lowest:
     runs-on: ubuntu-latest
     timeout-minutes: 20

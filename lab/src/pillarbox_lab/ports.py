@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import socket
+import sys
 import tempfile
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from filelock import FileLock
 
 from pillarbox_lab.errors import LabError
 
@@ -29,9 +31,13 @@ def free_port(count: int = 1) -> int:
     A chosen port still appears free until its server has started, so another process could choose the same port.
     All processes of one user therefore take their ports from a counter in a shared file.
     """
-    path = Path(tempfile.gettempdir()) / f"pillarbox-next-port-{os.getuid()}"
-    with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+") as counter:
-        fcntl.flock(counter, fcntl.LOCK_EX)
+    # Windows has a temporary folder for each user. Elsewhere, another user could create a symbolic link at this path.
+    if sys.platform == "win32":
+        name, flags = "pillarbox-next-port", 0
+    else:
+        name, flags = f"pillarbox-next-port-{os.getuid()}", os.O_NOFOLLOW
+    path = Path(tempfile.gettempdir()) / name
+    with FileLock(f"{path}.lock"), open(os.open(path, os.O_RDWR | os.O_CREAT | flags, 0o600), "r+") as counter:
         first = int(counter.read() or _PORTS.start)
         for _ in _PORTS:
             if first + count > _PORTS.stop:
@@ -47,7 +53,8 @@ def free_port(count: int = 1) -> int:
 def port_is_free(port: int) -> bool:
     """Return whether a server could listen on this port of 127.0.0.1 now."""
     with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if sys.platform != "win32":  # On Windows, this option would allow binding to a port that is in use.
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind(("127.0.0.1", port))
         except OSError:

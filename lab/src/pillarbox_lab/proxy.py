@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import fcntl
 import socket
 import struct
 import sys
-import termios
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -77,7 +75,7 @@ class FaultProxy:
         self._filtered: set[Endpoint] = set()  # The endpoints whose packets `drop_packets` discards.
         self._ready = threading.Event()
         name = f"fault-proxy-{self.port}"
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), name=name, daemon=True)
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
         self._ready.wait()
 
@@ -217,6 +215,10 @@ class FaultProxy:
             raise ProxyClosedError(f"The proxy on port {self.port} did not respond within {_COMMAND_TIMEOUT:g} s.")
 
     # The methods below run in the proxy's own thread.
+
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Windows' default has no add_reader().
+            runner.run(self._serve())
 
     async def _serve(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -406,7 +408,8 @@ class FaultProxy:
             endpoint.set_option(_SO_DETACH_FILTER, struct.pack("i", 0))
             # The filter may have dropped the peer's reset. Without a probe, the proxy would never notice that, and
             # would answer the other side's keepalive probes forever.
-            endpoint.set_option(socket.TCP_KEEPIDLE, struct.pack("i", 1), level=socket.IPPROTO_TCP)
+            if sys.platform == "linux":
+                endpoint.set_option(socket.TCP_KEEPIDLE, struct.pack("i", 1), level=socket.IPPROTO_TCP)
             endpoint.set_option(socket.SO_KEEPALIVE, struct.pack("i", 1))
         for proxied in list(self._connections):
             if proxied.lost_data:
@@ -442,9 +445,13 @@ class Endpoint:
         connection = self.writer.get_extra_info("socket")
         deadline = asyncio.get_running_loop().time() + _DELIVERY_TIMEOUT
         while connection.fileno() >= 0 and asyncio.get_running_loop().time() < deadline:
-            unacknowledged = fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, b"\0\0\0\0")
-            if struct.unpack("i", unacknowledged) == (0,):
-                return
+            if sys.platform == "linux":  # Other systems do not support this query, so they wait until the deadline.
+                import fcntl
+                import termios
+
+                unacknowledged = fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, b"\0\0\0\0")
+                if struct.unpack("i", unacknowledged) == (0,):
+                    return
             await asyncio.sleep(0.001)
 
     def set_option(self, option: int, value: bytes, *, level: int = socket.SOL_SOCKET) -> None:

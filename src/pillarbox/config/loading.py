@@ -322,6 +322,8 @@ def _is_private_group(gid: int) -> bool:
 
     Many Linux systems give each user such a group, and make new files writable for it.
     """
+    if sys.platform == "win32":
+        return False
     import grp
     import pwd
 

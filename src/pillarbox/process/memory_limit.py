@@ -92,15 +92,13 @@ def _collect_periodically(stopped: threading.Event) -> None:
         duration = time.thread_time() - start
 
 
-def _read_resource_limits() -> Iterator[int]:
-    try:
-        import resource
-    except ImportError:  # Windows
-        return
-    for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
-        soft, _ = resource.getrlimit(kind)
-        if soft != resource.RLIM_INFINITY:
-            yield soft
+def _read_resource_limits() -> list[int]:
+    if sys.platform == "win32":
+        return []
+    import resource
+
+    limits = map(resource.getrlimit, (resource.RLIMIT_AS, resource.RLIMIT_DATA))
+    return [soft for soft, _ in limits if soft != resource.RLIM_INFINITY]
 
 
 def _read_cgroup_limits() -> Iterator[int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from types import FrameType
@@ -37,11 +38,11 @@ class StopSignals:
             signal.signal(number, signal.SIG_IGN if ignore else previous or signal.SIG_DFL)
 
     def _block(self) -> None:
-        if self._previous_handlers:  # fork hooks cannot be unregistered, so they still run after uninstall()
+        if sys.platform != "win32" and self._previous_handlers:  # Fork hooks still run after uninstall().
             self._forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
 
     def _unblock(self) -> None:
-        if (mask := vars(self._forking_thread).pop("mask", None)) is not None:
+        if sys.platform != "win32" and (mask := vars(self._forking_thread).pop("mask", None)) is not None:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, set(_STOP_SIGNALS) - mask)
 
     def _reset_child(self) -> None:

@@ -6,8 +6,7 @@ If the process dies, the database or the operating system releases the lock.
 
 from __future__ import annotations
 
-import os
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from sqlalchemy import Connection, Engine, exc
 
@@ -88,27 +87,26 @@ class _SessionLock:
 
 
 class _FileLock:
-    """A lock on a file next to a SQLite database. All users of such a database run on the same host."""
+    """The write lock of an empty SQLite file next to the database. Unlike ``flock``, it works on every platform."""
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._descriptor: int | None = None
+        self._connection: Any = None
 
     def try_acquire(self) -> bool:
-        import fcntl  # Windows does not have this module.
+        import sqlite3  # Python can be built without this module.
 
-        if self._descriptor is not None:
-            return True
-        descriptor = os.open(self._path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            os.close(descriptor)
-            return False
-        self._descriptor = descriptor
-        return True
+        if self._connection is None:
+            self._connection = sqlite3.connect(self._path, timeout=0, check_same_thread=False)
+            try:
+                self._connection.executescript("PRAGMA journal_mode = MEMORY; BEGIN IMMEDIATE")
+            except sqlite3.Error as error:
+                self.release()
+                if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
+                    raise
+        return self._connection is not None
 
     def release(self) -> None:
-        if self._descriptor is not None:
-            os.close(self._descriptor)
-            self._descriptor = None
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None

@@ -175,7 +175,9 @@ def main(arguments: list[str]) -> None:
         sys.exit(_USAGE)
     point, _, times = arguments[1].partition(":")
     _check_point_name(point)
-    signal_number = SIGKILL if arguments[0] == "--kill-at" else signal.SIGSTOP
+    signal_number = SIGKILL if arguments[0] == "--kill-at" else getattr(signal, "SIGSTOP", None)
+    if signal_number is None:
+        sys.exit("--stop-at needs SIGSTOP, which Windows does not have. Use --kill-at, or run the test in WSL.")
     faultpoints.attach(signal_at(point, signal_number, int(times or 1)))
     if arguments[2] == "-m":
         sys.argv = arguments[3:]

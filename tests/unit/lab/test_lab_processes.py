@@ -1,13 +1,13 @@
 """The lab's child processes can be paused, frozen and killed, and they exit together with the lab."""
 
 import os
-import signal
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from pillarbox_lab.errors import LabError
@@ -49,6 +49,13 @@ def application(launcher: Launcher, task: dict[str, object], tmp_path: Path) -> 
     yield process
     if process.exit is None:
         process.kill()
+
+
+@pytest.fixture
+def short_path() -> Iterator[Path]:
+    """A temporary folder. On macOS, the path of `tmp_path` is too long for a Unix socket."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder)
 
 
 ALARM = {"device": "sensor-1", "celsius": 90}
@@ -125,21 +132,22 @@ def test_no_process_outlives_the_lab(tmp_path: Path) -> None:
     _wait_for_exit(pid)
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork server")
 def test_process_exits_when_the_fork_server_is_killed(task: dict[str, object], tmp_path: Path) -> None:
     with Launcher(ROLES) as launcher:
         application = launcher.start("application", task, log=tmp_path / "log")
         application.wait_for("application.ready")
-        parent = Path(f"/proc/{application.pid}/stat").read_text().rpartition(")")[2].split()[1]
-        os.kill(int(parent), signal.SIGKILL)
+        psutil.Process(application.pid).parent().kill()
         application.wait(10)
         _wait_for_exit(application.pid)
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot delete the log until the spawn server has exited")
 def test_the_next_run_removes_the_folder_of_a_run_that_was_killed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch, short_path: Path
 ) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setenv("XDG_STATE_HOME", str(short_path / "state"))
+    monkeypatch.setenv("TMPDIR", str(short_path))
     script = (
         "import time; from pillarbox_lab.processes import Launcher;"
         f" launcher = Launcher({ROLES!r}); print(1, flush=True); time.sleep(60)"
@@ -147,7 +155,7 @@ def test_the_next_run_removes_the_folder_of_a_run_that_was_killed(
     lab = subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE, text=True)
     assert lab.stdout is not None
     assert lab.stdout.readline()
-    (leftover,) = tmp_path.glob("pillarbox_lab_*")
+    (leftover,) = short_path.glob("pillarbox_lab_*")
     assert remove_leftover_folders() == []  # The lab is still running.
     lab.kill()
     lab.wait(10)
@@ -156,6 +164,7 @@ def test_the_next_run_removes_the_folder_of_a_run_that_was_killed(
     assert not leftover.exists()
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows uses a named pipe")
 def test_too_long_temporary_path_is_rejected_with_a_fix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     deep = tmp_path / ("x" * 120)
     deep.mkdir()
@@ -172,6 +181,6 @@ def _wait_for_exit(pid: int) -> None:
 
 def _is_running(pid: int) -> bool:
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
         return False

@@ -298,6 +298,7 @@ def test_a_delay_applies_in_both_directions(client: socket.socket, proxy: FaultP
     assert round_trip(client, b"quick") == b"quick"
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="depends on how Linux treats a full accept queue")
 def test_a_blackhole_blocks_new_connections_and_keeps_open_ones(
     client: socket.socket, proxy: FaultProxy, connect: Callable[..., socket.socket]
 ) -> None:

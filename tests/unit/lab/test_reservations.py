@@ -31,17 +31,17 @@ def test_active_reservation_is_not_abandoned_and_its_journal_is_deleted_on_exit(
         assert locally_reserved_names() == {reservation.name}
         with abandoned_reservations("kafka") as abandoned:
             assert abandoned == ()
-    assert locally_reserved_names() == frozenset()
+    assert list(journal_folder().iterdir()) == []
 
 
 def test_reservations_of_a_killed_process_are_found_by_kind() -> None:
     program = (
-        "import os, signal\nfrom pillarbox_lab.sandboxes.reservations import reserve_name\n"
+        "import os\nfrom pillarbox_lab.sandboxes.reservations import reserve_name\n"
         "with reserve_name('kafka', 'W1-S1') as reserved, reserve_name('folder', 'W1-S1'):\n"
-        "    print(reserved.name, flush=True)\n    os.kill(os.getpid(), signal.SIGKILL)\n"
+        "    print(reserved.name, flush=True)\n    os.kill(os.getpid(), 9)\n"
     )
     killed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30)
-    assert killed.returncode == -9
+    assert abs(killed.returncode) == 9  # Windows reports a positive number.
     with abandoned_reservations("kafka") as abandoned:
         assert [(reservation.name, reservation.cell) for reservation in abandoned] == [(killed.stdout.strip(), "W1-S1")]
         with abandoned_reservations("kafka") as again:

@@ -22,6 +22,7 @@ from pillarbox.cli.options import option
 from pillarbox.cli.output import console
 from pillarbox.text.masking import mask_text, mask_whole_url
 from pillarbox_lab.cli.options import KafkaVia, LabDatabase
+from pillarbox_lab.signals import TERMINATION_SIGNALS
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -176,7 +177,7 @@ def _exit_on_signals() -> Iterator[None]:
     def exit_process(number: int, _frame: FrameType | None) -> None:
         sys.exit(128 + number)  # the status that a shell reports for a process killed by this signal
 
-    previous_handlers = {number: signal.signal(number, exit_process) for number in (signal.SIGTERM, signal.SIGHUP)}
+    previous_handlers = {number: signal.signal(number, exit_process) for number in TERMINATION_SIGNALS}
     try:
         yield
     finally:

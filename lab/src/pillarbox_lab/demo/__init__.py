@@ -17,6 +17,7 @@ from types import FrameType
 from pillarbox_lab.demo import screen
 from pillarbox_lab.demo.comparison import run_strategy
 from pillarbox_lab.demo.options import DemoOptions
+from pillarbox_lab.signals import TERMINATION_SIGNALS
 
 
 def run(options: DemoOptions) -> int:
@@ -65,7 +66,7 @@ def _exit_on_signals() -> Iterator[None]:
         previous_handlers.clear()  # so that the `finally` block does not restore the old handlers
         sys.exit(128 + number)  # the status that a shell reports for a process killed by this signal
 
-    signals = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    signals = (signal.SIGINT, *TERMINATION_SIGNALS)
     previous_handlers = {number: signal.signal(number, exit_once) for number in signals}
     try:
         yield

@@ -136,9 +136,10 @@ def _pluralize(number: int, noun: str) -> str:
 
 def _pillarbox_command() -> str:
     """Return the command that runs Pillarbox. `make demo` uses a virtual environment that is not on the PATH."""
-    script = Path(sys.executable).with_name("pillarbox")
-    if shutil.which("pillarbox") or not script.exists():
+    installed = shutil.which("pillarbox", path=Path(sys.executable).parent)
+    if shutil.which("pillarbox") or not installed:
         return "pillarbox"
+    script = Path(installed)
     return str(script.relative_to(Path.cwd()) if script.is_relative_to(Path.cwd()) else script)
 
 

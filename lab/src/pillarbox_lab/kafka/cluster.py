@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from subprocess import DEVNULL, STDOUT, Popen, run
 from typing import Final
+
+import psutil
 
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.kafka.topics import wait_for
@@ -98,12 +99,12 @@ class Cluster:
     def freeze(self, *nodes: int) -> None:
         """Send SIGSTOP to nodes. Their connections stay open."""
         for node in nodes:
-            self._running[node].send_signal(signal.SIGSTOP)
+            psutil.Process(self._running[node].pid).suspend()
 
     def thaw(self, *nodes: int) -> None:
         """Send SIGCONT to nodes."""
         for node in nodes:
-            self._running[node].send_signal(signal.SIGCONT)
+            psutil.Process(self._running[node].pid).resume()
 
     def kill_all(self) -> None:
         for node in list(self._running):

@@ -9,10 +9,10 @@ A *session* is the lifetime of one producer, which the broker identifies by its 
 from __future__ import annotations
 
 import multiprocessing
+import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from typing import Any, Final
 from uuid import uuid4
@@ -30,6 +30,11 @@ from pillarbox_lab.kafka.topics import (
     temporary_topic,
     wait_for,
 )
+
+if sys.platform == "win32":
+    from multiprocessing.connection import PipeConnection as Connection
+else:
+    from multiprocessing.connection import Connection
 
 _RETRY_FAULT: Final = "each record's response is dropped and the connection is reset, so the client retries"
 _RECORD_STORED_TIMEOUT = 20.0  # seconds for a broker to store a record

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from importlib.util import find_spec
-from typing import Final
 
 from pillarbox.errors import MissingDependencyError
 from pillarbox.text.i18n import gettext
@@ -28,12 +27,11 @@ from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import CellKey, CellResult, LoseResponse, Model, NotRun, Plan, Planned, Run, RunFacts
 from pillarbox_lab.processes import Launcher, modules_to_preload
 from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
+from pillarbox_lab.signals import TERMINATION_SIGNALS
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.strategies.outbox import OUTBOX_DEBEZIUM
 from pillarbox_lab.versions import collect_versions
 from pillarbox_lab.windows import WINDOWS
-
-_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP")
 
 
 class RunProgress(Model, frozen=True):
@@ -195,7 +193,7 @@ def _cancel_on_signals(cancelled: threading.Event) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    numbers = [getattr(signal, name) for name in _SIGNALS if hasattr(signal, name)]
+    numbers = (signal.SIGINT, *TERMINATION_SIGNALS)
     previous_handlers = {number: signal.signal(number, lambda *_: cancelled.set()) for number in numbers}
     try:
         yield

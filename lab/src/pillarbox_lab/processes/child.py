@@ -14,21 +14,20 @@ from __future__ import annotations
 import json
 import logging
 import os
-import signal
-import socket
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from itertools import count
+from multiprocessing.connection import Client
 from queue import SimpleQueue
 from typing import Any, Final
 
 from pillarbox import faultpoints
-from pillarbox.testing.faults import PointFault, signal_at
+from pillarbox.testing.faults import SIGKILL, PointFault, signal_at
 
 Task = Mapping[str, Any]
 """The JSON-serializable argument of a role, with values such as the URLs of the servers."""
@@ -64,7 +63,7 @@ class InjectedError(Exception):
 
 
 class LabConnection:
-    """A child's connection to the lab, over a Unix socket. It is thread-safe."""
+    """A child's connection to the lab. It is thread-safe."""
 
     def __init__(
         self, path: str, name: str, pause_at: frozenset[str], *, report_points: bool, fault: PointFault | None
@@ -72,8 +71,7 @@ class LabConnection:
         self._pause_at = pause_at
         self._report_points = report_points
         self._fault = fault
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self._socket.connect(path)
+        self._connection = Client(path)
         self._write_lock = threading.Lock()
         self._tickets = count(1)
         self._pending_replies: dict[int, SimpleQueue[dict[str, Any]]] = {}
@@ -123,12 +121,12 @@ class LabConnection:
 
     def _send(self, message: dict[str, Any]) -> None:
         with self._write_lock:
-            self._socket.sendall(json.dumps(message).encode() + b"\n")
+            self._connection.send_bytes(json.dumps(message).encode())
 
     def _read_commands(self) -> None:
-        with self._socket.makefile("rb") as lines:
-            for line in lines:
-                command = json.loads(line)
+        with suppress(EOFError, ConnectionError):
+            while True:
+                command = json.loads(self._connection.recv_bytes())
                 match command["do"]:
                     case "signal":
                         self._fault = signal_at(command["point"], command["signal"])
@@ -146,16 +144,19 @@ Role = Callable[[Task, LabConnection], None]
 """The main function of a child process. It returns when its task is done or the lab requests a stop."""
 
 
-def run_role(roles: Mapping[str, Role], role: str, task: Task, parent_pipe: int) -> int:
-    """Run ``role`` in this process and return the exit status."""
-    if os.fstat(STDERR).st_size > MAX_LOG_BYTES:  # Standard error is the child's log file.
-        os.ftruncate(STDERR, 0)
+def run_role(roles: Mapping[str, Role], command: Mapping[str, Any]) -> int:
+    """Run the role that a start command names in this process, and return the exit status."""
+    role, task = command["role"], command["task"]
+    with open(command["log"], "ab") as log:
+        if log.tell() > MAX_LOG_BYTES:
+            log.truncate(0)
+        os.dup2(log.fileno(), STDOUT)
+        os.dup2(log.fileno(), STDERR)
     logging.basicConfig(level=logging.WARNING, format=f"%(asctime)s {role} %(process)d %(name)s %(message)s")
-    threading.Thread(target=_exit_with_parent, args=(parent_pipe,), name="fork server", daemon=True).start()
     fault = None
     if task["kill_at"]:
         point, nth_time = task["kill_at"]
-        fault = signal_at(point, signal.SIGKILL, nth_time)
+        fault = signal_at(point, SIGKILL, nth_time)
     lab = LabConnection(
         task["lab"], task["name"], frozenset(task["pause_at"]), report_points=task["report_points"], fault=fault
     )
@@ -168,9 +169,3 @@ def run_role(roles: Mapping[str, Role], role: str, task: Task, parent_pipe: int)
         lab.report("ended", error=f"exception {type(error).__name__}: {error}")
         return 1
     return 0
-
-
-def _exit_with_parent(parent_pipe: int) -> None:
-    """Exit when the parent (the fork server) exits. Its end of the pipe closes even on SIGKILL, so the read returns."""
-    os.read(parent_pipe, 1)
-    os._exit(ABNORMAL_EXIT_STATUS)

@@ -23,11 +23,14 @@ import os
 import select
 import signal
 import sys
+import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NoReturn
 
 from pillarbox_lab.processes.child import ABNORMAL_EXIT_STATUS, STDERR, STDIN, STDOUT, Role, run_role
+
+assert sys.platform != "win32", "Windows uses spawn_server."
 
 
 class ForkServer:
@@ -80,15 +83,18 @@ class ForkServer:
         try:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            log = os.open(command["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
             os.dup2(os.open(os.devnull, os.O_RDONLY), STDIN)
-            os.dup2(log, STDOUT)
-            os.dup2(log, STDERR)
-            for descriptor in (self._parent_pipe_write, self._reports, self._wakeup_read, self._wakeup_write, log):
+            for descriptor in (self._parent_pipe_write, self._reports, self._wakeup_read, self._wakeup_write):
                 os.close(descriptor)
-            status = run_role(self._roles, command["role"], command["task"], self._parent_pipe_read)
+            threading.Thread(target=self._exit_with_server, name="fork server", daemon=True).start()
+            status = run_role(self._roles, command)
         finally:
             os._exit(status)
+
+    def _exit_with_server(self) -> None:
+        """End this child when the server exits. Its end of the pipe closes even on SIGKILL, so the read returns."""
+        os.read(self._parent_pipe_read, 1)
+        os._exit(ABNORMAL_EXIT_STATUS)
 
     def _reap_and_report(self) -> None:
         while self._children:

@@ -1,4 +1,4 @@
-"""Starts the lab's child processes through a fork server, and receives their reports on a Unix socket.
+"""Starts the lab's child processes through a fork server, and receives their reports.
 
 The *fork server* is a process that imports all modules once and then forks each child. A child reports the named steps
 (*points*) that it reaches, so that the lab can inject a fault there.
@@ -7,13 +7,13 @@ The *fork server* is a process that imports all modules once and then forks each
 from __future__ import annotations
 
 import json
-import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Collection
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import count
+from multiprocessing.connection import Client, Listener
 from pathlib import Path
 from typing import IO, Any
 
@@ -21,7 +21,7 @@ from pillarbox.brokers.registry import get_adapter, is_registered
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.processes.child import Task
-from pillarbox_lab.processes.process import Process
+from pillarbox_lab.processes.process import ChildConnection, Process
 from pillarbox_lab.sandboxes.reservations import temporary_folder
 
 
@@ -36,17 +36,21 @@ class Launcher:
     def __init__(self, roles: str, modules: Collection[str] = ()) -> None:
         self._stack = ExitStack()
         folder = self._stack.enter_context(temporary_folder("processes"))
-        self._socket_path = str(folder / "call")
-        self._listener = self._stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
+        if sys.platform == "win32":
+            server, creation_flags = "spawn_server", subprocess.CREATE_NEW_PROCESS_GROUP
+            self._socket_path = rf"\\.\pipe\{folder.name}"
+        else:
+            server, creation_flags = "fork_server", 0
+            self._socket_path = str(folder / "call")
         try:
-            self._listener.bind(self._socket_path)
+            self._listener = self._stack.enter_context(Listener(self._socket_path, backlog=100))
         except OSError as error:
             self._stack.close()
             raise LabError(
                 f"Cannot create the lab's socket at {self._socket_path}: {error}.",
                 fix="Set TMPDIR to a directory with a shorter path. A socket path is limited to about 100 characters.",
             ) from error
-        self._listener.listen(100)
+        self._closing = False
         self._processes: dict[str, Process] = {}
         self._by_pid: dict[int, Process] = {}
         self._lock = threading.Lock()
@@ -54,11 +58,13 @@ class Launcher:
         self._log_path = folder / "log"
         with self._log_path.open("ab") as log:
             self._fork_server = subprocess.Popen(
-                [sys.executable, "-m", "pillarbox_lab.processes.fork_server", roles, *modules],
+                [sys.executable, "-m", f"pillarbox_lab.processes.{server}", roles, *modules],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                start_new_session=True,  # Ctrl-C in the terminal must interrupt only the lab.
+                # Ctrl-C in the terminal must interrupt only the lab.
+                start_new_session=True,
+                creationflags=creation_flags,
             )
         assert self._fork_server.stdin is not None
         assert self._fork_server.stdout is not None
@@ -82,9 +88,10 @@ class Launcher:
         except subprocess.TimeoutExpired:
             self._fork_server.kill()
             self._fork_server.wait(10)
-        self._listener.shutdown(socket.SHUT_RDWR)
-        for thread in self._threads:
-            thread.join(5)
+        self._closing = True
+        with Client(self._socket_path):  # Only a connection ends a call of accept() on every platform.
+            for thread in self._threads:
+                thread.join(5)
         self._reports.close()
         self._stack.close()
 
@@ -155,28 +162,19 @@ class Launcher:
             process.on_exit("signal 9")
 
     def _accept_connections(self) -> None:
-        while True:
-            try:
-                connection, _ = self._listener.accept()
-            except OSError:  # The launcher has closed the socket.
-                return
+        while not self._closing:
+            connection = self._listener.accept()
             threading.Thread(target=self._read_child_reports, args=(connection,), daemon=True).start()
 
-    def _read_child_reports(self, connection: socket.socket) -> None:
-        process: Process | None = None
-        try:
-            with connection, connection.makefile("rb") as lines:
-                for line in lines:
-                    report = json.loads(line)
-                    if process is None:  # The first line only identifies the child.
-                        process = self._processes[report["name"]]
-                        process.update(connection=connection)
-                    else:
-                        process.on_report(report)
-        except (OSError, ValueError):  # The child was killed while it was writing a report.
-            pass
-        finally:
-            if process is not None:
+    def _read_child_reports(self, connection: ChildConnection) -> None:
+        # The connection ends when the child exits, possibly in the middle of a report.
+        with closing(connection), suppress(EOFError, OSError):
+            process = self._processes[json.loads(connection.recv_bytes())["name"]]
+            process.update(connection=connection)
+            try:
+                while True:
+                    process.on_report(json.loads(connection.recv_bytes()))
+            finally:
                 process.update(disconnected=True)
 
 

@@ -7,22 +7,32 @@ the lab can inject a fault.
 from __future__ import annotations
 
 import json
-import signal
-import socket
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from contextlib import suppress
+from typing import Any, Final, Protocol
 
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.model import EventId, Exit, Model
+from pillarbox_lab.signals import SIGCONT, SIGKILL, SIGSTOP
 
 PROCESS_TIMEOUT: Final = 30.0
 """Seconds allowed for a process to start, to reach its next point, or to exit."""
 
 _LATE_CONNECTION_TIMEOUT: Final = 0.5
 """Seconds to wait for reports if a process exits before its connection is accepted. It may never have connected."""
+
+
+class ChildConnection(Protocol):
+    """The lab's end of a `multiprocessing` connection, whose class depends on the platform."""
+
+    def send_bytes(self, data: bytes, /) -> None: ...
+
+    def recv_bytes(self) -> bytes: ...
+
+    def close(self) -> None: ...
 
 
 class Reached(Model, frozen=True):
@@ -58,7 +68,7 @@ class Process:
         self._check = check
         self._changed = threading.Condition()
         self._unread: deque[Reached] = deque()
-        self._connection: socket.socket | None = None
+        self._connection: ChildConnection | None = None
         self._error: str | None = None
         self._exit_info: tuple[str, float] | None = None  # the cause and the Unix time
         self._disconnected = False  # Once the child has disconnected, all its reports have arrived.
@@ -138,7 +148,7 @@ class Process:
 
     def signal(self, signal_number: int) -> None:
         """Send a signal without waiting for its effect."""
-        if signal_number == signal.SIGCONT:
+        if signal_number == SIGCONT:
             self.frozen = False
         self._signal(self.pid, signal_number)
 
@@ -151,19 +161,19 @@ class Process:
         with self._changed:
             self._changed.wait_for(lambda: self.pid or self.has_exited, PROCESS_TIMEOUT)
         if self.exit is None:
-            self.signal(signal.SIGKILL)
+            self.signal(SIGKILL)
         return self.wait()
 
     def freeze(self) -> None:
         """Send SIGSTOP and wait for the process to stop."""
-        self.signal(signal.SIGSTOP)
+        self.signal(SIGSTOP)
         with self._changed:
             if not self._changed.wait_for(lambda: self.frozen or self.has_exited, PROCESS_TIMEOUT):
                 raise LabError(f"The {self.role} process {self.pid} could not be stopped.")
 
     def thaw(self) -> None:
         """Send SIGCONT."""
-        self.signal(signal.SIGCONT)
+        self.signal(SIGCONT)
 
     def request_stop(self) -> None:
         """Ask the process to stop gracefully, without waiting for it."""
@@ -191,17 +201,19 @@ class Process:
     def _send(self, command: Mapping[str, Any]) -> None:
         with self._changed:
             self._changed.wait_for(lambda: self._connection is not None or self.has_exited, PROCESS_TIMEOUT)
-            connection = self._connection
-        if connection is not None:
-            try:
-                connection.sendall(json.dumps(command).encode() + b"\n")
-            except OSError:  # The process has just exited; `exit` will hold the reason.
-                return
+            if self._connection is not None and not self._disconnected:
+                with suppress(OSError):  # The process has just exited; `exit` will hold the reason.
+                    self._connection.send_bytes(json.dumps(command).encode())
 
     # Callbacks for the launcher -----------------------------------------------------------------------------------
 
     def update(
-        self, *, pid: int = 0, connection: socket.socket | None = None, frozen: bool = False, disconnected: bool = False
+        self,
+        *,
+        pid: int = 0,
+        connection: ChildConnection | None = None,
+        frozen: bool = False,
+        disconnected: bool = False,
     ) -> None:
         """Record that the process was forked, has connected, was frozen or has disconnected."""
         with self._changed:

@@ -4,8 +4,8 @@ Before the lab puts data into a resource, it records its ownership in two places
 
 * A marker on the server: a comment (PostgreSQL), a marker table (MySQL, MariaDB), a topic setting (Kafka) or an
   exchange or queue argument (RabbitMQ). Markers let labs on different machines recognize each other's resources.
-* A journal on this machine: one small file per name. It is written before the resource is created, stays locked while
-  the process runs, and is deleted with the resource. An unlocked journal therefore belongs to a killed run.
+* A journal on this machine: one small file per name. It is written before the resource is created, and is deleted with
+  the resource. The process holds a lock file next to it, so an unlocked journal belongs to a killed run.
 
 A name that has the lab's prefix but neither a marker nor a journal belongs to another application.
 
@@ -15,7 +15,6 @@ derive, such as `<base>_shop` or `<base>.audit`. A *leftover* is a resource that
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import re
@@ -24,10 +23,12 @@ import shutil
 import tempfile
 import time
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+from filelock import FileLock, Timeout
 
 from pillarbox.errors import PillarboxError
 from pillarbox.text.logs import get_logger
@@ -96,14 +97,21 @@ def reserve_name(kind: str, cell: str) -> Iterator[Reservation]:
     """
     name = PREFIX + secrets.token_hex(6)
     reservation = Reservation(kind, name, cell, Path(tempfile.gettempdir()) / name)
-    descriptor = _write_journal(reservation)
-    try:
+    with ExitStack() as stack:
+        try:
+            journal_folder().mkdir(parents=True, exist_ok=True, mode=0o700)
+            stack.enter_context(_lock_journal(_journal_path(name)))
+            _write_journal(reservation)
+        except OSError as error:
+            log.warning(
+                "Cannot write a journal in %s (%s). If this run is killed, you will have to delete its leftovers"
+                " from the servers manually",
+                journal_folder(),
+                error.strerror,
+            )
         yield reservation
         if not reservation.cleanup_failed:
             delete_journal(name)
-    finally:
-        if descriptor is not None:
-            os.close(descriptor)
 
 
 @contextmanager
@@ -113,26 +121,17 @@ def abandoned_reservations(kind: str) -> Iterator[tuple[Reservation, ...]]:
     Active runs keep their journals locked, so their reservations are skipped. Journals older than 30 days are deleted.
     """
     reservations: list[Reservation] = []
-    locks: list[int] = []
-    try:
+    with ExitStack() as locks:
         for path in sorted(journal_folder().glob(f"{PREFIX}*.json")):
-            descriptor = _lock_if_free(path)
-            if descriptor is None:
-                continue
-            reservation = _read_journal(path)
-            if time.time() - os.fstat(descriptor).st_mtime > _JOURNAL_RETENTION_SECONDS:
-                # After this long, assume that the server is gone or that someone deleted the resource manually.
-                path.unlink(missing_ok=True)
-                os.close(descriptor)
-            elif reservation is not None and reservation.kind == kind:
-                reservations.append(reservation)
-                locks.append(descriptor)
-            else:
-                os.close(descriptor)
+            with suppress(Timeout, FileNotFoundError), ExitStack() as lock:  # The run is active, or has just finished.
+                lock.enter_context(_lock_journal(path))
+                if time.time() - path.stat().st_mtime > _JOURNAL_RETENTION_SECONDS:
+                    # After this long, assume that the server is gone or that someone deleted the resource manually.
+                    path.unlink()
+                elif (reservation := _read_journal(path)) and reservation.kind == kind:
+                    reservations.append(reservation)
+                    locks.enter_context(lock.pop_all())
         yield tuple(reservations)
-    finally:
-        for descriptor in locks:
-            os.close(descriptor)
 
 
 def locally_reserved_names() -> frozenset[str]:
@@ -190,20 +189,7 @@ def remove_leftover_folders() -> list[str]:
     return removed
 
 
-def _write_journal(reservation: Reservation) -> int | None:
-    """Write and lock the journal. Return the file descriptor that keeps it locked, or None if it cannot be written."""
-    try:
-        journal_folder().mkdir(parents=True, exist_ok=True, mode=0o700)
-        descriptor = os.open(_journal_path(reservation.name), os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_CLOEXEC, 0o600)
-    except OSError as error:
-        log.warning(
-            "Cannot write a journal in %s (%s). If this run is killed, you will have to delete its leftovers"
-            " from the servers manually",
-            journal_folder(),
-            error.strerror,
-        )
-        return None
-    fcntl.flock(descriptor, fcntl.LOCK_EX)
+def _write_journal(reservation: Reservation) -> None:
     entry = {
         "kind": reservation.kind,
         "name": reservation.name,
@@ -211,26 +197,26 @@ def _write_journal(reservation: Reservation) -> int | None:
         "folder": str(reservation.folder),
         "pid": os.getpid(),
     }
-    os.write(descriptor, json.dumps(entry).encode())
-    os.fsync(descriptor)
-    return descriptor
+    with _journal_path(reservation.name).open("xb", buffering=0) as journal:
+        journal.write(json.dumps(entry).encode())
+        os.fsync(journal)
 
 
 def _journal_path(name: str) -> Path:
     return journal_folder() / f"{name}.json"
 
 
-def _lock_if_free(path: Path) -> int | None:
+@contextmanager
+def _lock_journal(path: Path) -> Iterator[None]:
+    """Lock a journal, or raise `Timeout` if it is already locked."""
+    lock_path = path.with_suffix(".lock")
     try:
-        descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    except FileNotFoundError:  # the run has just finished
-        return None
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        os.close(descriptor)
-        return None
-    return descriptor
+        with FileLock(lock_path, timeout=0, thread_local=False):
+            yield
+    finally:
+        if not path.exists():  # A name is never used again, so its lock no longer protects anything.
+            with suppress(OSError):  # Another process has deleted the file, or has it open and will delete it.
+                lock_path.unlink()
 
 
 def _read_journal(path: Path) -> Reservation | None:

@@ -6,6 +6,7 @@ import os
 import shlex
 import signal
 import subprocess
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -78,7 +79,8 @@ class CommandRunner:
 
     def _kill(self) -> None:
         # Kill the whole process group, because a script's children would otherwise keep running.
-        if self._process is not None and self._process.poll() is None:
+        # The soak test refuses to start on Windows.
+        if sys.platform != "win32" and self._process is not None and self._process.poll() is None:
             with suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait(10)

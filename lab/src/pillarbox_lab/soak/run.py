@@ -7,6 +7,7 @@ test *drains* the outbox: it waits until all events are published and applied.
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -109,8 +110,8 @@ def run_soak(options: SoakOptions, on_progress: ProgressCallback = lambda _: Non
         BrokerUnavailableError: The broker is unreachable.
         LabError: The test cannot start or finish for another reason.
     """
-    if not hasattr(os, "fork"):
-        raise LabError("The soak test needs POSIX signals to kill and freeze processes, which this system lacks.")
+    if sys.platform == "win32":
+        raise LabError("The soak test needs POSIX signals to kill and freeze processes, which Windows lacks.")
     started_at, load = time.time(), os.getloadavg()
     check_name_conflicts(options.database, None)
     remove_leftovers(options.database, None)

@@ -6,7 +6,6 @@ code. The supervisor can ask a process to send itself a signal when it reaches t
 
 from __future__ import annotations
 
-import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from typing import Final
 
 from pillarbox_lab.processes import Launcher, Process
 from pillarbox_lab.processes.child import Task
+from pillarbox_lab.signals import SIGKILL, SIGSTOP
 from pillarbox_lab.soak.result import TimelineEntry
 from pillarbox_lab.soak.schedule import ProcessFault, RoleName
 
@@ -176,7 +176,7 @@ class Supervisor:
 
 
 def _signal_number(fault: ProcessFault) -> int:
-    return signal.SIGKILL if fault.action == "kill" else signal.SIGSTOP
+    return SIGKILL if fault.action == "kill" else SIGSTOP
 
 
 def _fault_location(slot: Slot) -> str:

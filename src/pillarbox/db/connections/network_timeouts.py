@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -69,7 +70,7 @@ def set_client_timeouts(connection: Connection) -> None:
     This works only on Linux, and for the drivers that Pillarbox is tested with.
     """
     get_file_descriptor = _GET_FILE_DESCRIPTOR.get(connection.dialect.driver)
-    if get_file_descriptor is None or not hasattr(socket, "TCP_USER_TIMEOUT"):
+    if sys.platform != "linux" or get_file_descriptor is None:
         return
     try:
         descriptor = get_file_descriptor(connection.connection.driver_connection)

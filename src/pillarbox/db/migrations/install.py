@@ -393,5 +393,9 @@ def _run_in_new_event_loop(async_engine: AsyncEngine, work: Callable[[Engine | C
         async with AsyncEngine(engine).connect() as connection:
             return await connection.run_sync(run_in_greenlet)
 
+    def run_in_thread() -> T:
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # psycopg refuses Windows' default loop.
+            return runner.run(run())
+
     with ThreadPoolExecutor(1) as thread:
-        return thread.submit(lambda: asyncio.run(run())).result()
+        return thread.submit(run_in_thread).result()
