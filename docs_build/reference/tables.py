@@ -11,6 +11,7 @@ from sqlalchemy import Column, Table, UniqueConstraint, make_url
 from docs_build.reference.descriptions import comment, require
 from docs_build.reference.markdown import code_list, prose, table
 from pillarbox.db import schema
+from pillarbox.db.migrations.scripts import REVISION_TABLES
 from pillarbox.ops.status import STATE_DESCRIPTIONS
 
 POSTGRESQL = make_url("postgresql://").get_dialect()()
@@ -21,24 +22,55 @@ VIEW_STATES = {name: text for name, text in STATE_DESCRIPTIONS.items() if name !
     "ORPHAN": "neither queued nor published, because a row was deleted: pillarbox runbook orphans",
 }
 
+GROUPS = {
+    "Publishing events": "outbox_event outbox_ready outbox_receipt",
+    "Scheduled and failed events": "outbox_parked outbox_hold",
+    "Coordination of relays": "outbox_partition outbox_relay outbox_meta outbox_state",
+    "Skipping duplicates": "inbox_event inbox_pruning",
+    "Failed events of consumers": "inbox_parked inbox_hold inbox_erasure",
+    "Coordination of consumers": "inbox_consumer inbox_lease inbox_subscription inbox_event_type",
+    "Monitoring": "outbox_stats outbox_attempt outbox_incident",
+    "Audit logs": "outbox_audit outbox_repair inbox_audit inbox_repair",
+    "Only for external effects": "inbox_effect",
+    "Only for CDC": "outbox_cdc outbox_receipt_range",
+    "Only for the database broker": (
+        "outbox_broker_partition outbox_broker_message outbox_broker_offset outbox_broker_member"
+    ),
+    "Only for the archive, created on first use": "outbox_archive outbox_archive_delivery",
+}
+
 
 def generate() -> Iterator[str]:
     yield "## States"
     states = [(f"`{name}`", re.sub(r"pillarbox .*", r"`\g<0>`", text)) for name, text in VIEW_STATES.items()]
     yield table(("Status", "Deliveries that are"), states)
+    yield "## Tables by purpose"
+    links = {purpose: ", ".join(f"[`{name}`](#{name})" for name in names.split()) for purpose, names in GROUPS.items()}
+    yield table(("Purpose", "Tables"), [*links.items(), ("Applied migrations", code_list(REVISION_TABLES.values()))])
+    sections = _describe_tables()
+    for names in GROUPS.values():
+        for name in names.split():
+            yield from sections[name]
+
+
+def _describe_tables() -> dict[str, list[str]]:
     comments = _read_comments()
+    sections = {}
     latest: dict[str, str] = {}  # A column without a comment means the same as the last column of that name.
     for metadata in (schema.outbox_metadata, schema.inbox_metadata, schema.archive_metadata):
         for name, definition in metadata.tables.items():
-            yield f"## {name}"
-            yield prose(require(comments.get(name), name))
             rows = []
             for column in definition.columns:
                 key = f"{name}.{column.name}"
                 latest[column.name] = require(comments.get(key) or latest.get(column.name), key)
                 rows.append((f"`{column.name}`", _describe_type(column), prose(latest[column.name])))
-            yield table(("Column", "Type", "Description"), rows)
-            yield "\n".join(_list_indexes(definition))
+            sections[name] = [
+                f"## {name}",
+                prose(require(comments.get(name), name)),
+                table(("Column", "Type", "Description"), rows),
+                "\n".join(_list_indexes(definition)),
+            ]
+    return sections
 
 
 def _describe_type(column: Column[Any]) -> str:

@@ -122,7 +122,8 @@ class Pillarbox:
         if "schema" in outbox_options:
             raise ConfigError(
                 "Pillarbox does not accept `schema`, because the relay and consumers use the engine's search_path.",
-                fix="Set the search_path in the database URL: ?options=-csearch_path%3Devents,public.",
+                fix="Put the schema last in the search_path, so that your own tables stay out of it: add "
+                '?options=-csearch_path%3Dpublic,events to the database URL. Then call install(schema="events").',
             )
         self.broker = broker
         self.run_relay = run_relay
@@ -345,15 +346,20 @@ class Pillarbox:
 
     # Tables ------------------------------------------------------------------------------------------------------
 
-    def install(self) -> list[str]:
+    def install(self, *, schema: str = "") -> list[str]:
         """Create or migrate Pillarbox's tables, like `pillarbox.install`.
 
+        Args:
+            schema: The existing PostgreSQL schema for the tables, which must be in the engine's ``search_path``.
+                Defaults to the schema that already has them, or else to the first one.
+
         Returns:
-            The migrations that were applied. The list is empty if the tables were up to date.
+            Sentences that describe what was done.
         """
         from pillarbox.db.migrations.install import install
 
-        return install(self._configured_database(), table_prefix=self._table_prefix) + install_broker(self.broker)
+        done = install(self._configured_database(), table_prefix=self._table_prefix, schema=schema)
+        return done + install_broker(self.broker)
 
     def tables(self, metadata: MetaData) -> None:
         """Add Pillarbox's tables to your metadata, like `pillarbox.tables`.

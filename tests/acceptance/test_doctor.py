@@ -105,7 +105,7 @@ def test_unresponsive_servers_are_waited_for_only_once(inline: Inline, database:
     assert [error["code"] for error in result.json["errors"]] == ["PB-004", "PB-005"]  # and no PB-075
 
 
-def test_older_schema_does_not_affect_checks_that_do_not_use_its_tables(inline: Inline, shop: Shop) -> None:
+def test_newer_schema_does_not_affect_checks_that_do_not_use_its_tables(inline: Inline, shop: Shop) -> None:
     shop.execute("UPDATE outbox_meta SET schema_version = 2")
     result = inline.run("doctor", "--json", env=shop.env)
     assert (result.code, [error["code"] for error in result.json["errors"]]) == (5, ["PB-007"])

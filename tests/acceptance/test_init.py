@@ -8,7 +8,7 @@ from sqlalchemy import inspect
 
 from pillarbox.db.connections.engines import relay_engine
 from tests.acceptance.processes import Cli, Inline
-from tests.integration.db.migrations.revisions import add_second_revision, create_tables_of_earlier_checkout
+from tests.integration.db.migrations.revisions import add_second_revision, run_script
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -64,14 +64,14 @@ def test_concurrent_inits_both_succeed_and_only_one_creates_the_tables(cli: Cli,
     assert sum("Created the outbox" in result.out for result in results) == 1
 
 
-def test_tables_of_an_earlier_checkout_are_refused_with_instructions(inline: Inline, sqlite_url: str) -> None:
-    env = {"PILLARBOX_DATABASE": sqlite_url}
-    create_tables_of_earlier_checkout(sqlite_url)
-    before = tables(sqlite_url)
-    result = inline.run("init", env=env)
-    assert (result.code, "Drain it first" in result.err) == (5, True)
-    assert inline.run("status", env=env).code == 5
-    assert tables(sqlite_url) == before
+def test_init_schema_creates_the_tables_there_and_commands_find_them(inline: Inline, postgres_url: str) -> None:
+    run_script(postgres_url, "CREATE SCHEMA events")
+    env = {"PILLARBOX_DATABASE": f"{postgres_url}?options=-csearch_path%3Dpublic,events"}
+    assert "(revision 1) in the schema events: " in inline.run("init", "--schema", "events", env=env).out
+    assert "in the schema events is up to date" in inline.run("init", env=env).out
+    assert inline.run("status", env=env).code == 0
+    assert tables(postgres_url) == set()
+    assert "'events'" in inline.run("init", "--sql", "--schema", "events", env=env).out
 
 
 def test_since_prints_only_later_migrations_and_requires_sql(
@@ -81,5 +81,6 @@ def test_since_prints_only_later_migrations_and_requires_sql(
     printed = inline.run("init", "--sql", "--dialect", "mysql", "--since", "1")
     assert printed.code == 0
     assert "ALTER TABLE outbox_event ADD COLUMN" in printed.out
+    assert "ALTER TABLE inbox_event ADD COLUMN" in printed.out
     assert "outbox_receipt (" not in printed.out
     assert inline.run("init", "--since", "1").code == 2

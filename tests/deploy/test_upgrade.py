@@ -11,10 +11,10 @@ import pytest
 from sqlalchemy import inspect
 
 from pillarbox import __version__
-from pillarbox.db.migrations.install import PARTS
+from pillarbox.db.migrations.scripts import PARTS
 from tests.acceptance.processes import COMMAND, Started
 from tests.deploy.orders import APPLICATION, CONSUMER, RELAY, TIMEOUT, Orders, deploy_orders, stop
-from tests.integration.db.migrations.revisions import ADDED_COLUMNS, SECOND_REVISION
+from tests.integration.db.migrations.revisions import ADDED_COLUMNS, SECOND_REVISION, write_next_revision
 from tests.paths import ROOT, python_path
 from tests.waiting import wait_until
 
@@ -40,8 +40,7 @@ def releases(tmp_path_factory: pytest.TempPathFactory) -> tuple[Release, Release
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
     old = build(source, __version__)
-    for part in PARTS:
-        (package / "db/migrations" / part / "v2_add_columns.py").write_text(SECOND_REVISION.format(part=part))
+    write_next_revision(package / "db/migrations/sql", SECOND_REVISION)
     for file in (source / "pyproject.toml", package / "__init__.py"):
         file.write_text(file.read_text().replace(f' = "{__version__}"', ' = "99.0.0"'))
     return old, build(source, "99.0.0")

@@ -134,6 +134,12 @@ def sqlstate_of(driver_error: BaseException | None) -> str | None:
     return getattr(driver_error, "sqlstate", None) or getattr(driver_error, "pgcode", None)
 
 
+def mysql_error_code(error: BaseException) -> object:
+    """Return the server's error number from an exception of SQLAlchemy, Django or a MySQL driver."""
+    cause = getattr(error, "orig", None) or error
+    return getattr(cause, "errno", None) or next(iter(cause.args), None)  # MariaDB Connector/Python sets only `errno`.
+
+
 def is_deadlock(error: BaseException) -> bool:
     """Return True if the error, or one that led to it, is a deadlock or a serialization failure."""
     cause: BaseException | None = error

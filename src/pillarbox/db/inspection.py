@@ -1,6 +1,6 @@
 """Inspect a database: which tables exist, which server version it runs, and whether Pillarbox can work with it.
 
-Table, index and constraint names are passed and returned without the outbox's table prefix.
+Table and index names are passed and returned without the outbox's table prefix.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from pillarbox.db.errors import mask_database_url
 from pillarbox.db.naming import PLAIN, Naming, naming_of
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.schema import (
-    FIRST_RELEASED_SCHEMA_VERSION,
     SCHEMA_VERSION,
     inbox_event,
     inbox_metadata,
@@ -75,13 +74,6 @@ def columns(connection: Connection, table: str) -> set[str]:
 def indexes(connection: Connection, table: str) -> set[str]:
     naming = naming_of(connection)
     return {naming.strip_prefix(str(index["name"])) for index in inspect(connection).get_indexes(naming.name(table))}
-
-
-def list_check_constraints(connection: Connection, table: str) -> set[str]:
-    """Return the names of the table's CHECK constraints."""
-    naming = naming_of(connection)
-    constraints = inspect(connection).get_check_constraints(naming.name(table))
-    return {naming.strip_prefix(str(constraint["name"])) for constraint in constraints}
 
 
 # The server's version and settings
@@ -177,12 +169,6 @@ def can_be_synchronous(standby_names: str, application_name: str) -> bool:
 
 # The schema
 
-# The advice for an outbox from a pre-release version. To "drain" it is to publish all of its remaining events.
-DRAIN_OLD_OUTBOX: Final = (
-    "Drain it first: stop the writers, and run the relay of the checkout that created it until `pillarbox status` "
-    "shows no unpublished events. Then stop the relay, drop the outbox tables and run `pillarbox init`."
-)
-
 _TABLES_WITH_HIDDEN_ROWS: Final = """
 SELECT c.relname, current_user FROM pg_class c
 WHERE c.oid IN (SELECT to_regclass(name) FROM unnest(CAST(:tables AS text[])) AS name) AND row_security_active(c.oid)
@@ -208,10 +194,11 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
     table = inbox_event.name if part == "inbox" else outbox_meta.name
     full_name = f"{naming.schema}.{naming.name(table)}" if naming.schema else naming.name(table)
     if not has_table(connection, table, naming):
-        if schemas := _find_schemas_outside_search_path(connection, table, naming):
+        if schemas := find_schemas_outside_search_path(connection, table, naming):
             raise TablesMissingError(
                 f"{url} has no table {full_name} in the search_path of this connection, only in {', '.join(schemas)}.",
-                fix=f"Pass Outbox(schema={schemas[0]!r}), or add ?options=-csearch_path%3D{schemas[0]} to the URL.",
+                fix=f"Pass Outbox(schema={schemas[0]!r}), or add {schemas[0]} to the end of the search_path"
+                " (in a URL: ?options=-csearch_path%3DFIRST,SECOND). The user also needs USAGE on that schema.",
             )
         raise TablesMissingError(f"{url} has no table {full_name}.", fix=_format_install_advice(part, naming))
     _check_row_security(connection, (inbox_metadata if part == "inbox" else outbox_metadata).tables, naming)
@@ -227,22 +214,18 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
         )
     if version != SCHEMA_VERSION:
         mismatch = f"The tables in {url} have schema version {version}, but this release works with {SCHEMA_VERSION}."
-        if version < FIRST_RELEASED_SCHEMA_VERSION:
-            raise SchemaMismatchError(
-                f"{mismatch} The outbox was created by an earlier checkout of Pillarbox.", fix=DRAIN_OLD_OUTBOX
-            )
         raise SchemaMismatchError(mismatch)
 
 
 def _format_install_advice(part: str, naming: Naming) -> str:
     if naming.schema:
-        return f"Call install(engine, schema={naming.schema!r}), or run `pillarbox init` with a URL for that schema."
+        return f"Call install(engine, schema={naming.schema!r}), or run `pillarbox init` for that schema."
     options = "--part inbox " if part == "inbox" else ""
     options += f"--table-prefix {naming.prefix} " if naming.prefix and part != "inbox" else ""
     return f"Run `pillarbox init {options}--database URL`, or apply the DDL that `pillarbox init --sql` prints."
 
 
-def _find_schemas_outside_search_path(connection: Connection, table: str, naming: Naming) -> list[str]:
+def find_schemas_outside_search_path(connection: Connection, table: str, naming: Naming) -> list[str]:
     if dialect_of(connection) is not POSTGRES or naming.schema:
         return []
     query = text(

@@ -30,14 +30,14 @@ NAMES: Final = frozenset(
     {
         # The tables and the view.
         *("outbox_event", "outbox_ready", "outbox_parked", "outbox_partition", "outbox_hold", "outbox_relay"),
-        *("outbox_receipt", "outbox_repair", "outbox_meta", "outbox_status", "outbox_alembic"),
+        *("outbox_receipt", "outbox_repair", "outbox_meta", "outbox_status", "outbox_revision"),
         *("outbox_archive", "outbox_archive_delivery", "outbox_stats", "outbox_attempt", "outbox_incident"),
         *("outbox_cdc", "outbox_receipt_range", "outbox_audit", "outbox_state"),
         *("outbox_broker_partition", "outbox_broker_message", "outbox_broker_offset", "outbox_broker_member"),
         "outbox_add",  # A stored procedure on MySQL.
         # Indexes and constraints, whose names most databases require to be unique in the whole schema.
         *("outbox_event_event_id", "outbox_ready_partition", "outbox_parked_due", "outbox_parked_state"),
-        *("outbox_hold_mode", "outbox_repair_event", "outbox_alembic_pkc", "outbox_incident_kind"),
+        *("outbox_hold_mode", "outbox_repair_event", "outbox_incident_kind"),
         *("outbox_audit_action", "outbox_audit_time", "outbox_broker_partition_topic"),
     }
 )

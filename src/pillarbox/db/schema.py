@@ -1,5 +1,7 @@
 """The definitions of all Pillarbox tables, and the limits of their columns.
 
+The scripts in ``migrations/sql`` create the tables. A change here needs a new script, and a test compares the two.
+
 The documentation is generated from the comments here. An uncommented column reuses the last comment for the same name.
 
 The queue tables, ``outbox_ready`` and ``outbox_parked``, have one row for each unpublished delivery. They have no
@@ -39,15 +41,8 @@ from sqlalchemy.types import TypeEngine
 
 from pillarbox.text.masking import mask_text
 
-SCHEMA_VERSION: Final = 5
+SCHEMA_VERSION: Final = 1
 """The value of ``outbox_meta.schema_version`` that this release works with. Only incompatible migrations change it."""
-
-FIRST_RELEASED_SCHEMA_VERSION: Final = 5
-"""Lower versions were created by development checkouts and cannot be migrated."""
-
-VERSION_TABLE: Final = "outbox_alembic"
-INBOX_VERSION_TABLE: Final = "inbox_alembic"
-"""Alembic's version tables for the outbox and the inbox, separate from the application's ``alembic_version``."""
 
 NEVER: Final = "1970-01-01 00:00:00"
 """The ``leased_until`` of a partition without an owner. A past time counts as expired, whereas NULL would not."""

@@ -18,6 +18,8 @@ from sqlalchemy import Connection, select
 from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.inspection import has_table
+from pillarbox.db.migrations.scripts import read_script
+from pillarbox.db.migrations.search_path import choose_schema, use_schema
 from pillarbox.db.queries.event_rows import DEAD_STATES, IDS_PER_STATEMENT, quote_states
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import archive_metadata, outbox_archive, outbox_event, outbox_parked, outbox_receipt
@@ -79,10 +81,12 @@ class ArchivedEvent(NamedTuple):
 
 
 def create_archive(connection: Connection) -> None:
-    """Create the archive tables if they do not exist. If they exist, the CREATE privilege is not needed."""
-    for table in archive_metadata.sorted_tables:
-        if not has_table(connection, table.name):
-            table.create(connection, checkfirst=False)
+    """Create the archive tables in the outbox's schema. If they exist, the CREATE privilege is not needed."""
+    if all(has_table(connection, table) for table in archive_metadata.tables):
+        return
+    with use_schema(connection, choose_schema(connection, "outbox")):
+        for statement in read_script(dialect_of(connection), "archive", revision=1):
+            connection.exec_driver_sql(statement)
 
 
 def copy_to_archive(connection: Connection, ids: Sequence[int]) -> None:

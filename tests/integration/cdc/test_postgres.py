@@ -12,7 +12,6 @@ from pillarbox import relay_for
 from pillarbox.cdc.postgres import source
 from pillarbox.cdc.sources import drop_slot_over
 from pillarbox.cdc.switching import use_log
-from pillarbox.db import status_view as view
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import LogMisconfiguredError, LogPositionLostError
 from services.versions import get_version
@@ -60,7 +59,7 @@ def test_events_added_while_the_publication_was_missing_are_published_in_order(h
 
 
 def test_column_with_the_wrong_type_is_reported(harness: CdcHarness) -> None:
-    harness.sql(f"ALTER PUBLICATION {harness.slot} SET TABLE outbox_event", view.DROP)
+    harness.sql(f"ALTER PUBLICATION {harness.slot} SET TABLE outbox_event", "DROP VIEW outbox_status")
     for kind in ("bigint", "int"):
         harness.sql(f"ALTER TABLE outbox_event ALTER schema_version TYPE {kind}")
         harness.add()
@@ -156,7 +155,7 @@ def test_copy_of_the_database_does_not_touch_the_slot_of_the_original(
 def test_partitioned_table_with_a_custom_column_is_supported(postgres_url: str) -> None:
     with open_cdc_harness(postgres_url, log=False) as harness:
         harness.sql(
-            view.DROP,
+            "DROP VIEW outbox_status",
             "ALTER TABLE outbox_event RENAME TO old",
             "CREATE TABLE outbox_event (tenant int, LIKE old INCLUDING DEFAULTS, PRIMARY KEY (id))"
             " PARTITION BY RANGE (id)",

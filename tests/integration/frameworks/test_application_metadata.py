@@ -74,7 +74,7 @@ def test_autogenerate_emits_one_install_and_then_nothing_until_the_revision_chan
     assert can_publish(engine, prefix)
     with engine.begin() as connection:
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
-        connection.exec_driver_sql("UPDATE inbox_alembic SET version_num = '0'")
+        connection.exec_driver_sql("DELETE FROM inbox_revision")
         assert [difference[0] for difference in compare_metadata(MigrationContext.configure(connection), metadata)] == [
             "install_pillarbox"
         ]

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -15,9 +16,11 @@ import psycopg
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.db.migrations.install import PARTS, load_scripts
+from pillarbox import install
+from pillarbox.db.migrations.scripts import FOLDER, latest_revision
 from pillarbox.db.notify import CHANNEL_SQL
 from pillarbox_lab.ports import free_port
+from tests.integration.db.migrations.revisions import SECOND_REVISION, run_script, write_next_revision
 from tests.integration.frameworks.serving import count, listening, process
 from tests.paths import ROOT, python_path
 from tests.servers import PREFIX, read_settings
@@ -255,6 +258,39 @@ def test_check_reports_a_storage_engine_without_transactions(mariadb_url: str, t
 
 
 def test_each_revision_of_the_tables_has_a_django_migration() -> None:
-    newest = max((ROOT / "src/pillarbox/frameworks/django/migrations").glob("0*.py")).stem
-    revisions = import_module(f"pillarbox.frameworks.django.migrations.{newest}").REVISIONS
-    assert revisions == {part: load_scripts(part).get_current_head() for part in PARTS}
+    revisions = []
+    for file in sorted((ROOT / "src/pillarbox/frameworks/django/migrations").glob("0*.py")):
+        operations = import_module(f"pillarbox.frameworks.django.migrations.{file.stem}").Migration.operations
+        revisions += [operation.revision for operation in operations if hasattr(operation, "revision")]
+    assert revisions == list(range(1, latest_revision() + 1))
+
+
+@pytest.mark.matrix("each_case")
+@pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
+def test_sqlmigrate_prints_sql_that_creates_the_tables(database_url: str, tmp_path: Path) -> None:
+    run_script(database_url, Project(tmp_path, database_url).manage("sqlmigrate", "pillarbox", "0001", "--skip-checks"))
+    assert all("is up to date" in sentence for sentence in install(database_url, revision=1))
+
+
+def test_a_migration_installs_only_its_own_revision_and_in_the_schema_of_the_tables(
+    postgres_url: str, tmp_path: Path
+) -> None:
+    run_script(postgres_url, "CREATE SCHEMA events")
+    install(postgres_url, ["outbox"], schema="events", revision=1)
+    next_release = shutil.copytree(FOLDER, tmp_path / "sql")
+    write_next_revision(next_release, SECOND_REVISION)
+    project = Project(tmp_path, postgres_url)
+    project.settings["DATABASES"]["default"]["OPTIONS"] = {"options": "-c search_path=public,events"}
+    project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
+    script = f"""
+from pathlib import Path
+from django.core.management import call_command
+from django.db import connection
+from pillarbox.db.migrations import scripts
+
+scripts.FOLDER = Path({str(next_release)!r})
+connection.cursor().execute("CREATE SCHEMA tenant; SET search_path TO tenant, public")
+call_command("migrate", "pillarbox", "0001")
+"""
+    project.manage("shell", "-c", script)
+    assert [count(postgres_url, f"events.{part}_revision") for part in ("outbox", "inbox")] == [1, 1]

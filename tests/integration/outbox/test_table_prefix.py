@@ -17,9 +17,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
 from pillarbox.db.connections.engines import relay_engine
-from pillarbox.db.migrations.install import ddl
 from pillarbox.db.migrations.lock import MigrationTarget, migration_lock
 from pillarbox.db.migrations.metadata import include_object
+from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.naming import NAMES, with_table_prefix
 from pillarbox.errors import (
     ImplicitCommitError,
@@ -105,7 +105,7 @@ def test_every_outbox_object_has_the_prefix_and_inbox_objects_have_none(empty_en
     inspector = inspect(empty_engine)
     tables = {*inspector.get_table_names(), *inspector.get_view_names()}
     expected_names = {name for name in NAMES if not name.startswith("outbox_archive")}
-    assert {"inbox_event", "inbox_alembic"} <= tables
+    assert {"inbox_event", "inbox_revision"} <= tables
     assert {name for name in tables if not name.startswith("inbox_")} <= {f"shop_{name}" for name in expected_names}
     index_names = {str(index["name"]) for table in tables for index in inspector.get_indexes(table)} - {"None"}
     outbox_indexes = {name for name in index_names if not name.startswith(("sqlite_autoindex", "inbox_"))}
@@ -220,7 +220,7 @@ def test_each_outbox_is_claimed_counted_archived_and_pruned_separately(engine: E
 @pytest.mark.parametrize("shared", ["postgres", "mysql"], indirect=True)
 def test_each_outbox_has_its_own_migration_lock(engine: Engine) -> None:
     target = MigrationTarget(engine, "shop_")
-    with migration_lock(target, 5.0, target.naming):
+    with migration_lock(target, 5.0, ["outbox"]):
         assert "up to date" in install(engine, ["outbox"], timeout=1.0, table_prefix="billing_")[0]
         with pytest.raises(MigrationLockedError):
             install(engine, ["outbox"], timeout=1.0, table_prefix="shop_")

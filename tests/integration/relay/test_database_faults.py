@@ -231,7 +231,7 @@ def test_relay_waits_while_its_account_is_locked_or_out_of_connections(
 
 
 def test_relay_waits_while_the_schema_has_another_version(harness: RelayHarness, broker: MemoryPublisher) -> None:
-    harness.execute("UPDATE outbox_meta SET schema_version = 1")
+    harness.execute("UPDATE outbox_meta SET schema_version = 99")
     with running_relay(harness.url, broker) as active_relay:
         harness.add("k0")
         wait_until(lambda: "PB-007" in str(active_relay.health().details["waits_for"]), 20, "a refusal")

@@ -5,7 +5,7 @@ from sqlalchemy import Table, UniqueConstraint
 
 from pillarbox.db.add_procedure import PROCEDURE
 from pillarbox.db.connections.engines import relay_engine
-from pillarbox.db.migrations.install import VERSION_TABLES, ddl
+from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.naming import MAX_PREFIX_LENGTH, NAMES, PLAIN, Naming, naming_of, with_table_prefix
 from pillarbox.db.schema import archive_metadata, outbox_metadata
 from pillarbox.db.status_view import VIEW
@@ -23,8 +23,7 @@ def names_of(table: Table) -> set[str]:
 def test_every_table_index_and_constraint_of_an_outbox_is_known() -> None:
     tables = [*outbox_metadata.tables.values(), *archive_metadata.tables.values()]
     declared = set[str]().union(*map(names_of, tables))
-    version = VERSION_TABLES["outbox"]
-    assert {*declared, VIEW, PROCEDURE, version, f"{version}_pkc", "outbox_ready_partition"} == NAMES
+    assert {*declared, VIEW, PROCEDURE, "outbox_revision", "outbox_ready_partition"} == NAMES
 
 
 @pytest.mark.parametrize("dialect", ["postgresql", "mysql", "sqlite"])

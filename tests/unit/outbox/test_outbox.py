@@ -236,8 +236,8 @@ def test_the_wheel_contains_the_migrations(tmp_path: Path) -> None:
     )
     (wheel,) = tmp_path.glob("*.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
-    assert "pillarbox/db/migrations/outbox/v1_create_outbox.py" in names
-    assert "pillarbox/db/migrations/inbox/v1_create_inbox.py" in names
+    assert "pillarbox/db/migrations/sql/postgresql/0001_outbox.sql" in names
+    assert "pillarbox/db/migrations/sql/sqlite/0001_inbox.sql" in names
 
 
 def test_importing_the_outbox_loads_no_broker_client_or_driver() -> None:

@@ -45,12 +45,16 @@ class Source(StrEnum):
 def init(
     context: CommandContext,
     part: Annotated[Part, option("--part", "outbox: the producer's tables. inbox: the consumer's tables.")] = Part.ALL,
+    schema: Annotated[
+        str | None,
+        option("--schema NAME", "The existing PostgreSQL schema for the tables (default: from the search_path)."),
+    ] = None,
     sql: Annotated[bool, option("--sql", "Print the DDL instead of connecting to the database.")] = False,
     dialect: Annotated[
         Dialect | None, option("--dialect", "With --sql: the SQL dialect (default: taken from the database URL).")
     ] = None,
     since: Annotated[
-        str | None, option("--since REVISION", "With --sql: print only the migrations after this revision.")
+        int | None, option("--since REVISION", "With --sql: print only the migrations after this revision.")
     ] = None,
     source: Annotated[
         Source | None,
@@ -68,25 +72,26 @@ def init(
     from pillarbox.cdc.switching import use_log, use_polling
     from pillarbox.config.locations import describe_location
     from pillarbox.db.connections.engines import Timeouts
-    from pillarbox.db.migrations.install import MIGRATION_TIMEOUTS, PARTS, ddl, install
+    from pillarbox.db.migrations.install import MIGRATION_TIMEOUTS, install
+    from pillarbox.db.migrations.offline import ddl
+    from pillarbox.db.migrations.scripts import PARTS
     from pillarbox.wiring.brokers import install_broker
     from pillarbox.wiring.databases import dialect_name, open_engine, resolve_database
 
     if not sql:
         reject_options({"--since": since, "--dialect": dialect}, "requires --sql")
-    if source is not None and (sql or part is Part.INBOX):
-        raise typer.BadParameter("cannot be used with --sql or --part inbox", param_hint="--source")
+    if source is not None and (sql or schema or part is Part.INBOX):
+        raise typer.BadParameter("cannot be used with --schema, --sql or --part inbox", param_hint="--source")
     parts = tuple(name for name in PARTS if part is Part.ALL or name == part.value)
     if sql:
         config = context.settings()
         name = dialect.value if dialect else dialect_name(resolve_database(config))
-        # The outbox and the inbox have separate revisions. With --since, only the first selected part is printed.
-        ddl_text = ddl(name, parts if since is None else parts[:1], since=since, table_prefix=config.table_prefix)
+        ddl_text = ddl(name, parts, since=since or 0, table_prefix=config.table_prefix, schema=schema or "")
         return Result({"dialect": name, "sql": ddl_text}, lambda: ddl_text.split("\n"))
 
     def init_outbox(config: Config) -> Result:
         with open_engine(config, timeouts=MIGRATION_TIMEOUTS) as engine:
-            actions = install(engine, parts)
+            actions = install(engine, parts, schema=schema or "")
         if "outbox" in parts:
             actions += install_broker(config.broker)
         if source is not None:

@@ -1,60 +1,41 @@
-"""Create or migrate the tables, or return the DDL for a database administrator to run."""
+"""Create or migrate the tables."""
 
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from io import StringIO
-from pathlib import Path
-from typing import Any, Final, Literal, TypeAlias, TypeVar
+from dataclasses import dataclass
+from typing import Any, Final, Protocol, TypeAlias, TypeVar, runtime_checkable
 
-from alembic.operations import Operations
-from alembic.runtime.migration import MigrationContext, MigrationStep
-from alembic.script import Script, ScriptDirectory
-from sqlalchemy import URL, Connection, Dialect, Engine, MetaData, func, insert, inspect, make_url, select, text
+from sqlalchemy import URL, Connection, Engine, func, insert, inspect, select, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.util.concurrency import in_greenlet
 
-from pillarbox.db import add_procedure, modes, status_view
+from pillarbox.db import add_procedure, modes
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.db.errors import translate_error
-from pillarbox.db.inspection import DRAIN_OLD_OUTBOX, check_id_allocation, check_schema, columns, has_table, has_view
-from pillarbox.db.migrations.lock import MigrationTarget, change_tables, migration_lock
-from pillarbox.db.naming import PLAIN, Naming, naming_of
-from pillarbox.db.schema import (
-    FIRST_RELEASED_SCHEMA_VERSION,
-    INBOX_VERSION_TABLE,
-    SCHEMA_VERSION,
-    VERSION_TABLE,
-    archive_metadata,
-    inbox_metadata,
-    outbox_cdc,
-    outbox_meta,
-    outbox_metadata,
-    outbox_partition,
-)
-from pillarbox.errors import ConfigError, InvalidUrlError, SchemaMismatchError, SessionTypeError
+from pillarbox.db.inspection import check_id_allocation, check_schema, columns, has_table, has_view
+from pillarbox.db.migrations import scripts
+from pillarbox.db.migrations.lock import MigrationTarget, migration_lock
+from pillarbox.db.migrations.offline import check_supports_schema, ddl
+from pillarbox.db.migrations.scripts import PARTS, REVISION_TABLES, Part
+from pillarbox.db.migrations.search_path import choose_schema, use_schema
+from pillarbox.db.migrations.table_locks import lock_postgres_tables, run_mysql_statement, run_statement
+from pillarbox.db.naming import Naming, naming_of
+from pillarbox.db.schema import SCHEMA_VERSION, outbox_cdc, outbox_meta, outbox_partition
+from pillarbox.db.status_view import VIEW
+from pillarbox.errors import ConfigError, SchemaMismatchError, SessionTypeError
 from pillarbox.events.partitions import HASH_NAME, PARTITIONS
 
 T = TypeVar("T")
-Part = Literal["outbox", "inbox"]
-"""A group of tables that has its own migrations and can be installed separately."""
 InstallTarget: TypeAlias = Engine | AsyncEngine | Connection | URL | str
 
-PARTS: Final[tuple[Part, ...]] = ("outbox", "inbox")
-DIALECTS: Final = ("mysql", "mariadb", "postgresql", "sqlite")
-VERSION_TABLES: Final[Mapping[Part, str]] = {"outbox": VERSION_TABLE, "inbox": INBOX_VERSION_TABLE}
-METADATA: Final[Mapping[Part, MetaData]] = {"outbox": outbox_metadata, "inbox": inbox_metadata}
-
 MIGRATION_TIMEOUTS: Final = Timeouts(statement=3_600)
-"""The timeout is one hour, because a single statement of a migration may build an index on a large table."""
+"""The timeout is one hour, because older MySQL servers rebuild a table to add a column. Writes continue meanwhile."""
 
-_PRERELEASE_REVISION: Final = re.compile(r"000\d")
-_RELEASED_REVISION: Final = re.compile(r"[1-9][0-9]*")
 _USE_TABLE_PREFIX: Final = (
     'Give Pillarbox\'s tables a prefix: pass table_prefix="pb_" in your code and --table-prefix pb_ to the commands.'
     " With Django, rename the existing table instead."
@@ -63,17 +44,21 @@ _RENAME_INBOX_TABLE: Final = (
     "Rename that table, because table_prefix does not apply to the inbox. If this service has no consumers,"
     " run `pillarbox init --part outbox` instead."
 )
-_REPLACE_OLD_INBOX: Final = (
-    "Drain it first: with the checkout that created it, resolve the effects that `pillarbox effects list` shows, then "
-    "stop the consumers. Save the rows of the inbox tables, drop the tables, run `pillarbox init` and restore the "
-    "rows."
-)
+
+
+@runtime_checkable
+class AlembicOperations(Protocol):
+    """Alembic's ``op``, which is a module and not an instance of a class."""
+
+    def get_context(self) -> Any: ...
 
 
 def install(
-    database: InstallTarget,
+    database: InstallTarget | AlembicOperations,
     parts: Sequence[Part] = PARTS,
     *,
+    revision: int | None = None,
+    since: int = 0,
     timeout: float = 30.0,
     table_prefix: str = "",
     schema: str = "",
@@ -81,108 +66,196 @@ def install(
     """Create Pillarbox's tables, or migrate them to this release.
 
     It is safe to call this repeatedly, from several processes at once, and while applications and relays are running.
-    Tables that a newer release has migrated are left unchanged, so you can roll back to this release.
+    Tables that already have a later revision are left unchanged, so you can roll back to this release.
 
     Args:
-        database: An engine (sync or async), a URL or a connection. In an Alembic migration, pass ``op.get_bind()``.
+        database: An engine (sync or async), a URL, a connection, or ``op`` in an Alembic migration.
             With an async connection, call ``await connection.run_sync(install)``. If you pass a connection, the changes
             are part of its transaction, and you must commit. MySQL and MariaDB cannot run DDL in a transaction, so on
             those servers a second connection from the same engine makes the changes.
         parts: ``["outbox"]``, ``["inbox"]`` or both. Defaults to both.
+        revision: The revision of the tables to install. Defaults to the latest. It is required with ``op``, so that
+            your migration does the same with every release.
+        since: The revision that your previous migration installed. Only ``alembic upgrade --sql`` uses it, because
+            that command cannot ask the database. Defaults to 0, which means that the tables do not exist.
         timeout: How long to wait for another installation, or for transactions that use the tables, in seconds.
             Defaults to 30.
         table_prefix: A prefix for the names of the outbox tables. The inbox tables never have one. Defaults to none.
-        schema: The existing PostgreSQL schema to create the tables in. Defaults to the connection's ``search_path``.
+        schema: The existing PostgreSQL schema for the tables. Defaults to the schema in the ``search_path`` that
+            already has Pillarbox's tables, or else to the first one.
 
     Returns:
-        One sentence for each part, describing what was done.
+        One sentence for each part, describing what was done. The list is empty if Alembic only prints the SQL.
 
     Raises:
         DatabaseUnavailableError: The ``timeout`` passed while waiting for a lock (PB-009).
-        DatabaseError: The tables belong to an incompatible newer release, an earlier development checkout or another
-            application (PB-007).
+        DatabaseError: The tables belong to an incompatible newer release or to another application (PB-007).
         SetupError: The prefix is not valid (PB-033).
-        ConfigError: A part or the schema does not exist, or ``database`` has an unsupported type (PB-001).
+        ConfigError: A part, the revision or the schema does not exist, the tables are outside the ``search_path``, or
+            ``database`` has an unsupported type (PB-001).
         TransactionError: ``database`` is an async connection or session (PB-027).
         InvalidUrlError: The URL cannot be used (PB-002).
         DatabaseUnavailableError: The database at the URL cannot be reached (PB-004).
 
     Example:
         >>> from pillarbox import sqlite_engine
-        >>> install(sqlite_engine("sqlite://"))
-        ['Created the outbox (revision 1).', 'Created the inbox (revision 1).']
+        >>> install(sqlite_engine("sqlite://"), ["inbox"], revision=1)
+        ['Created the inbox (revision 1): 13 tables named inbox_*.']
     """
     unknown = [part for part in parts if part not in PARTS]
     if unknown:
         raise ConfigError(f"There is no part {unknown[0]!r}, only {' and '.join(PARTS)}.", fix='Pass e.g. ["inbox"].')
+    parts = list(dict.fromkeys(parts))
+    target_revision = scripts.latest_revision() if revision is None else revision
+    scripts.check_revisions(since, target_revision)
 
     def install_parts(bind: Engine | Connection) -> list[str]:
-        summaries: list[str] = []
-        target = MigrationTarget(bind, table_prefix, schema)
-        for lock_naming, locked_parts in _group_by_lock(parts, target.naming):
-            with migration_lock(target, timeout, lock_naming) as connection:
-                for part in parts:  # Check all parts before changing any, because MySQL cannot roll back DDL.
-                    _check_can_migrate(connection, part)
-                summaries += [_install_part(connection, part, timeout) for part in locked_parts]
-                if "outbox" in locked_parts:
-                    check_id_allocation(connection)
-        return summaries
+        check_supports_schema(dialect_of(bind), schema)
+        with migration_lock(MigrationTarget(bind, table_prefix), timeout, parts) as connection:
+            # Check all parts before changing any, because MySQL cannot roll back DDL.
+            plans = [_plan(connection, part, target_revision, schema) for part in parts]
+            if dialect_of(connection) is POSTGRES:
+                lock_postgres_tables(connection, _list_names_to_lock(connection, plans), timeout)
+            return [_apply(connection, plan, timeout) for plan in plans]
 
-    return _run_with_bind(database, install_parts)
+    if not isinstance(database, AlembicOperations):
+        return _run_with_bind(database, install_parts)
+    if revision is None:
+        raise ConfigError(
+            "An Alembic migration must name the revision of Pillarbox's tables that it installs.",
+            fix=f"Call install(op, revision={target_revision}).",
+        )
+    context = database.get_context()
+    if not context.as_sql:
+        return install_parts(context.bind)
+    script = ddl(
+        context.dialect.name,
+        parts,
+        since=since,
+        revision=revision,
+        table_prefix=table_prefix,
+        schema=schema,
+        in_transaction=context.impl.transactional_ddl,
+    )
+    context.impl.static_output(script)
+    return []
 
 
-def _group_by_lock(parts: Sequence[Part], naming: Naming) -> list[tuple[Naming, Sequence[Part]]]:
-    """Group the parts by migration lock.
+def read_revision(connection: Connection, part: Part, naming: Naming) -> int:
+    """Return the part's latest applied revision, or 0 if the part is not installed."""
+    table = REVISION_TABLES[part]
+    if not has_table(connection, table, naming):
+        return 0
+    qualifier = f'"{naming.schema}".' if naming.schema else ""
+    return connection.scalar(text(f"SELECT MAX(revision) FROM {qualifier}{naming.name(table)}")) or 0
 
-    Each table prefix has its own lock. The inbox tables never have a prefix, so they use the lock of the unprefixed
-    naming (`PLAIN`).
+
+@dataclass(frozen=True, slots=True)
+class _Plan:
+    """The statements that take a part from its ``current`` revision to the ``target`` revision."""
+
+    part: Part
+    schema: str
+    current: int
+    target: int
+    statements: list[str]
+
+
+def _plan(connection: Connection, part: Part, target: int, requested_schema: str) -> _Plan:
+    schema = choose_schema(connection, part, requested_schema)
+    with use_schema(connection, schema):
+        current = read_revision(connection, part, naming_of(connection))
+        if part == "outbox" and current > scripts.latest_revision():
+            check_schema(connection)  # After a rollback, this release works unless the schema version has changed.
+    statements = scripts.list_statements(dialect_of(connection), part, current, target)
+    # By default, look in the whole search_path, where one table hides another of the same name.
+    with use_schema(connection, requested_schema):
+        _check_no_name_collision(connection, part, statements)
+    return _Plan(part, schema, current, target, statements)
+
+
+def _check_no_name_collision(connection: Connection, part: Part, statements: Sequence[str]) -> None:
+    """Raise if another application's table has the name of a table that the statements create.
+
+    Tables that an interrupted installation has left behind are accepted.
     """
-    if not naming.prefix:
-        return [(naming, parts)]
-    return [(naming if part == "outbox" else PLAIN, [part]) for part in parts]
+    new_tables = scripts.find_created_tables(statements)
+    existing = inspect(connection).get_table_names() + inspect(connection).get_view_names() if new_tables else []
+    for table, expected_columns in new_tables.items():
+        name = naming_of(connection).name(table)
+        if name not in existing:
+            continue
+        missing = sorted(expected_columns - columns(connection, table))
+        if not missing and not inspect(connection).get_pk_constraint(name)["constrained_columns"]:
+            missing = ["primary key"]
+        if missing:
+            raise SchemaMismatchError(
+                f"A table named {name} already exists and is not Pillarbox's: it has no {', '.join(missing)}.",
+                fix=_USE_TABLE_PREFIX if part == "outbox" else _RENAME_INBOX_TABLE,
+            )
 
 
-def _install_part(connection: Connection, part: Part, timeout: float) -> str:
-    context = _migration_context(part, connection=connection, transactional_ddl=False)
-    current_revision, latest_revision = context.get_current_revision(), load_scripts(part).get_current_head()
-    if is_from_newer_release(part, current_revision):
-        return f"The {part} has revision {current_revision} of a newer release, and was left unchanged."
-    if current_revision is None:
-        _check_no_name_collision(connection, part)
-    if current_revision != latest_revision or (part == "outbox" and not has_view(connection, status_view.VIEW)):
-        tables = [*METADATA[part].sorted_tables, *(archive_metadata.sorted_tables if part == "outbox" else ())]
-        existing = [table.name for table in tables if has_table(connection, table.name)]
-        change_tables(connection, existing, timeout, lambda: _run_migrations(connection, context, part))
-    if part == "outbox" and dialect_of(connection) is MYSQL:
-        add_procedure.create_if_missing(connection)
-    repaired_tables = _restore_initial_rows(connection) if part == "outbox" else []
-    if current_revision is None:
-        return f"Created the {part} (revision {latest_revision})."
-    if current_revision != latest_revision:
-        return f"Migrated the {part} from revision {current_revision} to {latest_revision}."
-    summary = f"The {part} is up to date (revision {latest_revision})"
-    if repaired_tables:
-        summary += f"; restored the missing rows of {' and '.join(repaired_tables)}"
-    return f"{summary}."
+def _list_names_to_lock(connection: Connection, plans: Sequence[_Plan]) -> list[str]:
+    """List the inbox first. A handler locks in that order too, and `add` continues while the inbox is in use."""
+    quote, naming = connection.dialect.identifier_preparer.quote_identifier, naming_of(connection)
+    return [
+        f"{quote(plan.schema)}.{naming.name(name)}"
+        for plan in sorted(plans, key=lambda plan: plan.part != "inbox")
+        for name in scripts.find_used_names(plan.statements)
+    ]
 
 
-def _run_migrations(connection: Connection, context: MigrationContext, part: Part) -> None:
-    """Run the pending scripts and update the view. After a failure at any statement, it is safe to call this again."""
-    # PostgreSQL cannot change a column that a view uses. Dropping the view also drops its privileges, so they are
-    # granted again afterward. On MySQL the view stays, because a failed migration would not bring it back.
-    scripts, dialect, grantees = load_scripts(part), dialect_of(connection), list[str]()
-    if part == "outbox" and dialect.has_transactional_ddl:
-        grantees += connection.scalars(text(status_view.SELECT_GRANTEES)) if dialect is POSTGRES else ()
-        connection.execute(text(status_view.DROP))
-    for script in _list_pending_scripts(scripts, context.get_current_heads()):
-        script.module.upgrade(Operations(context))
-        if not script.is_head:
-            context.stamp(scripts, script.revision)
-    if part == "outbox":
-        connection.exec_driver_sql(status_view.create(connection.dialect.name))
-    for role in grantees:
-        connection.execute(text(f"GRANT SELECT ON {status_view.VIEW} TO {role}".replace(":", "\\:")))
-    context.stamp(scripts, "head")  # This comes last, so that the newest revision implies the newest view.
+def _apply(connection: Connection, plan: _Plan, timeout: float) -> str:
+    """Run a plan, and return a sentence that describes the result."""
+    with use_schema(connection, plan.schema):
+        for statement in plan.statements:
+            if scripts.creates_procedure(statement):
+                add_procedure.create_if_missing(connection, statement)
+            elif dialect_of(connection) is MYSQL:
+                run_mysql_statement(connection, statement, timeout, in_use=plan.current > 0)
+            else:
+                run_statement(connection, statement)
+        restored = []
+        if plan.part == "outbox":
+            if plan.current <= plan.target == scripts.latest_revision():  # The repair needs this release's tables.
+                restored = _repair_outbox(connection, plan)
+            check_id_allocation(connection)
+
+    location = "" if plan.schema in ("", "public") else f" in the schema {plan.schema}"
+    if plan.current == 0:
+        return f"Created the {plan.part} (revision {plan.target}){location}: {_describe_created(connection, plan)}."
+    if plan.current < plan.target:
+        return f"Migrated the {plan.part}{location} from revision {plan.current} to {plan.target}."
+    if plan.current > plan.target:
+        return f"The {plan.part}{location} already has the later revision {plan.current}, and was left unchanged."
+    repairs = f"; restored {' and '.join(restored)}" if restored else ""
+    return f"The {plan.part}{location} is up to date (revision {plan.target}){repairs}."
+
+
+def _describe_created(connection: Connection, plan: _Plan) -> str:
+    count, naming = len(scripts.find_created_tables(plan.statements)), naming_of(connection)
+    if plan.part == "inbox":
+        return f"{count} tables named inbox_*"
+    description = f"{count} tables named {naming.prefix}outbox_*"
+    if dialect_of(connection) is MYSQL and add_procedure.is_visible(connection):
+        description += f", the procedure {naming.name(add_procedure.PROCEDURE)}"
+    return f"{description} and the view {naming.name(VIEW)}"
+
+
+def _repair_outbox(connection: Connection, plan: _Plan) -> list[str]:
+    """Restore what a backup tool or a test suite may have dropped, and return a description of each item."""
+    dialect = dialect_of(connection)
+    restored = [f"the missing rows of {table}" for table in _restore_initial_rows(connection)]
+    if plan.current == 0:
+        return restored
+    if not has_view(connection, VIEW):
+        run_statement(connection, scripts.find_definition(dialect, VIEW, plan.target))
+        restored.append(f"the view {VIEW}")
+    if dialect is MYSQL:
+        definition = scripts.find_definition(dialect, add_procedure.PROCEDURE, plan.target)
+        if add_procedure.create_if_missing(connection, definition):
+            restored.append(f"the procedure {add_procedure.PROCEDURE}")
+    return restored
 
 
 def _restore_initial_rows(connection: Connection) -> list[str]:
@@ -208,135 +281,6 @@ def _restore_initial_rows(connection: Connection) -> list[str]:
         connection.execute(insert(outbox_partition), [{"partition_no": number} for number in missing])
         repaired_tables.append(outbox_partition.name)
     return repaired_tables
-
-
-# Checks before migrating
-
-
-def _check_can_migrate(connection: Connection, part: Part) -> None:
-    revision = _migration_context(part, connection=connection).get_current_revision()
-    if is_from_newer_release(part, revision):
-        if part == "outbox":  # After a rollback, this release can use the tables unless the schema version has changed.
-            check_schema(connection)
-    elif revision is not None:
-        _check_revision(part, revision)
-    if part == "inbox" or not has_table(connection, "outbox_meta"):
-        return
-    # Unreleased versions of Pillarbox also used revision 1, but for different tables, so check the schema version too.
-    if "schema_version" in columns(connection, "outbox_meta"):
-        version = connection.scalar(text("SELECT schema_version FROM outbox_meta"))
-        if version is not None and version < FIRST_RELEASED_SCHEMA_VERSION:
-            raise _earlier_checkout_error(part)
-
-
-def is_from_newer_release(part: Part, revision: str | None) -> bool:
-    """Return True if the revision is later than all of this release's revisions, which are consecutive numbers."""
-    if revision is None or not _RELEASED_REVISION.fullmatch(revision):
-        return False
-    return int(revision) > int(load_scripts(part).get_current_head() or 0)
-
-
-def _check_revision(part: Part, revision: str) -> None:
-    if _PRERELEASE_REVISION.fullmatch(revision):
-        raise _earlier_checkout_error(part)
-    if revision not in {script.revision for script in load_scripts(part).walk_revisions()}:
-        raise SchemaMismatchError(
-            f"The {part} has revision {revision!r}, which this release does not know.",
-            fix="Run `pillarbox init` with the newest release in use.",
-        )
-
-
-def _earlier_checkout_error(part: Part) -> SchemaMismatchError:
-    return SchemaMismatchError(
-        f"The {part} was created by an earlier checkout of Pillarbox and cannot be migrated. Nothing was changed.",
-        fix=DRAIN_OLD_OUTBOX if part == "outbox" else _REPLACE_OLD_INBOX,
-    )
-
-
-def _check_no_name_collision(connection: Connection, part: Part) -> None:
-    """Raise if another application's table has the name of a Pillarbox table.
-
-    Tables that an interrupted installation has left behind are accepted.
-    """
-    for table in METADATA[part].sorted_tables:
-        if not has_table(connection, table.name):
-            continue
-        name = naming_of(connection).name(table.name)
-        missing = sorted({column.name for column in table.c} - columns(connection, table.name))
-        if not missing and not inspect(connection).get_pk_constraint(name)["constrained_columns"]:
-            missing = ["primary key"]
-        if missing:
-            raise SchemaMismatchError(
-                f"A table named {name} already exists and is not Pillarbox's: it has no {', '.join(missing)}.",
-                fix=_USE_TABLE_PREFIX if part == "outbox" else _RENAME_INBOX_TABLE,
-            )
-
-
-# Alembic and offline DDL
-
-
-def load_scripts(part: Part) -> ScriptDirectory:
-    folder = str(Path(__file__).parent / part)
-    return ScriptDirectory(folder, version_locations=[folder])
-
-
-def _list_pending_scripts(scripts: ScriptDirectory, current: tuple[str, ...]) -> list[Script]:
-    return list(scripts.iterate_revisions("head", current or None))[::-1]
-
-
-def _migration_context(
-    part: Part, *, connection: Connection | None = None, dialect: Dialect | None = None, **options: Any
-) -> MigrationContext:
-    """Return an Alembic context that upgrades one part to the newest revision, without needing an ``env.py``."""
-
-    def list_steps(current: tuple[str, ...], _context: MigrationContext) -> list[MigrationStep]:
-        scripts = load_scripts(part)
-        pending = _list_pending_scripts(scripts, current)
-        return [MigrationStep.upgrade_from_script(scripts.revision_map, script) for script in pending]
-
-    naming = PLAIN if connection is None else naming_of(connection)
-    options |= {"version_table": naming.name(VERSION_TABLES[part]), "fn": list_steps}
-    return MigrationContext.configure(connection=connection, dialect=dialect, opts=options)
-
-
-def ddl(dialect_name: str, parts: Sequence[Part] = PARTS, *, since: str | None = None, table_prefix: str = "") -> str:
-    """Return the statements that `install` would run, as a script for ``psql``, ``mysql`` or ``sqlite3``.
-
-    The script also fills the version table, so a later `install` continues from the right revision.
-
-    Args:
-        dialect_name: One of `DIALECTS`.
-        parts: The parts to include.
-        since: Include only the migrations after this revision. By default, the script is for an empty database.
-        table_prefix: A prefix for the names of the outbox tables.
-    """
-    naming = Naming(table_prefix)
-    if dialect_name not in DIALECTS:
-        raise InvalidUrlError(f"Pillarbox has no tables for {dialect_name!r}, only for {', '.join(DIALECTS)}.")
-    return "\n".join(naming(_render_part(part, dialect_name, since)) for part in parts)
-
-
-def _render_part(part: Part, dialect_name: str, since: str | None) -> str:
-    if since is not None:
-        _check_revision(part, since)
-    script = StringIO()
-    transactional = dialect_of(dialect_name).has_transactional_ddl
-    dialect = make_url(f"{dialect_name}://").get_dialect()()
-    dialect.insert_returning = False  # Older servers do not support RETURNING, and a script does not need it.
-    context = _migration_context(
-        part, dialect=dialect, as_sql=True, output_buffer=script, transactional_ddl=transactional, starting_rev=since
-    )
-    with context.begin_transaction():
-        if part == "outbox" and transactional:  # PostgreSQL cannot change a column that a view uses.
-            script.write(f"{status_view.DROP};\n\n")
-        context.run_migrations(op=Operations(context))
-        if part == "outbox":
-            script.write(f"{status_view.create(dialect_name)};\n\n")
-        if not transactional:
-            script.write("COMMIT;\n")  # Commit the version row even if the client has autocommit disabled.
-        if part == "outbox" and since is None and dialect_of(dialect_name) is MYSQL:
-            script.write(f"\n{add_procedure.SCRIPT}")
-    return f"-- Pillarbox: the {part} for {dialect_name}\n\n{script.getvalue().strip()}\n"
 
 
 # The kinds of `database` argument
@@ -365,7 +309,7 @@ def _run_with_bind(database: InstallTarget, work: Callable[[Engine | Connection]
         )
     raise ConfigError(
         f"install() takes an Engine, a Connection or a URL, got {type(database).__name__}.",
-        fix="In an offline migration (`alembic upgrade --sql`), use the output of `pillarbox init --sql`.",
+        fix=f"In an Alembic migration, call install(op, revision={scripts.latest_revision()}).",
     )
 
 

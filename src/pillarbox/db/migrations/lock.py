@@ -6,8 +6,8 @@ PostgreSQL and MySQL use an advisory lock, and SQLite uses the database's write 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Final
 
 from sqlalchemy import Connection, Engine, text
@@ -17,38 +17,27 @@ from pillarbox.db.application.transaction_state import driver_of, is_autocommit
 from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.migrations.scripts import Part
+from pillarbox.db.migrations.table_locks import MYSQL_TIMEOUTS, read_wait_left, tables_in_use_error
 from pillarbox.db.naming import Naming, naming_of, temporary_naming, with_table_prefix
-from pillarbox.errors import ConfigError, MigrationLockedError
+from pillarbox.errors import MigrationLockedError
 
 _ADVISORY_LOCK_NUMBER: Final = 0x70696C6C617262  # "pillarb" in ASCII
 _POLL_INTERVAL: Final = 0.05
 
-_TABLE_LOCK_TIMEOUT: Final = 0.8
-"""How long one attempt to lock the tables may wait on PostgreSQL, and the pause between attempts, in seconds.
-
-While an attempt waits, it blocks every new query on the tables. The value is below PostgreSQL's default
-``deadlock_timeout`` of 1 second, so the attempt gives up before PostgreSQL aborts an application's transaction.
-"""
-
 
 class MigrationTarget:
-    """The database, table prefix and schema to migrate.
+    """The database and table prefix to migrate.
 
     Attributes:
         database: An engine if the migration runs its own transaction, or a connection if it joins the caller's.
     """
 
-    def __init__(self, database: Engine | Connection, table_prefix: str = "", schema: str = "") -> None:
+    def __init__(self, database: Engine | Connection, table_prefix: str = "") -> None:
         if isinstance(database, Connection) and not _can_join_transaction(database):
             database = database.engine
         self.database = with_table_prefix(database, table_prefix) if isinstance(database, Engine) else database
         self.naming = Naming(table_prefix) if table_prefix else naming_of(self.database)
-        self.schema = schema
-        if schema and dialect_of(self.database) is not POSTGRES:
-            raise ConfigError(
-                f"install() supports schema={schema!r} only on PostgreSQL.",
-                fix="On MySQL and MariaDB a schema is a database, so pass its URL instead.",
-            )
 
 
 def _can_join_transaction(connection: Connection) -> bool:
@@ -57,12 +46,16 @@ def _can_join_transaction(connection: Connection) -> bool:
 
 
 @contextmanager
-def migration_lock(target: MigrationTarget, timeout: float, naming: Naming) -> Iterator[Connection]:
-    """Acquire the migration lock for the table prefix in ``naming``, and yield a connection in a transaction.
+def migration_lock(target: MigrationTarget, timeout: float, parts: Sequence[Part]) -> Iterator[Connection]:
+    """Acquire the migration locks for the parts, and yield a connection in a transaction.
+
+    Each table prefix has its own lock. The inbox never has a prefix, so it uses the lock of the empty prefix.
 
     Raises:
         MigrationLockedError: Another process held the lock for ``timeout`` seconds (PB-009).
     """
+    prefixes = {target.naming.prefix if part == "outbox" else "" for part in parts}
+    namings = [Naming(prefix) for prefix in sorted(prefixes)]
     with ExitStack() as stack:
         if isinstance(target.database, Engine):
             connection, locks = stack.enter_context(target.database.connect()), _LOCK_IN_NEW_TRANSACTION
@@ -70,8 +63,7 @@ def migration_lock(target: MigrationTarget, timeout: float, naming: Naming) -> I
             connection, locks = target.database, _LOCK_IN_CALLERS_TRANSACTION
             stack.enter_context(temporary_naming(connection, target.naming))
         stack.enter_context(_without_schema_translation(connection))
-        stack.enter_context(locks[dialect_of(connection)](connection, timeout, naming))
-        stack.enter_context(_use_schema(connection, target.schema))
+        stack.enter_context(locks[dialect_of(connection)](connection, timeout, namings))
         yield connection
 
 
@@ -86,47 +78,6 @@ def _without_schema_translation(connection: Connection) -> Iterator[None]:
         connection.execution_options(schema_translate_map=translation)
 
 
-def change_tables(connection: Connection, tables: Sequence[str], timeout: float, change: Callable[[], None]) -> None:
-    """Run DDL on the tables. Wait for their locks in short attempts, because other sessions queue behind each attempt.
-
-    PostgreSQL locks all tables first. On MySQL, each statement locks its own table, so ``change`` must be repeatable.
-
-    Raises:
-        MigrationLockedError: Other transactions used the tables for ``timeout`` seconds (PB-009).
-    """
-
-    def lock_all() -> None:
-        with connection.begin_nested(), _local_setting(connection, "lock_timeout", f"{_TABLE_LOCK_TIMEOUT:g}s"):
-            connection.execute(text(f"LOCK TABLE {', '.join(tables)} IN ACCESS EXCLUSIVE MODE"))
-
-    if dialect_of(connection) is MYSQL:
-        _retry_lock_conflicts(change, tables, timeout)
-        return
-    if dialect_of(connection) is POSTGRES and tables:
-        _retry_lock_conflicts(lock_all, tables, timeout)
-    change()
-
-
-def _retry_lock_conflicts(attempt: Callable[[], None], tables: Sequence[str], timeout: float) -> None:
-    deadline = time.monotonic() + timeout
-    while True:
-        try:
-            return attempt()
-        except DBAPIError as error:
-            if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
-                raise
-            if time.monotonic() > deadline:
-                raise _tables_in_use_error(f"the tables ({', '.join(tables)})", timeout) from error
-        time.sleep(_TABLE_LOCK_TIMEOUT)
-
-
-def _tables_in_use_error(tables: str, timeout: float) -> MigrationLockedError:
-    return MigrationLockedError(
-        f"Transactions that use {tables} have been open for more than {timeout:g} s.",
-        fix="Run the command again when no long transaction is open.",
-    )
-
-
 def _migration_in_progress_error(timeout: float) -> MigrationLockedError:
     return MigrationLockedError(
         f"Another process has been creating or migrating the tables for more than {timeout:g} s."
@@ -137,105 +88,87 @@ def _migration_in_progress_error(timeout: float) -> MigrationLockedError:
 
 
 @contextmanager
-def _lock_postgres(connection: Connection, timeout: float, naming: Naming) -> Iterator[None]:
+def _lock_postgres(connection: Connection, timeout: float, namings: Sequence[Naming]) -> Iterator[None]:
     # Under REPEATABLE READ, the snapshot would be too old to show the tables that the previous lock holder created.
     connection.execution_options(isolation_level="READ COMMITTED")
     with connection.begin():
-        _poll_advisory_lock(connection, timeout, naming)
+        _poll_advisory_locks(connection, timeout, namings)
         yield
 
 
 @contextmanager
-def _lock_postgres_in_savepoint(connection: Connection, timeout: float, naming: Naming) -> Iterator[None]:
+def _lock_postgres_in_savepoint(connection: Connection, timeout: float, namings: Sequence[Naming]) -> Iterator[None]:
     with connection.begin_nested():  # A failed migration must not abort the caller's transaction.
-        _poll_advisory_lock(connection, timeout, naming)
+        may_wait = read_wait_left(connection) is None  # Otherwise, this transaction already blocks the application.
+        _poll_advisory_locks(connection, timeout if may_wait else 0, namings)
         yield
 
 
-def _poll_advisory_lock(connection: Connection, timeout: float, naming: Naming) -> None:
-    """Acquire the advisory lock by polling.
+def _poll_advisory_locks(connection: Connection, timeout: float, namings: Sequence[Naming]) -> None:
+    """Acquire the advisory locks by polling.
 
     A statement that blocked on the lock would keep its snapshot, and CREATE INDEX CONCURRENTLY in another session would
     have to wait for that snapshot.
     """
     deadline = time.monotonic() + timeout
-    try_acquire = text(f"SELECT pg_try_advisory_xact_lock({naming.postgres_lock(_ADVISORY_LOCK_NUMBER)})")
-    while not connection.execute(try_acquire).scalar_one():
-        if time.monotonic() > deadline:
-            raise _migration_in_progress_error(timeout)
-        time.sleep(_POLL_INTERVAL)
-
-
-def _use_schema(connection: Connection, schema: str) -> AbstractContextManager[None]:
-    if not schema:
-        return nullcontext()
-    if connection.scalar(text("SELECT 1 FROM pg_namespace WHERE nspname = :schema"), {"schema": schema}) is None:
-        raise ConfigError(f"There is no schema {schema!r}.", fix=f"Run `CREATE SCHEMA {schema}`, or correct the name.")
-    return _local_setting(connection, "search_path", connection.dialect.identifier_preparer.quote_identifier(schema))
-
-
-@contextmanager
-def _local_setting(connection: Connection, name: str, value: str) -> Iterator[None]:
-    """Change a setting only for this block, because the caller's transaction may continue afterwards.
-
-    After an error, rolling back the savepoint restores the setting.
-    """
-    set_config = text("SELECT set_config(:name, :value, true)")
-    previous = connection.exec_driver_sql(f"SHOW {name}").scalar_one()
-    connection.execute(set_config, {"name": name, "value": value})
-    yield
-    connection.execute(set_config, {"name": name, "value": previous})
+    for naming in namings:
+        try_acquire = text(f"SELECT pg_try_advisory_xact_lock({naming.postgres_lock(_ADVISORY_LOCK_NUMBER)})")
+        while not connection.execute(try_acquire).scalar_one():
+            if time.monotonic() > deadline:
+                raise _migration_in_progress_error(timeout)
+            time.sleep(_POLL_INTERVAL)
 
 
 # MySQL
 
 
 @contextmanager
-def _lock_mysql(connection: Connection, timeout: float, naming: Naming) -> Iterator[None]:
+def _lock_mysql(connection: Connection, timeout: float, namings: Sequence[Naming]) -> Iterator[None]:
     # This must be a session lock. DDL commits implicitly, which would release a lock held by the transaction.
     connection.execution_options(isolation_level="READ COMMITTED")
-    lock_name, seconds = naming.mysql_lock("pillarbox."), max(1, round(timeout))
+    lock_names = [naming.mysql_lock("pillarbox.") for naming in namings]
+    settings = MYSQL_TIMEOUTS | {"sql_safe_updates": 0}  # It rejects updates without a key in the WHERE clause.
     with connection.begin():
-        if connection.scalar(text(f"SELECT GET_LOCK({lock_name}, {seconds})")) != 1:
-            raise _migration_in_progress_error(timeout)
-        # By default, DDL waits up to a year for a table's lock, and blocks `add` meanwhile. 1 second is the minimum.
-        # Also turn off sql_safe_updates, which rejects updates without a key in the WHERE clause.
-        previous_lock_wait, previous_safe_updates = connection.exec_driver_sql(
-            "SELECT @@lock_wait_timeout, @@sql_safe_updates"
-        ).one()
-        connection.exec_driver_sql("SET lock_wait_timeout = 1, sql_safe_updates = 0")
+        previous = connection.exec_driver_sql("SELECT " + ", ".join(f"@@{name}" for name in settings)).one()
     try:
         with connection.begin():  # Migrations also write rows, which must commit before the lock is released.
+            for lock_name in lock_names:
+                if connection.scalar(text(f"SELECT GET_LOCK({lock_name}, {max(1, round(timeout))})")) != 1:
+                    raise _migration_in_progress_error(timeout)
+            _set_variables(connection, settings)
             yield
     except DBAPIError as error:
         if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
             raise
-        raise _tables_in_use_error("the tables", timeout) from error
+        raise tables_in_use_error("the tables", timeout) from error
     finally:
         with connection.begin():
-            connection.exec_driver_sql(
-                f"SET lock_wait_timeout = {previous_lock_wait}, sql_safe_updates = {previous_safe_updates}"
-            )
-            connection.execute(text(f"SELECT RELEASE_LOCK({lock_name})"))
+            _set_variables(connection, dict(zip(settings, previous, strict=True)))
+            for lock_name in lock_names:
+                connection.execute(text(f"SELECT RELEASE_LOCK({lock_name})"))
+
+
+def _set_variables(connection: Connection, values: dict[str, int]) -> None:
+    connection.exec_driver_sql("SET " + ", ".join(f"{name} = {value}" for name, value in values.items()))
 
 
 # SQLite
 
 
 @contextmanager
-def _lock_sqlite(connection: Connection, timeout: float, naming: Naming) -> Iterator[None]:
+def _lock_sqlite(connection: Connection, timeout: float, namings: Sequence[Naming]) -> Iterator[None]:
     # The engine's "begin" listener would wait for the write lock with the wrong timeout. So begin without the lock
     # (DEFERRED), roll that transaction back, and begin again with this function's timeout.
     connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
     with connection.begin():
         if driver_of(connection).in_transaction(connection):
             connection.exec_driver_sql("ROLLBACK")
-        with _begin_sqlite_if_needed(connection, timeout, naming):
+        with _begin_sqlite_if_needed(connection, timeout, namings):
             yield
 
 
 @contextmanager
-def _begin_sqlite_if_needed(connection: Connection, timeout: float, naming: Naming) -> Iterator[None]:
+def _begin_sqlite_if_needed(connection: Connection, timeout: float, namings: Sequence[Naming]) -> Iterator[None]:
     """Begin explicitly, because Python's driver begins a transaction before INSERT but not before CREATE TABLE."""
     if not driver_of(connection).in_transaction(connection):
         previous_timeout = connection.exec_driver_sql("PRAGMA busy_timeout").scalar()

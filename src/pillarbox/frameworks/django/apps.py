@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from django.apps import AppConfig
@@ -36,7 +38,7 @@ class PillarboxConfig(AppConfig):
         post_migrate.connect(_install_if_migrations_disabled, sender=self)
 
 
-def install_tables(alias: str) -> None:
+def install_tables(alias: str, revision: int | None = None) -> None:
     """Create or migrate the outbox and inbox tables. Skip unsupported databases, which the system checks report."""
     from pillarbox.db.migrations.install import install
 
@@ -44,25 +46,28 @@ def install_tables(alias: str) -> None:
     if vendor in ("postgresql", "mysql", "sqlite"):
         # On MySQL, DDL commits implicitly. That would destroy savepoints, so no atomic block is used there.
         use_atomic = dialect_of(vendor).has_transactional_ddl
-        with atomic_engine(alias).begin() if use_atomic else borrow_connection(alias) as connection:
-            install(connection, schema=_find_relay_schema(connection))
+        borrowed = atomic_engine(alias).begin() if use_atomic else borrow_connection(alias)
+        with borrowed as connection, _use_relay_search_path(connection):
+            install(connection, revision=revision)
 
 
-def _find_relay_schema(connection: Connection) -> str:
-    """Return the PostgreSQL schema that the relay will use, or "" if that is this connection's current schema.
+@contextmanager
+def _use_relay_search_path(connection: Connection) -> Iterator[None]:
+    """Use the ``search_path`` of a new PostgreSQL connection during the block, unless none of its schemas exists.
 
     django-tenants runs the migrations of TENANT_APPS once per tenant, with the tenant's schema first in the
     ``search_path``. The relay opens its own connections, so it would never read tables that were created there.
     """
     if connection.dialect.name != "postgresql":
-        return ""
-    search_path, current_schema = connection.execute(
-        text("SELECT current_setting('search_path'), current_schema()")
-    ).one()
+        yield
+        return
+    search_path = connection.scalar(text("SHOW search_path"))
+    restore = text("SELECT set_config('search_path', :path, true)").bindparams(path=search_path)
     connection.execute(text("SET LOCAL search_path TO DEFAULT"))
-    default_schema = connection.scalar(text("SELECT current_schema()"))
-    connection.execute(text("SELECT set_config('search_path', :path, true)"), {"path": search_path})
-    return "" if default_schema in (None, current_schema) else str(default_schema)
+    if connection.scalar(text("SELECT current_schema()")) is None:
+        connection.execute(restore)
+    yield
+    connection.execute(restore)
 
 
 def _install_if_migrations_disabled(using: str, **kwargs: Any) -> None:

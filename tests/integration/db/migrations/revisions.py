@@ -1,50 +1,46 @@
-"""Schemas other than the current one: a second revision that exists only in tests, and an earlier checkout's tables."""
+"""Later revisions that exist only in tests."""
 
 from __future__ import annotations
 
+import shutil
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 
 import psycopg
 import pymysql
 import pytest
-from alembic.script import ScriptDirectory
 from sqlalchemy import create_engine, make_url
 
-from pillarbox.db.migrations import install, metadata
+from pillarbox.db.migrations import scripts
+from pillarbox.db.migrations.scripts import PARTS, Part
 
-SECOND_REVISION = """
-from sqlalchemy import Column, Integer
+Revision = Mapping[Part, Sequence[str]]
 
-from pillarbox.db import inspection
-
-revision, down_revision = "2", "1"
-
-def upgrade(op):
-    for name in ("first_addition", "second_addition"):
-        if op.get_context().as_sql or name not in inspection.columns(op.get_bind(), "{part}_event"):
-            op.add_column("{part}_event", Column(name, Integer))
-"""
 ADDED_COLUMNS = {"first_addition", "second_addition"}
+SECOND_REVISION: Revision = {
+    part: [f"ALTER TABLE {part}_event ADD COLUMN {name} INTEGER" for name in sorted(ADDED_COLUMNS)] for part in PARTS
+}
 
 
 def add_second_revision(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Simulate a newer release, whose migration adds ``ADDED_COLUMNS`` to ``outbox_event`` and ``inbox_event``."""
-    for part in install.PARTS:
-        (tmp_path / part).mkdir()
-        (tmp_path / part / "v2_add_columns.py").write_text(SECOND_REVISION.format(part=part))
-
-    def load_scripts(part: str) -> ScriptDirectory:
-        packaged = str(Path(install.__file__).parent / part)
-        return ScriptDirectory(packaged, version_locations=[packaged, str(tmp_path / part)])
-
-    for module in (install, metadata):
-        monkeypatch.setattr(module, "load_scripts", load_scripts)
+    add_revisions(monkeypatch, tmp_path, SECOND_REVISION)
 
 
-def create_tables_of_earlier_checkout(url: str) -> None:
-    dialect = make_url(url).get_backend_name().replace("mariadb", "mysql")
-    run_script(url, (Path(__file__).parent / "earlier_checkout" / f"{dialect}.ddl").read_text())
+def add_revisions(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, *revisions: Revision) -> None:
+    """Simulate a newer release that has these revisions in addition."""
+    monkeypatch.setattr(scripts, "FOLDER", shutil.copytree(scripts.FOLDER, tmp_path / "sql"))
+    for revision in revisions:
+        write_next_revision(scripts.FOLDER, revision)
+
+
+def write_next_revision(folder: Path, revision: Revision) -> None:
+    number = scripts.latest_revision() + 1
+    for dialect in ("postgresql", "mysql", "sqlite"):
+        for part, statements in revision.items():
+            if statements:
+                (folder / dialect / f"{number:04d}_{part}.sql").write_text(";\n\n".join(statements) + ";\n")
 
 
 def run_script(url: str, script: str) -> None:

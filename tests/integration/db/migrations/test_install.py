@@ -8,12 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, MetaData, create_engine, inspect, text
+from sqlalchemy import Engine, create_engine, inspect, text
 from sqlalchemy.event import listens_for
 
 from pillarbox.db.connections.engines import sqlite_engine
-from pillarbox.db.migrations.install import ddl, install
+from pillarbox.db.migrations.install import install
 from pillarbox.db.migrations.metadata import include_object
+from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.schema import SCHEMA_VERSION, inbox_metadata, outbox_metadata
 from pillarbox.errors import ConfigError, InvalidUrlError, MigrationLockedError, SchemaMismatchError
 from pillarbox.outbox import Outbox
@@ -25,7 +26,7 @@ from tests.integration.shop import Base, count_events, open_engine, order_create
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
-TABLES = {*outbox_metadata.tables, *inbox_metadata.tables, "outbox_alembic", "inbox_alembic"}
+TABLES = {*outbox_metadata.tables, *inbox_metadata.tables, "outbox_revision", "inbox_revision"}
 
 
 def on_databases(*databases: str) -> pytest.MarkDecorator:
@@ -40,19 +41,15 @@ def engine(database_url: str) -> Iterator[Engine]:
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_install_creates_the_declared_schema_and_is_idempotent(engine: Engine) -> None:
-    assert install(engine) == ["Created the outbox (revision 1).", "Created the inbox (revision 1)."]
+def test_install_says_what_it_created_and_is_idempotent(engine: Engine) -> None:
+    procedure = ", the procedure outbox_add" if engine.dialect.name == "mysql" else ""
+    in_outbox = sum(name.startswith("outbox_") for name in TABLES)
+    assert install(engine) == [
+        f"Created the outbox (revision 1): {in_outbox} tables named outbox_*{procedure} and the view outbox_status.",
+        f"Created the inbox (revision 1): {len(TABLES) - in_outbox} tables named inbox_*.",
+    ]
     assert set(inspect(engine).get_table_names()) == TABLES
     assert inspect(engine).get_view_names() == ["outbox_status"]
-
-    combined = MetaData()
-    for table in (*outbox_metadata.sorted_tables, *inbox_metadata.sorted_tables):
-        table.to_metadata(combined)
-
-    def exclude_version_tables(_item: Any, name: str | None, kind: str, *_rest: Any) -> bool:
-        return kind != "table" or name not in {"outbox_alembic", "inbox_alembic"}
-
-    assert schema_differences(engine, combined, compare_type=True, include_object=exclude_version_tables) == []
     assert [line.split(" (")[0] for line in install(engine)] == ["The outbox is up to date", "The inbox is up to date"]
 
 
@@ -60,10 +57,10 @@ def test_install_creates_the_declared_schema_and_is_idempotent(engine: Engine) -
 def test_install_reports_which_parts_it_created(engine: Engine) -> None:
     with pytest.raises(ConfigError, match="no part 'i', only outbox and inbox"):
         install(engine, "inbox")  # type: ignore[arg-type]
-    assert install(engine, ["inbox"]) == ["Created the inbox (revision 1)."]
+    assert install(engine, ["inbox"])[0].startswith("Created the inbox")
     assert inspect(engine).has_table("inbox_event")
     assert not inspect(engine).has_table("outbox_event")
-    assert install(engine)[0] == "Created the outbox (revision 1)."
+    assert install(engine)[0].startswith("Created the outbox")
 
 
 def test_two_concurrent_installs_both_succeed(database_url: str) -> None:
@@ -95,11 +92,11 @@ def test_the_lock_is_released_only_after_everything_is_committed(engine: Engine,
     def read_revision_at_release(_connection: Any, _cursor: Any, statement: str, *_rest: Any) -> None:
         if "RELEASE_LOCK" in statement:
             with other.connect() as connection:
-                seen.append(connection.execute(text("SELECT version_num FROM inbox_alembic")).scalar())
+                seen.append(connection.execute(text("SELECT revision FROM inbox_revision")).scalar())
 
     install(engine)
     other.dispose()
-    assert seen == ["1"]
+    assert seen == [1]
 
 
 @on_databases("sqlite", "postgres", "mysql")
@@ -126,12 +123,10 @@ def test_an_interrupted_install_is_completed_by_the_next_one(engine: Engine) -> 
         connection.execute(text("DROP VIEW outbox_status"))
         connection.execute(text("DROP TABLE outbox_meta"))
         connection.execute(text("DROP TABLE outbox_repair"))
-        on_table = " ON outbox_parked" if engine.dialect.name == "mysql" else ""
-        connection.execute(text(f"DROP INDEX outbox_parked_state{on_table}"))
-        connection.execute(text("DELETE FROM outbox_alembic"))
-    assert install(engine)[0] == "Created the outbox (revision 1)."
+        connection.execute(text("DELETE FROM outbox_revision"))
+    assert install(engine)[0].startswith("Created the outbox")
     assert set(inspect(engine).get_table_names()) == TABLES
-    assert len(inspect(engine).get_indexes("outbox_parked")) == 2
+    assert len(inspect(engine).get_indexes("outbox_repair")) == 1
 
 
 @on_databases("sqlite", "postgres", "mysql")
@@ -148,7 +143,7 @@ def test_an_unrelated_table_with_the_same_name_is_refused_before_anything_is_cre
 def test_tables_of_an_incompatible_newer_release_are_refused(engine: Engine) -> None:
     install(engine)
     with engine.begin() as connection:
-        connection.execute(text("UPDATE outbox_alembic SET version_num = '999'"))
+        connection.execute(text("UPDATE outbox_revision SET revision = 999"))
         connection.execute(text("UPDATE outbox_meta SET schema_version = 99"))
     with pytest.raises(SchemaMismatchError, match=r"PB-007.*schema version 99"):
         install(engine)
@@ -214,12 +209,12 @@ def test_frequently_updated_tables_on_postgresql_have_tuned_storage_options(
 
 
 def test_install_restores_emptied_metadata_tables_without_losing_events(engine: Engine) -> None:
-    """Test suites often empty every table. Empty version tables must not make ``install`` treat the outbox as new."""
+    """Test suites often empty every table. Empty revision tables must not make ``install`` treat the outbox as new."""
     install(engine)
     outbox, name = Outbox(engine), unique_order_name()
     with engine.begin() as connection:
         outbox.add(connection, order_created(name), to="orders")
-    for table in ("outbox_meta", "outbox_partition", "outbox_alembic", "inbox_alembic"):
+    for table in ("outbox_meta", "outbox_partition", "outbox_revision", "inbox_revision"):
         with engine.begin() as connection:
             connection.execute(text(f"DELETE FROM {table}"))
         message = install(engine)[0]

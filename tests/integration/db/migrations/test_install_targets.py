@@ -38,8 +38,8 @@ def count(engine: Engine, table: str = "outbox_event") -> int:
 
 @on_databases("sqlite", "postgres", "mysql")
 def test_install_accepts_a_url(engine: Engine, database_url: str) -> None:
-    assert install(make_url(database_url), ["inbox"]) == ["Created the inbox (revision 1)."]
-    assert install(database_url)[0] == "Created the outbox (revision 1)."
+    assert install(make_url(database_url), ["inbox"])[0].startswith("Created the inbox")
+    assert install(database_url)[0].startswith("Created the outbox")
     assert count(engine) == 0
 
 
@@ -64,7 +64,7 @@ def test_install_does_not_commit_the_callers_transaction(engine: Engine) -> None
 def test_a_table_prefix_on_the_callers_connection_applies_to_one_call_only(engine: Engine) -> None:
     with engine.begin() as connection:
         install(connection, ["outbox"], table_prefix="shop_")
-        assert install(connection, ["outbox"]) == ["Created the outbox (revision 1)."]
+        assert install(connection, ["outbox"])[0].startswith("Created the outbox")
     assert {"shop_outbox_event", "outbox_event"} <= set(inspect(engine).get_table_names())
 
 
@@ -74,12 +74,12 @@ def test_install_accepts_async_engines_and_their_connections(name: str, request:
     url = request.getfixturevalue(f"{server}_url")
 
     async def install_and_add(engine: AsyncEngine) -> None:
-        assert install(engine, ["inbox"]) == ["Created the inbox (revision 1)."], (
+        assert install(engine, ["inbox"])[0].startswith("Created the inbox"), (
             "install() also works inside a running event loop"
         )
         assert "up to date" in install(engine.sync_engine, ["inbox"])[0]
         async with engine.begin() as connection:
-            assert (await connection.run_sync(install))[0] == "Created the outbox (revision 1)."
+            assert (await connection.run_sync(install))[0].startswith("Created the outbox")
             with pytest.raises(SessionTypeError, match=r"PB-027.*run_sync\(install\)"):
                 install(connection)  # type: ignore[arg-type]
         async with engine.begin() as connection:
@@ -113,7 +113,7 @@ revision, down_revision = "1", None
 
 def upgrade():
     op.create_table("orders", sa.Column("id", sa.Integer(), primary_key=True))
-    install(op.get_bind())
+    install(op, revision=1)
 
 def downgrade():
     op.drop_table("orders")

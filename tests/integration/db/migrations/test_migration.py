@@ -1,4 +1,4 @@
-"""Migration to a newer revision, installs that are killed at each step, and tables created by an earlier checkout."""
+"""Migration to a newer revision, and installs that are killed at each step."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.inspection import check_schema
-from pillarbox.db.migrations.install import PARTS, ddl, install
-from pillarbox.db.migrations.metadata import InstallOperation
-from pillarbox.db.naming import PLAIN
+from pillarbox.db.migrations.install import install
+from pillarbox.db.migrations.offline import ddl
+from pillarbox.db.migrations.scripts import PARTS, find_definition
 from pillarbox.db.schema import SCHEMA_VERSION, outbox_metadata
 from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.events.event import Event
@@ -28,8 +29,8 @@ from pillarbox.relay.sql.store import PollingStore
 from tests.integration.db.migrations import comparison
 from tests.integration.db.migrations.revisions import (
     ADDED_COLUMNS,
+    add_revisions,
     add_second_revision,
-    create_tables_of_earlier_checkout,
     run_script,
 )
 from tests.integration.db.migrations.test_install import on_databases
@@ -166,7 +167,7 @@ def test_the_printed_migration_runs_unchanged(
     install(engine, ["outbox"])
     insert_ready_event(engine, "in flight")
     add_second_revision(monkeypatch, tmp_path)
-    script = ddl("mariadb" if database_name.startswith("mariadb") else engine.dialect.name, ["outbox"], since="1")
+    script = ddl("mariadb" if database_name.startswith("mariadb") else engine.dialect.name, ["outbox"], since=1)
     assert "CREATE TABLE" not in script
     engine.dispose()
     run_script(database_url, script)
@@ -175,13 +176,25 @@ def test_the_printed_migration_runs_unchanged(
     assert run_relay(engine) == ["in flight"]
 
 
+@on_databases("sqlite", "postgres", "mysql")
+def test_a_printed_migration_that_skips_a_revision_is_not_recorded(
+    engine: Engine, database_url: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    install(engine, ["inbox"])
+    revisions = [f"ALTER TABLE inbox_event ADD COLUMN {name} INTEGER" for name in ADDED_COLUMNS]
+    add_revisions(monkeypatch, tmp_path, {"inbox": revisions[:1]}, {"inbox": revisions[1:]})
+    with pytest.raises(Exception, match=r"(?i)null"):
+        run_script(database_url, ddl(engine.dialect.name, ["inbox"], since=2))
+    assert install(engine, ["inbox"]) == ["Migrated the inbox from revision 1 to 3."]
+
+
 @on_databases("postgres")
 def test_a_migration_keeps_the_privileges_on_the_view(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     install(engine, ["outbox"])
     execute(engine, "GRANT SELECT ON outbox_status TO pg_monitor")
-    add_second_revision(monkeypatch, tmp_path)
+    add_revisions(monkeypatch, tmp_path, {"outbox": [find_definition(POSTGRES, "outbox_status", 1)]})
     install(engine, ["outbox"])
     assert scalar(engine, "SELECT has_table_privilege('pg_monitor', 'outbox_status', 'SELECT')")
 
@@ -243,9 +256,7 @@ def test_after_a_rollback_the_old_release_leaves_the_newer_tables_unchanged(
     monkeypatch.undo()
     with killed_after(engine, 0):
         summaries = install(engine)
-    assert summaries == [f"The {part} has revision 2 of a newer release, and was left unchanged." for part in PARTS]
-    with engine.connect() as connection:
-        assert not InstallOperation(PLAIN).is_needed(connection)  # or `alembic check` would fail
+    assert summaries == [f"The {part} already has the later revision 2, and was left unchanged." for part in PARTS]
     insert_ready_event(engine, "after the rollback")
     assert run_relay(engine) == ["after the rollback"]
 
@@ -274,42 +285,6 @@ def test_a_ready_row_of_a_new_installation_takes_60_bytes(engine: Engine, databa
         execute(engine, "CREATE SCHEMA public")
 
 
-# Tables of an earlier checkout ----------------------------------------------------------------------------------------
-
-DRAIN_FIRST = r"PB-007.*created by an earlier checkout.*Drain it first"
-
-
-@on_databases("sqlite", "postgres", "mysql")
-def test_init_refuses_the_tables_of_an_earlier_checkout_and_changes_nothing(engine: Engine, database_url: str) -> None:
-    create_tables_of_earlier_checkout(database_url)
-    for parts in (["outbox", "inbox"], ["outbox"], ["inbox"]):
-        with killed_after(engine, 0), pytest.raises(SchemaMismatchError, match=DRAIN_FIRST):
-            install(engine, parts)  # type: ignore[arg-type]
-    # A new outbox is not created either while the inbox next to it is refused.
-    with killed_after(engine, 0), pytest.raises(SchemaMismatchError, match="inbox was created by an earlier checkout"):
-        install(engine, table_prefix="shop_")
-    execute(engine, "DELETE FROM outbox_alembic")
-    with killed_after(engine, 0), pytest.raises(SchemaMismatchError, match=DRAIN_FIRST):
-        install(engine, ["outbox"])
-
-
-@on_databases("sqlite", "postgres", "mysql")
-def test_init_refuses_an_earlier_checkout_that_had_the_same_revision(engine: Engine) -> None:
-    install(engine)
-    execute(engine, "UPDATE outbox_meta SET schema_version = 4")
-    with killed_after(engine, 0), pytest.raises(SchemaMismatchError, match=DRAIN_FIRST):
-        install(engine)
-
-
-@on_databases("sqlite", "postgres", "mysql")
-def test_writers_and_relays_refuse_the_tables_of_an_earlier_checkout(engine: Engine, database_url: str) -> None:
-    create_tables_of_earlier_checkout(database_url)
-    with engine.connect() as connection, pytest.raises(SchemaMismatchError, match=DRAIN_FIRST):
-        Outbox(engine).add(connection, Event({}, type="t"), to="orders")
-    with pytest.raises(SchemaMismatchError, match=DRAIN_FIRST):
-        run_relay(engine)
-
-
 # Interrupted installs -------------------------------------------------------------------------------------------------
 
 
@@ -323,6 +298,7 @@ def test_an_install_or_migration_killed_at_any_statement_is_completed_by_the_nex
     assert scalar(engine, "SELECT count(*) FROM outbox_partition") == 16
     assert kill_at_each_statement(engine, lambda: install(engine, ["inbox"])) > 3
     assert {index["name"] for index in inspect(engine).get_indexes("inbox_audit")} == {
+        "inbox_audit_action",
         "inbox_audit_effect",
         "inbox_audit_time",
     }

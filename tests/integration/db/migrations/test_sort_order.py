@@ -76,7 +76,7 @@ def test_nothing_is_applied_twice_or_lost_when_the_sort_order_changes(engine: En
         scalar(
             engine,
             "SELECT count(*) FROM pg_index i, unnest(i.indcollation) AS used, pg_class c WHERE c.oid = i.indrelid"
-            " AND c.relname ~ '^(out|in)box_' AND c.relname !~ 'alembic' AND used NOT IN (0, '\"C\"'::regcollation)",
+            " AND c.relname ~ '^(out|in)box_' AND used NOT IN (0, '\"C\"'::regcollation)",
         )
         == 0
     ), "every indexed text column must use the C collation"

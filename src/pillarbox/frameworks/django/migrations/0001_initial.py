@@ -4,17 +4,7 @@ from typing import Any
 
 from django.db import migrations, models
 
-from pillarbox.frameworks.django.apps import install_tables
-
-REVISIONS = {"outbox": "1", "inbox": "1"}
-"""The schema revisions that this migration installs.
-
-A release with newer revisions needs another migration that calls ``install_tables``. A test enforces this.
-"""
-
-
-def install(_apps: Any, editor: Any) -> None:
-    install_tables(editor.connection.alias)
+from pillarbox.frameworks.django.operations import InstallRevision
 
 
 def create_unmanaged_model(
@@ -35,7 +25,7 @@ class Migration(migrations.Migration):
     atomic = False  # install() opens its own transaction if the database supports transactional DDL.
 
     operations = [
-        migrations.RunPython(install, migrations.RunPython.noop),
+        InstallRevision(1),
         create_unmanaged_model("OutboxEvent", "outbox_event", verbose_name="event"),
         create_unmanaged_model(
             "DeadLetter", "outbox_parked", permissions=(("replay_deadletter", "Can replay dead letters"),)

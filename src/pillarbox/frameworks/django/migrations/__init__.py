@@ -1,1 +1,1 @@
-"""Django migrations. Each one applies all of Pillarbox's own schema migrations up to the installed release."""
+"""Django migrations. Each revision of Pillarbox's tables needs one with `InstallRevision`."""

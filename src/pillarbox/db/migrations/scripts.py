@@ -1,0 +1,88 @@
+"""Read the SQL scripts of the migrations."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final, Literal
+
+from pillarbox.db.dialects import Dialect
+from pillarbox.errors import ConfigError
+
+Part = Literal["outbox", "inbox"]
+"""A group of tables that can be installed separately."""
+
+PARTS: Final[tuple[Part, ...]] = ("outbox", "inbox")
+REVISION_TABLES: Final[Mapping[Part, str]] = {"outbox": "outbox_revision", "inbox": "inbox_revision"}
+"""The tables that have one row for each applied revision."""
+
+FOLDER: Final = Path(__file__).parent / "sql"
+
+
+def latest_revision() -> int:
+    return max(int(script.name[:4]) for script in FOLDER.glob("*/[0-9]*.sql"))
+
+
+def check_revisions(since: int, revision: int) -> None:
+    """Raise ConfigError (PB-001) unless this release can migrate from ``since`` to ``revision``."""
+    latest = latest_revision()
+    if revision not in range(1, latest + 1):
+        raise ConfigError(
+            f"This release of Pillarbox has no revision {revision!r}. Its latest revision is {latest}.",
+            fix="Correct the number, or upgrade Pillarbox.",
+        )
+    if since not in range(revision + 1):
+        raise ConfigError(
+            f"There is no migration from revision {since!r} to revision {revision}.",
+            fix="Pass the revision that the tables have now, or 0 if they do not exist.",
+        )
+
+
+def read_script(dialect: Dialect, part: Part | Literal["archive"], revision: int) -> list[str]:
+    """Return the statements of a script, without comments and final semicolons."""
+    script = FOLDER / dialect.name / f"{revision:04d}_{part}.sql"
+    if not script.exists():
+        return []
+    sql = re.sub(r"(?m)^ *--.*\n", "", script.read_text(encoding="utf-8"))
+    return [statement.strip().removesuffix(";") for statement in sql.strip().split(";\n\n")]
+
+
+def list_statements(dialect: Dialect, part: Part, since: int, revision: int) -> list[str]:
+    """Return the statements that apply and record each revision after ``since``, up to and including ``revision``."""
+    statements = []
+    for number in range(since + 1, revision + 1):
+        statements += [*read_script(dialect, part, number), _record_revision(REVISION_TABLES[part], number)]
+    return statements
+
+
+def _record_revision(table: str, revision: int) -> str:
+    if revision == 1:
+        return f"INSERT INTO {table} (revision) VALUES (1)"
+    # If someone runs printed SQL that skips a revision, this inserts NULL and fails.
+    return f"INSERT INTO {table} (revision) SELECT MAX(revision) + 1 FROM {table} WHERE revision = {revision - 1}"
+
+
+def find_definition(dialect: Dialect, name: str, revision: int) -> str:
+    """Return the CREATE statement that the outbox's view or procedure has at a revision."""
+    statements = reversed(list_statements(dialect, "outbox", 0, revision))
+    return next(statement for statement in statements if re.match(rf"CREATE [A-Z ]+ {name}\b", statement))
+
+
+def creates_procedure(statement: str) -> bool:
+    return statement.startswith("CREATE PROCEDURE")
+
+
+def find_created_tables(statements: Iterable[str]) -> dict[str, set[str]]:
+    """Return the column names of each table that the statements create. Each column starts a line, in lowercase."""
+    tables = {}
+    for statement in statements:
+        if match := re.match(r"CREATE TABLE IF NOT EXISTS (\w+)", statement):
+            tables[match[1]] = set(re.findall(r'(?m)^    [`"]?([a-z]\w*)', statement))
+    return tables
+
+
+def find_used_names(statements: Iterable[str]) -> list[str]:
+    """Return the sorted names of the tables, indexes and views in the statements, except for the revision tables."""
+    names = set(re.findall(r"\b(?:in|out)box_\w+", "\n".join(statements)))
+    return sorted(names - set(REVISION_TABLES.values()))

@@ -1,0 +1,495 @@
+-- Revision 1: create the outbox. db/schema.py describes the tables and their columns.
+
+CREATE TABLE IF NOT EXISTS outbox_revision (
+    revision SMALLINT NOT NULL,
+    PRIMARY KEY (revision)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_event (
+    id BIGINT NOT NULL AUTO_INCREMENT,
+    event_id VARCHAR(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    event_type VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    schema_version INTEGER NOT NULL,
+    aggregate_type VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    aggregate_id VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    event_key VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    destination VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    routing_key VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    more_destinations MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    headers MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    content_type VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    payload LONGBLOB NOT NULL,
+    occurred_at DATETIME(6) NOT NULL,
+    recorded_at DATETIME(6) NOT NULL,
+    log_key_hash BIGINT,
+    PRIMARY KEY (id),
+    CONSTRAINT outbox_event_event_id UNIQUE (event_id)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_ready (
+    partition_no SMALLINT NOT NULL,
+    id BIGINT NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    key_hash BIGINT NOT NULL,
+    isolated_attempts SMALLINT NOT NULL DEFAULT '0',
+    attempts SMALLINT NOT NULL DEFAULT '0',
+    PRIMARY KEY (partition_no, id, destination_no),
+    -- Rejects a writer that assumes the wrong number of partitions. Its events would be out of order or stuck.
+    CONSTRAINT outbox_ready_partition CHECK (key_hash >= 0 AND partition_no = MOD(key_hash, 16))
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_parked (
+    partition_no SMALLINT NOT NULL,
+    key_hash BIGINT NOT NULL,
+    id BIGINT NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    state VARCHAR(16) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    due_at DATETIME(6),
+    attempts SMALLINT NOT NULL,
+    cause VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin,
+    error MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    error_at DATETIME(6) NOT NULL,
+    isolated_attempts SMALLINT NOT NULL DEFAULT '0',
+    destination_hash BIGINT NOT NULL DEFAULT '0',
+    PRIMARY KEY (partition_no, key_hash, id, destination_no),
+    INDEX outbox_parked_due (state, due_at, partition_no, id),
+    INDEX outbox_parked_state (state, id)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_partition (
+    partition_no SMALLINT NOT NULL,
+    owner VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL DEFAULT '',
+    token BIGINT NOT NULL DEFAULT '0',
+    nonce BIGINT NOT NULL DEFAULT '0',
+    leased_until DATETIME(6) NOT NULL DEFAULT '1970-01-01 00:00:00',
+    lease_ms INTEGER NOT NULL DEFAULT '0',
+    low_watermark BIGINT NOT NULL DEFAULT '0',
+    in_flight_max_id BIGINT NOT NULL DEFAULT '0',
+    recovery_max_id BIGINT NOT NULL DEFAULT '0',
+    crashes SMALLINT NOT NULL DEFAULT '0',
+    PRIMARY KEY (partition_no)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_hold (
+    partition_no SMALLINT NOT NULL,
+    key_hash BIGINT NOT NULL,
+    destination_hash BIGINT NOT NULL,
+    mode VARCHAR(16) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    head_id BIGINT NOT NULL,
+    due_at DATETIME(6),
+    since DATETIME(6) NOT NULL,
+    destination VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    reason MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    cause VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin,
+    PRIMARY KEY (partition_no, key_hash, destination_hash),
+    INDEX outbox_hold_mode (mode, partition_no)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_relay (
+    relay_id VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    alive_until DATETIME(6) NOT NULL,
+    lease_ms INTEGER NOT NULL,
+    session_lock BIGINT,
+    `role` VARCHAR(16) CHARACTER SET ascii COLLATE ascii_bin NOT NULL DEFAULT 'standalone',
+    has_published BOOL,
+    wants_partitions BOOL NOT NULL,
+    version VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    host VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    started_at DATETIME(6) NOT NULL,
+    state VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin,
+    state_since DATETIME(6),
+    reason MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    cause VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin,
+    PRIMARY KEY (relay_id)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_stats (
+    period_start DATETIME(6) NOT NULL,
+    destination VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    waiting BIGINT NOT NULL,
+    oldest_ms BIGINT NOT NULL,
+    sent BIGINT NOT NULL,
+    dead BIGINT NOT NULL,
+    PRIMARY KEY (period_start, destination)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_attempt (
+    id BIGINT NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    attempted_at DATETIME(6) NOT NULL,
+    relay VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    outcome VARCHAR(16) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    error MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    PRIMARY KEY (id, destination_no, attempted_at)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_incident (
+    incident_id VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    kind VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    reported_at DATETIME(6) NOT NULL,
+    reported_by VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    detail MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    first_id BIGINT NOT NULL,
+    last_id BIGINT NOT NULL,
+    events BIGINT NOT NULL,
+    affected_since DATETIME(6),
+    PRIMARY KEY (incident_id),
+    INDEX outbox_incident_kind (kind, reported_at)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_receipt (
+    id BIGINT NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    sent_at DATETIME(6) NOT NULL,
+    relay VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    token BIGINT NOT NULL,
+    broker_partition INTEGER,
+    broker_offset BIGINT,
+    PRIMARY KEY (id, destination_no)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_receipt_range (
+    last_id BIGINT NOT NULL,
+    first_id BIGINT NOT NULL,
+    event_id VARCHAR(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    sent_at DATETIME(6) NOT NULL,
+    relay VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    PRIMARY KEY (last_id)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_cdc (
+    singleton SMALLINT NOT NULL,
+    epoch BIGINT NOT NULL,
+    slot VARCHAR(63) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    connector VARCHAR(63) CHARACTER SET ascii COLLATE ascii_bin,
+    first_id BIGINT NOT NULL,
+    seen_id BIGINT NOT NULL,
+    log_position MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    read_at DATETIME(6) NOT NULL,
+    lost MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    PRIMARY KEY (singleton)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_repair (
+    seq BIGINT NOT NULL AUTO_INCREMENT,
+    id BIGINT NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    action VARCHAR(16) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    acted_at DATETIME(6) NOT NULL,
+    acted_by VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    reason MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    attempts SMALLINT NOT NULL,
+    cause VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin,
+    error MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    PRIMARY KEY (seq),
+    INDEX outbox_repair_event (id, destination_no)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_audit (
+    action_id VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    action VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    acted_at DATETIME(6) NOT NULL,
+    acted_by VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    subject VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    reason MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    affected BIGINT NOT NULL DEFAULT '0',
+    outcome VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin NOT NULL DEFAULT 'done',
+    detail MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    request_id VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin,
+    event_id VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    cause VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin,
+    retired_name VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    PRIMARY KEY (action_id),
+    INDEX outbox_audit_action (action, acted_at),
+    INDEX outbox_audit_time (acted_at)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_state (
+    singleton SMALLINT NOT NULL,
+    broker_type MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    broker_addresses MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    broker_namespace MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    broker_cluster_id MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    broker_version MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    broker_previous_ids MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    broker_database MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    broker_messages BIGINT,
+    orphan_scan_id BIGINT,
+    retention_seconds DOUBLE,
+    pruning_error MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
+    last_run_at DATETIME(6),
+    run_interval_seconds DOUBLE,
+    PRIMARY KEY (singleton)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_meta (
+    singleton SMALLINT NOT NULL,
+    schema_version INTEGER NOT NULL,
+    partitions SMALLINT NOT NULL,
+    hash_name VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    mode VARCHAR(16) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    PRIMARY KEY (singleton)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_broker_partition (
+    id BIGINT NOT NULL AUTO_INCREMENT,
+    topic VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    partition_no SMALLINT NOT NULL,
+    first_offset BIGINT NOT NULL DEFAULT '0',
+    next_offset BIGINT NOT NULL DEFAULT '0',
+    awaits_consumer BOOL NOT NULL DEFAULT true,
+    PRIMARY KEY (id),
+    CONSTRAINT outbox_broker_partition_topic UNIQUE (topic, partition_no)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_broker_message (
+    partition_id BIGINT NOT NULL,
+    message_offset BIGINT NOT NULL,
+    message_key MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    headers MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    payload LONGBLOB NOT NULL,
+    published_at DATETIME(6) NOT NULL,
+    PRIMARY KEY (partition_id, message_offset)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_broker_offset (
+    partition_id BIGINT NOT NULL,
+    consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    next_offset BIGINT NOT NULL,
+    owner VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    PRIMARY KEY (partition_id, consumer)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+CREATE TABLE IF NOT EXISTS outbox_broker_member (
+    consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    member_id VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+    topics MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    lease_ms INTEGER NOT NULL,
+    renewed_at DATETIME(6) NOT NULL,
+    PRIMARY KEY (consumer, member_id)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+INSERT INTO outbox_meta (singleton, schema_version, partitions, hash_name, mode)
+SELECT 1, 1, 16, 'sha256-60', 'polling' FROM (SELECT 1 AS singleton) AS single_row
+WHERE NOT EXISTS (SELECT 1 FROM outbox_meta);
+
+INSERT INTO outbox_partition (partition_no)
+SELECT partition_no FROM (
+    SELECT 0 AS partition_no UNION SELECT 1 UNION SELECT 2 UNION SELECT 3 UNION SELECT 4 UNION SELECT 5
+    UNION SELECT 6 UNION SELECT 7 UNION SELECT 8 UNION SELECT 9 UNION SELECT 10 UNION SELECT 11
+    UNION SELECT 12 UNION SELECT 13 UNION SELECT 14 UNION SELECT 15
+) AS numbers
+WHERE NOT EXISTS (SELECT 1 FROM outbox_partition);
+
+-- The four branches select ready rows, parked rows, receipts, and events with none of these. See db/status_view.py.
+CREATE OR REPLACE VIEW outbox_status AS
+SELECT
+  e.event_id AS event_id,
+  e.event_type AS event_type,
+  e.schema_version AS schema_version,
+  e.aggregate_type AS aggregate_type,
+  e.aggregate_id AS aggregate_id,
+  e.event_key AS event_key,
+  CASE WHEN w.destination_no = 0 THEN e.destination
+    ELSE NULLIF(JSON_UNQUOTE(JSON_EXTRACT(e.more_destinations, CONCAT('$[', w.destination_no - 1, '][0]'))), 'null')
+  END AS destination,
+  CASE WHEN w.destination_no = 0 THEN e.routing_key
+    ELSE NULLIF(JSON_UNQUOTE(JSON_EXTRACT(e.more_destinations, CONCAT('$[', w.destination_no - 1, '][1]'))), 'null')
+  END AS routing_key,
+  CASE WHEN w.id <= p.in_flight_max_id AND p.leased_until > UTC_TIMESTAMP(6) THEN 'PROCESSING' ELSE 'PENDING' END AS
+      status,
+  w.attempts AS retry_count,
+  CAST(NULL AS DATETIME(6)) AS next_retry_at,
+  CASE WHEN w.id <= p.in_flight_max_id AND p.leased_until > UTC_TIMESTAMP(6) THEN p.owner END AS locked_by,
+  CASE WHEN w.id <= p.in_flight_max_id AND p.leased_until > UTC_TIMESTAMP(6) THEN p.leased_until END AS locked_until,
+  CAST(NULL AS DATETIME(6)) AS sent_at,
+  CAST(NULL AS CHAR) AS sent_by,
+  CAST(NULL AS SIGNED) AS broker_partition,
+  CAST(NULL AS SIGNED) AS broker_offset,
+  CAST(NULL AS CHAR) AS last_error,
+  CAST(NULL AS DATETIME(6)) AS last_error_at,
+  e.occurred_at AS occurred_at,
+  e.recorded_at AS recorded_at,
+  e.content_type AS content_type,
+  CASE WHEN (substr(e.content_type, 1, 16) = 'application/json' OR substr(e.content_type, 1, 5) = 'text/') THEN
+      CONVERT(e.payload USING utf8mb4) END AS payload_text,
+  w.id AS id,
+  w.destination_no AS destination_no
+FROM outbox_ready w LEFT JOIN outbox_partition p ON p.partition_no = w.partition_no LEFT JOIN outbox_event e ON e.id =
+    w.id
+UNION ALL
+SELECT
+  e.event_id AS event_id,
+  e.event_type AS event_type,
+  e.schema_version AS schema_version,
+  e.aggregate_type AS aggregate_type,
+  e.aggregate_id AS aggregate_id,
+  e.event_key AS event_key,
+  CASE WHEN w.destination_no = 0 THEN e.destination
+    ELSE NULLIF(JSON_UNQUOTE(JSON_EXTRACT(e.more_destinations, CONCAT('$[', w.destination_no - 1, '][0]'))), 'null')
+  END AS destination,
+  CASE WHEN w.destination_no = 0 THEN e.routing_key
+    ELSE NULLIF(JSON_UNQUOTE(JSON_EXTRACT(e.more_destinations, CONCAT('$[', w.destination_no - 1, '][1]'))), 'null')
+  END AS routing_key,
+  w.state AS status,
+  w.attempts AS retry_count,
+  w.due_at AS next_retry_at,
+  CAST(NULL AS CHAR) AS locked_by,
+  CAST(NULL AS DATETIME(6)) AS locked_until,
+  CAST(NULL AS DATETIME(6)) AS sent_at,
+  CAST(NULL AS CHAR) AS sent_by,
+  CAST(NULL AS SIGNED) AS broker_partition,
+  CAST(NULL AS SIGNED) AS broker_offset,
+  NULLIF(w.error, '') AS last_error,
+  CASE WHEN w.error <> '' THEN w.error_at END AS last_error_at,
+  e.occurred_at AS occurred_at,
+  e.recorded_at AS recorded_at,
+  e.content_type AS content_type,
+  CASE WHEN (substr(e.content_type, 1, 16) = 'application/json' OR substr(e.content_type, 1, 5) = 'text/') THEN
+      CONVERT(e.payload USING utf8mb4) END AS payload_text,
+  w.id AS id,
+  w.destination_no AS destination_no
+FROM outbox_parked w LEFT JOIN outbox_event e ON e.id = w.id
+UNION ALL
+SELECT
+  e.event_id AS event_id,
+  e.event_type AS event_type,
+  e.schema_version AS schema_version,
+  e.aggregate_type AS aggregate_type,
+  e.aggregate_id AS aggregate_id,
+  e.event_key AS event_key,
+  CASE WHEN w.destination_no = 0 THEN e.destination
+    ELSE NULLIF(JSON_UNQUOTE(JSON_EXTRACT(e.more_destinations, CONCAT('$[', w.destination_no - 1, '][0]'))), 'null')
+  END AS destination,
+  CASE WHEN w.destination_no = 0 THEN e.routing_key
+    ELSE NULLIF(JSON_UNQUOTE(JSON_EXTRACT(e.more_destinations, CONCAT('$[', w.destination_no - 1, '][1]'))), 'null')
+  END AS routing_key,
+  'SENT' AS status,
+  CAST(NULL AS SIGNED) AS retry_count,
+  CAST(NULL AS DATETIME(6)) AS next_retry_at,
+  CAST(NULL AS CHAR) AS locked_by,
+  CAST(NULL AS DATETIME(6)) AS locked_until,
+  w.sent_at AS sent_at,
+  w.relay AS sent_by,
+  w.broker_partition AS broker_partition,
+  w.broker_offset AS broker_offset,
+  CAST(NULL AS CHAR) AS last_error,
+  CAST(NULL AS DATETIME(6)) AS last_error_at,
+  e.occurred_at AS occurred_at,
+  e.recorded_at AS recorded_at,
+  e.content_type AS content_type,
+  CASE WHEN (substr(e.content_type, 1, 16) = 'application/json' OR substr(e.content_type, 1, 5) = 'text/') THEN
+      CONVERT(e.payload USING utf8mb4) END AS payload_text,
+  w.id AS id,
+  w.destination_no AS destination_no
+FROM outbox_receipt w LEFT JOIN outbox_event e ON e.id = w.id
+UNION ALL
+SELECT
+  e.event_id AS event_id,
+  e.event_type AS event_type,
+  e.schema_version AS schema_version,
+  e.aggregate_type AS aggregate_type,
+  e.aggregate_id AS aggregate_id,
+  e.event_key AS event_key,
+  CASE WHEN w.destination_no = 0 THEN e.destination
+    ELSE NULLIF(JSON_UNQUOTE(JSON_EXTRACT(e.more_destinations, CONCAT('$[', w.destination_no - 1, '][0]'))), 'null')
+  END AS destination,
+  CASE WHEN w.destination_no = 0 THEN e.routing_key
+    ELSE NULLIF(JSON_UNQUOTE(JSON_EXTRACT(e.more_destinations, CONCAT('$[', w.destination_no - 1, '][1]'))), 'null')
+  END AS routing_key,
+  CASE WHEN CASE WHEN e.log_key_hash IS NOT NULL THEN
+      (SELECT g.last_id FROM outbox_event o
+       JOIN outbox_receipt_range g ON g.last_id BETWEEN o.id AND o.id + 2000
+       WHERE o.id = e.id AND g.first_id <= o.id
+         AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,
+                      o.recorded_at <= g.sent_at)
+       LIMIT 1) END IS NOT NULL THEN 'SENT'
+    WHEN e.log_key_hash IS NOT NULL AND e.id > (SELECT first_id FROM outbox_cdc) THEN 'PENDING'
+    ELSE 'ORPHAN' END AS status,
+  CAST(NULL AS SIGNED) AS retry_count,
+  CAST(NULL AS DATETIME(6)) AS next_retry_at,
+  CAST(NULL AS CHAR) AS locked_by,
+  CAST(NULL AS DATETIME(6)) AS locked_until,
+  CASE WHEN e.log_key_hash IS NOT NULL THEN
+      (SELECT g.sent_at FROM outbox_event o
+       JOIN outbox_receipt_range g ON g.last_id BETWEEN o.id AND o.id + 2000
+       WHERE o.id = e.id AND g.first_id <= o.id
+         AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,
+                      o.recorded_at <= g.sent_at)
+       LIMIT 1) END AS sent_at,
+  CASE WHEN e.log_key_hash IS NOT NULL THEN
+      (SELECT g.relay FROM outbox_event o
+       JOIN outbox_receipt_range g ON g.last_id BETWEEN o.id AND o.id + 2000
+       WHERE o.id = e.id AND g.first_id <= o.id
+         AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,
+                      o.recorded_at <= g.sent_at)
+       LIMIT 1) END AS sent_by,
+  CAST(NULL AS SIGNED) AS broker_partition,
+  CAST(NULL AS SIGNED) AS broker_offset,
+  CAST(NULL AS CHAR) AS last_error,
+  CAST(NULL AS DATETIME(6)) AS last_error_at,
+  e.occurred_at AS occurred_at,
+  e.recorded_at AS recorded_at,
+  e.content_type AS content_type,
+  CASE WHEN (substr(e.content_type, 1, 16) = 'application/json' OR substr(e.content_type, 1, 5) = 'text/') THEN
+      CONVERT(e.payload USING utf8mb4) END AS payload_text,
+  w.id AS id,
+  w.destination_no AS destination_no
+FROM (SELECT id, 0 AS destination_no FROM outbox_event) w JOIN outbox_event e ON e.id = w.id
+WHERE NOT EXISTS (SELECT 1 FROM outbox_receipt r WHERE r.id = w.id)
+  -- outbox_ready has no index on the ID alone, so its primary key is searched once for each partition. The literal
+  -- numbers keep the view correct if outbox_partition has been emptied.
+  AND NOT EXISTS (SELECT 1 FROM (SELECT 0 AS partition_no UNION SELECT 1 UNION SELECT 2 UNION SELECT 3 UNION SELECT 4
+      UNION SELECT 5 UNION SELECT 6 UNION SELECT 7 UNION SELECT 8 UNION SELECT 9 UNION SELECT 10 UNION SELECT 11 UNION
+      SELECT 12 UNION SELECT 13 UNION SELECT 14 UNION SELECT 15 UNION SELECT partition_no FROM outbox_partition) p,
+      outbox_ready r
+    WHERE r.partition_no = p.partition_no AND r.id = w.id)
+  AND NOT EXISTS (SELECT 1 FROM outbox_parked k
+    WHERE k.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED', 'CANCELED') AND k.id = w.id);
+
+-- See db/add_procedure.py. The text parameters have no length limit, so that only the columns decide which values fit.
+-- For a scheduled event, `hashes` has the hash of each destination's name, separated by commas.
+CREATE PROCEDURE outbox_add(
+    new_event_id LONGTEXT CHARACTER SET utf8mb4,
+    new_event_type LONGTEXT CHARACTER SET utf8mb4,
+    new_schema_version BIGINT,
+    new_aggregate_type LONGTEXT CHARACTER SET utf8mb4,
+    new_aggregate_id LONGTEXT CHARACTER SET utf8mb4,
+    new_event_key LONGTEXT CHARACTER SET utf8mb4,
+    new_occurred_at DATETIME(6),
+    new_headers LONGTEXT CHARACTER SET utf8mb4,
+    new_content_type LONGTEXT CHARACTER SET utf8mb4,
+    new_payload LONGBLOB,
+    new_destination LONGTEXT CHARACTER SET utf8mb4,
+    new_routing_key LONGTEXT CHARACTER SET utf8mb4,
+    new_more_destinations LONGTEXT CHARACTER SET utf8mb4,
+    new_partition_no SMALLINT,
+    new_key_hash BIGINT,
+    destination_count INT,
+    new_due_at DATETIME(6),
+    hashes TEXT
+) MODIFIES SQL DATA SQL SECURITY INVOKER
+BEGIN
+    DECLARE next_destination INT DEFAULT 0;
+    INSERT INTO outbox_event (event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key,
+        occurred_at, headers, content_type, payload, destination, routing_key, more_destinations, recorded_at)
+    VALUES (new_event_id, new_event_type, new_schema_version, new_aggregate_type, new_aggregate_id, new_event_key,
+        new_occurred_at, new_headers, new_content_type, new_payload, new_destination, new_routing_key,
+        new_more_destinations, UTC_TIMESTAMP(6));
+    WHILE next_destination < destination_count DO
+        IF new_due_at IS NULL THEN
+            INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash)
+            VALUES (new_partition_no, LAST_INSERT_ID(), next_destination, new_key_hash);
+        ELSE
+            INSERT INTO outbox_parked
+                (partition_no, key_hash, id, destination_no, state, due_at, attempts, destination_hash, error,
+                    error_at)
+            VALUES (
+                new_partition_no, new_key_hash, LAST_INSERT_ID(), next_destination, 'SCHEDULED', new_due_at, 0,
+                CAST(SUBSTRING_INDEX(SUBSTRING_INDEX(hashes, ',', next_destination + 1), ',', -1) AS SIGNED), '',
+                UTC_TIMESTAMP(6)
+            );
+        END IF;
+        SET next_destination = next_destination + 1;
+    END WHILE;
+END;

@@ -1,0 +1,488 @@
+-- Revision 1: create the outbox. db/schema.py describes the tables and their columns.
+
+CREATE TABLE IF NOT EXISTS outbox_revision (
+    revision SMALLINT NOT NULL,
+    PRIMARY KEY (revision)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_event (
+    id BIGSERIAL NOT NULL,
+    event_id VARCHAR(36) COLLATE "C" NOT NULL,
+    event_type VARCHAR(255) NOT NULL,
+    schema_version INTEGER NOT NULL,
+    aggregate_type VARCHAR(255),
+    aggregate_id VARCHAR(255),
+    event_key VARCHAR(255),
+    destination VARCHAR(255) NOT NULL,
+    routing_key VARCHAR(255),
+    more_destinations TEXT,
+    headers TEXT,
+    content_type VARCHAR(255) NOT NULL,
+    payload BYTEA NOT NULL,
+    occurred_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    recorded_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    log_key_hash BIGINT,
+    PRIMARY KEY (id),
+    CONSTRAINT outbox_event_event_id UNIQUE (event_id)
+);
+
+-- Busy tables are vacuumed after a fixed number of changes, however large they are. The fillfactor leaves room for HOT
+-- updates, which do not touch indexes. Truncation is off, because its exclusive lock would block writers.
+CREATE TABLE IF NOT EXISTS outbox_ready (
+    partition_no SMALLINT NOT NULL,
+    id BIGINT NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    key_hash BIGINT NOT NULL,
+    isolated_attempts SMALLINT DEFAULT '0' NOT NULL,
+    attempts SMALLINT DEFAULT '0' NOT NULL,
+    PRIMARY KEY (partition_no, id, destination_no),
+    -- Rejects a writer that assumes the wrong number of partitions. Its events would be out of order or stuck.
+    CONSTRAINT outbox_ready_partition CHECK (key_hash >= 0 AND partition_no = MOD(key_hash, 16))
+) WITH (
+  fillfactor = 70, vacuum_truncate = off,
+  autovacuum_vacuum_threshold = 5000, autovacuum_vacuum_scale_factor = 0,
+  autovacuum_analyze_threshold = 5000, autovacuum_analyze_scale_factor = 0
+);
+
+-- This table has no fillfactor. Its updates change the indexed column `state`, which rules out HOT updates.
+CREATE TABLE IF NOT EXISTS outbox_parked (
+    partition_no SMALLINT NOT NULL,
+    key_hash BIGINT NOT NULL,
+    id BIGINT NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    state VARCHAR(16) COLLATE "C" NOT NULL,
+    due_at TIMESTAMP(6) WITH TIME ZONE,
+    attempts SMALLINT NOT NULL,
+    cause VARCHAR(32),
+    error TEXT NOT NULL,
+    error_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    isolated_attempts SMALLINT DEFAULT '0' NOT NULL,
+    destination_hash BIGINT DEFAULT '0' NOT NULL,
+    PRIMARY KEY (partition_no, key_hash, id, destination_no)
+) WITH (
+  vacuum_truncate = off,
+  autovacuum_vacuum_threshold = 5000, autovacuum_vacuum_scale_factor = 0,
+  autovacuum_analyze_threshold = 5000, autovacuum_analyze_scale_factor = 0
+);
+
+CREATE INDEX IF NOT EXISTS outbox_parked_due ON outbox_parked (state, due_at, partition_no, id);
+
+CREATE INDEX IF NOT EXISTS outbox_parked_state ON outbox_parked (state, id);
+
+CREATE TABLE IF NOT EXISTS outbox_partition (
+    partition_no SMALLINT NOT NULL,
+    owner VARCHAR(64) DEFAULT '' NOT NULL,
+    token BIGINT DEFAULT '0' NOT NULL,
+    nonce BIGINT DEFAULT '0' NOT NULL,
+    leased_until TIMESTAMP(6) WITH TIME ZONE DEFAULT '1970-01-01 00:00:00' NOT NULL,
+    lease_ms INTEGER DEFAULT '0' NOT NULL,
+    low_watermark BIGINT DEFAULT '0' NOT NULL,
+    in_flight_max_id BIGINT DEFAULT '0' NOT NULL,
+    recovery_max_id BIGINT DEFAULT '0' NOT NULL,
+    crashes SMALLINT DEFAULT '0' NOT NULL,
+    PRIMARY KEY (partition_no)
+) WITH (
+  fillfactor = 70, vacuum_truncate = off,
+  autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_scale_factor = 0,
+  autovacuum_analyze_threshold = 1000, autovacuum_analyze_scale_factor = 0
+);
+
+CREATE TABLE IF NOT EXISTS outbox_hold (
+    partition_no SMALLINT NOT NULL,
+    key_hash BIGINT NOT NULL,
+    destination_hash BIGINT NOT NULL,
+    mode VARCHAR(16) COLLATE "C" NOT NULL,
+    head_id BIGINT NOT NULL,
+    due_at TIMESTAMP(6) WITH TIME ZONE,
+    since TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    destination VARCHAR(255) NOT NULL,
+    reason TEXT NOT NULL,
+    cause VARCHAR(32),
+    PRIMARY KEY (partition_no, key_hash, destination_hash)
+);
+
+CREATE INDEX IF NOT EXISTS outbox_hold_mode ON outbox_hold (mode, partition_no) WHERE mode = 'drain';
+
+CREATE TABLE IF NOT EXISTS outbox_relay (
+    relay_id VARCHAR(64) COLLATE "C" NOT NULL,
+    alive_until TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    lease_ms INTEGER NOT NULL,
+    session_lock BIGINT,
+    role VARCHAR(16) DEFAULT 'standalone' NOT NULL,
+    has_published BOOLEAN,
+    wants_partitions BOOLEAN NOT NULL,
+    version VARCHAR(64) NOT NULL,
+    host VARCHAR(255) NOT NULL,
+    started_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    state VARCHAR(32),
+    state_since TIMESTAMP(6) WITH TIME ZONE,
+    reason TEXT,
+    cause VARCHAR(32),
+    PRIMARY KEY (relay_id)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_stats (
+    period_start TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    destination VARCHAR(255) COLLATE "C" NOT NULL,
+    waiting BIGINT NOT NULL,
+    oldest_ms BIGINT NOT NULL,
+    sent BIGINT NOT NULL,
+    dead BIGINT NOT NULL,
+    PRIMARY KEY (period_start, destination)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_attempt (
+    id BIGINT NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    attempted_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    relay VARCHAR(64) NOT NULL,
+    outcome VARCHAR(16) NOT NULL,
+    error TEXT NOT NULL,
+    PRIMARY KEY (id, destination_no, attempted_at)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_incident (
+    incident_id VARCHAR(64) COLLATE "C" NOT NULL,
+    kind VARCHAR(32) COLLATE "C" NOT NULL,
+    reported_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    reported_by VARCHAR(255) NOT NULL,
+    detail TEXT NOT NULL,
+    first_id BIGINT NOT NULL,
+    last_id BIGINT NOT NULL,
+    events BIGINT NOT NULL,
+    affected_since TIMESTAMP(6) WITH TIME ZONE,
+    PRIMARY KEY (incident_id)
+);
+
+CREATE INDEX IF NOT EXISTS outbox_incident_kind ON outbox_incident (kind, reported_at);
+
+CREATE TABLE IF NOT EXISTS outbox_receipt (
+    id BIGINT NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    sent_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    relay VARCHAR(64) NOT NULL,
+    token BIGINT NOT NULL,
+    broker_partition INTEGER,
+    broker_offset BIGINT,
+    PRIMARY KEY (id, destination_no)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_receipt_range (
+    last_id BIGINT NOT NULL,
+    first_id BIGINT NOT NULL,
+    event_id VARCHAR(36) NOT NULL,
+    sent_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    relay VARCHAR(64) NOT NULL,
+    PRIMARY KEY (last_id)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_cdc (
+    singleton SMALLINT NOT NULL,
+    epoch BIGINT NOT NULL,
+    slot VARCHAR(63) NOT NULL,
+    connector VARCHAR(63),
+    first_id BIGINT NOT NULL,
+    seen_id BIGINT NOT NULL,
+    log_position TEXT NOT NULL,
+    read_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    lost TEXT NOT NULL,
+    PRIMARY KEY (singleton)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_repair (
+    seq BIGSERIAL NOT NULL,
+    id BIGINT NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    action VARCHAR(16) NOT NULL,
+    acted_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    acted_by VARCHAR(255) NOT NULL,
+    reason TEXT NOT NULL,
+    attempts SMALLINT NOT NULL,
+    cause VARCHAR(32),
+    error TEXT NOT NULL,
+    PRIMARY KEY (seq)
+);
+
+CREATE INDEX IF NOT EXISTS outbox_repair_event ON outbox_repair (id, destination_no);
+
+CREATE TABLE IF NOT EXISTS outbox_audit (
+    action_id VARCHAR(64) COLLATE "C" NOT NULL,
+    action VARCHAR(32) COLLATE "C" NOT NULL,
+    acted_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    acted_by VARCHAR(255) NOT NULL,
+    subject VARCHAR(255) NOT NULL,
+    reason TEXT NOT NULL,
+    affected BIGINT DEFAULT '0' NOT NULL,
+    outcome VARCHAR(32) DEFAULT 'done' NOT NULL,
+    detail TEXT,
+    request_id VARCHAR(32),
+    event_id VARCHAR(100),
+    cause VARCHAR(32),
+    retired_name VARCHAR(255),
+    PRIMARY KEY (action_id)
+);
+
+CREATE INDEX IF NOT EXISTS outbox_audit_action ON outbox_audit (action, acted_at);
+
+CREATE INDEX IF NOT EXISTS outbox_audit_time ON outbox_audit (acted_at);
+
+CREATE TABLE IF NOT EXISTS outbox_state (
+    singleton SMALLINT NOT NULL,
+    broker_type TEXT,
+    broker_addresses TEXT,
+    broker_namespace TEXT,
+    broker_cluster_id TEXT,
+    broker_version TEXT,
+    broker_previous_ids TEXT,
+    broker_database TEXT,
+    broker_messages BIGINT,
+    orphan_scan_id BIGINT,
+    retention_seconds DOUBLE PRECISION,
+    pruning_error TEXT,
+    last_run_at TIMESTAMP(6) WITH TIME ZONE,
+    run_interval_seconds DOUBLE PRECISION,
+    PRIMARY KEY (singleton)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_meta (
+    singleton SMALLINT NOT NULL,
+    schema_version INTEGER NOT NULL,
+    partitions SMALLINT NOT NULL,
+    hash_name VARCHAR(32) NOT NULL,
+    mode VARCHAR(16) NOT NULL,
+    PRIMARY KEY (singleton)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_broker_partition (
+    id BIGINT GENERATED BY DEFAULT AS IDENTITY,
+    topic VARCHAR(255) COLLATE "C" NOT NULL,
+    partition_no SMALLINT NOT NULL,
+    first_offset BIGINT DEFAULT '0' NOT NULL,
+    next_offset BIGINT DEFAULT '0' NOT NULL,
+    awaits_consumer BOOLEAN DEFAULT true NOT NULL,
+    PRIMARY KEY (id),
+    CONSTRAINT outbox_broker_partition_topic UNIQUE (topic, partition_no)
+) WITH (
+  fillfactor = 70, vacuum_truncate = off,
+  autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_scale_factor = 0,
+  autovacuum_analyze_threshold = 1000, autovacuum_analyze_scale_factor = 0
+);
+
+CREATE TABLE IF NOT EXISTS outbox_broker_message (
+    partition_id BIGINT NOT NULL,
+    message_offset BIGINT NOT NULL,
+    message_key TEXT NOT NULL,
+    headers TEXT NOT NULL,
+    payload BYTEA NOT NULL,
+    published_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    PRIMARY KEY (partition_id, message_offset)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_broker_offset (
+    partition_id BIGINT NOT NULL,
+    consumer VARCHAR(100) COLLATE "C" NOT NULL,
+    next_offset BIGINT NOT NULL,
+    owner VARCHAR(64) NOT NULL,
+    PRIMARY KEY (partition_id, consumer)
+) WITH (
+  fillfactor = 70, vacuum_truncate = off,
+  autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_scale_factor = 0,
+  autovacuum_analyze_threshold = 1000, autovacuum_analyze_scale_factor = 0
+);
+
+CREATE TABLE IF NOT EXISTS outbox_broker_member (
+    consumer VARCHAR(100) COLLATE "C" NOT NULL,
+    member_id VARCHAR(64) COLLATE "C" NOT NULL,
+    topics TEXT NOT NULL,
+    lease_ms INTEGER NOT NULL,
+    renewed_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    PRIMARY KEY (consumer, member_id)
+) WITH (
+  fillfactor = 70, vacuum_truncate = off,
+  autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_scale_factor = 0,
+  autovacuum_analyze_threshold = 1000, autovacuum_analyze_scale_factor = 0
+);
+
+INSERT INTO outbox_meta (singleton, schema_version, partitions, hash_name, mode)
+SELECT 1, 1, 16, 'sha256-60', 'polling' FROM (SELECT 1 AS singleton) AS single_row
+WHERE NOT EXISTS (SELECT 1 FROM outbox_meta);
+
+INSERT INTO outbox_partition (partition_no)
+SELECT partition_no FROM (
+    SELECT 0 AS partition_no UNION SELECT 1 UNION SELECT 2 UNION SELECT 3 UNION SELECT 4 UNION SELECT 5
+    UNION SELECT 6 UNION SELECT 7 UNION SELECT 8 UNION SELECT 9 UNION SELECT 10 UNION SELECT 11
+    UNION SELECT 12 UNION SELECT 13 UNION SELECT 14 UNION SELECT 15
+) AS numbers
+WHERE NOT EXISTS (SELECT 1 FROM outbox_partition);
+
+-- The four branches select ready rows, parked rows, receipts, and events with none of these. See db/status_view.py.
+-- The regular expression matches valid UTF-8 without NUL. convert_from() raises an error for anything else, so one
+-- binary payload would break every query on the view.
+CREATE OR REPLACE VIEW outbox_status AS
+SELECT
+  e.event_id AS event_id,
+  e.event_type AS event_type,
+  e.schema_version AS schema_version,
+  e.aggregate_type AS aggregate_type,
+  e.aggregate_id AS aggregate_id,
+  e.event_key AS event_key,
+  CASE WHEN w.destination_no = 0 THEN e.destination
+    ELSE CAST(e.more_destinations AS json) -> (w.destination_no - 1) ->> 0
+  END AS destination,
+  CASE WHEN w.destination_no = 0 THEN e.routing_key
+    ELSE CAST(e.more_destinations AS json) -> (w.destination_no - 1) ->> 1
+  END AS routing_key,
+  CASE WHEN w.id <= p.in_flight_max_id AND p.leased_until > clock_timestamp() THEN 'PROCESSING' ELSE 'PENDING' END AS
+      status,
+  w.attempts AS retry_count,
+  CAST(NULL AS timestamptz) AS next_retry_at,
+  CASE WHEN w.id <= p.in_flight_max_id AND p.leased_until > clock_timestamp() THEN p.owner END AS locked_by,
+  CASE WHEN w.id <= p.in_flight_max_id AND p.leased_until > clock_timestamp() THEN p.leased_until END AS locked_until,
+  CAST(NULL AS timestamptz) AS sent_at,
+  CAST(NULL AS text) AS sent_by,
+  CAST(NULL AS bigint) AS broker_partition,
+  CAST(NULL AS bigint) AS broker_offset,
+  CAST(NULL AS text) AS last_error,
+  CAST(NULL AS timestamptz) AS last_error_at,
+  e.occurred_at AS occurred_at,
+  e.recorded_at AS recorded_at,
+  e.content_type AS content_type,
+  CASE WHEN encode(e.payload, 'hex') ~
+      '^(0[1-9a-f]|[1-7][0-9a-f]|(c[2-9a-f]|d[0-9a-f])[89ab][0-9a-f]|e0[ab][0-9a-f][89ab][0-9a-f]|(e[1-9abcef])([89ab][0-9a-f]){2}|ed[89][0-9a-f][89ab][0-9a-f]|f0[9ab][0-9a-f]([89ab][0-9a-f]){2}|f[123]([89ab][0-9a-f]){3}|f48[0-9a-f]([89ab][0-9a-f]){2})*$'
+      THEN convert_from(e.payload, 'UTF8') END AS payload_text,
+  w.id AS id,
+  w.destination_no AS destination_no
+FROM outbox_ready w LEFT JOIN outbox_partition p ON p.partition_no = w.partition_no LEFT JOIN outbox_event e ON e.id =
+    w.id
+UNION ALL
+SELECT
+  e.event_id AS event_id,
+  e.event_type AS event_type,
+  e.schema_version AS schema_version,
+  e.aggregate_type AS aggregate_type,
+  e.aggregate_id AS aggregate_id,
+  e.event_key AS event_key,
+  CASE WHEN w.destination_no = 0 THEN e.destination
+    ELSE CAST(e.more_destinations AS json) -> (w.destination_no - 1) ->> 0
+  END AS destination,
+  CASE WHEN w.destination_no = 0 THEN e.routing_key
+    ELSE CAST(e.more_destinations AS json) -> (w.destination_no - 1) ->> 1
+  END AS routing_key,
+  w.state AS status,
+  w.attempts AS retry_count,
+  w.due_at AS next_retry_at,
+  CAST(NULL AS text) AS locked_by,
+  CAST(NULL AS timestamptz) AS locked_until,
+  CAST(NULL AS timestamptz) AS sent_at,
+  CAST(NULL AS text) AS sent_by,
+  CAST(NULL AS bigint) AS broker_partition,
+  CAST(NULL AS bigint) AS broker_offset,
+  NULLIF(w.error, '') AS last_error,
+  CASE WHEN w.error <> '' THEN w.error_at END AS last_error_at,
+  e.occurred_at AS occurred_at,
+  e.recorded_at AS recorded_at,
+  e.content_type AS content_type,
+  CASE WHEN encode(e.payload, 'hex') ~
+      '^(0[1-9a-f]|[1-7][0-9a-f]|(c[2-9a-f]|d[0-9a-f])[89ab][0-9a-f]|e0[ab][0-9a-f][89ab][0-9a-f]|(e[1-9abcef])([89ab][0-9a-f]){2}|ed[89][0-9a-f][89ab][0-9a-f]|f0[9ab][0-9a-f]([89ab][0-9a-f]){2}|f[123]([89ab][0-9a-f]){3}|f48[0-9a-f]([89ab][0-9a-f]){2})*$'
+      THEN convert_from(e.payload, 'UTF8') END AS payload_text,
+  w.id AS id,
+  w.destination_no AS destination_no
+FROM outbox_parked w LEFT JOIN outbox_event e ON e.id = w.id
+UNION ALL
+SELECT
+  e.event_id AS event_id,
+  e.event_type AS event_type,
+  e.schema_version AS schema_version,
+  e.aggregate_type AS aggregate_type,
+  e.aggregate_id AS aggregate_id,
+  e.event_key AS event_key,
+  CASE WHEN w.destination_no = 0 THEN e.destination
+    ELSE CAST(e.more_destinations AS json) -> (w.destination_no - 1) ->> 0
+  END AS destination,
+  CASE WHEN w.destination_no = 0 THEN e.routing_key
+    ELSE CAST(e.more_destinations AS json) -> (w.destination_no - 1) ->> 1
+  END AS routing_key,
+  'SENT' AS status,
+  CAST(NULL AS bigint) AS retry_count,
+  CAST(NULL AS timestamptz) AS next_retry_at,
+  CAST(NULL AS text) AS locked_by,
+  CAST(NULL AS timestamptz) AS locked_until,
+  w.sent_at AS sent_at,
+  w.relay AS sent_by,
+  w.broker_partition AS broker_partition,
+  w.broker_offset AS broker_offset,
+  CAST(NULL AS text) AS last_error,
+  CAST(NULL AS timestamptz) AS last_error_at,
+  e.occurred_at AS occurred_at,
+  e.recorded_at AS recorded_at,
+  e.content_type AS content_type,
+  CASE WHEN encode(e.payload, 'hex') ~
+      '^(0[1-9a-f]|[1-7][0-9a-f]|(c[2-9a-f]|d[0-9a-f])[89ab][0-9a-f]|e0[ab][0-9a-f][89ab][0-9a-f]|(e[1-9abcef])([89ab][0-9a-f]){2}|ed[89][0-9a-f][89ab][0-9a-f]|f0[9ab][0-9a-f]([89ab][0-9a-f]){2}|f[123]([89ab][0-9a-f]){3}|f48[0-9a-f]([89ab][0-9a-f]){2})*$'
+      THEN convert_from(e.payload, 'UTF8') END AS payload_text,
+  w.id AS id,
+  w.destination_no AS destination_no
+FROM outbox_receipt w LEFT JOIN outbox_event e ON e.id = w.id
+UNION ALL
+SELECT
+  e.event_id AS event_id,
+  e.event_type AS event_type,
+  e.schema_version AS schema_version,
+  e.aggregate_type AS aggregate_type,
+  e.aggregate_id AS aggregate_id,
+  e.event_key AS event_key,
+  CASE WHEN w.destination_no = 0 THEN e.destination
+    ELSE CAST(e.more_destinations AS json) -> (w.destination_no - 1) ->> 0
+  END AS destination,
+  CASE WHEN w.destination_no = 0 THEN e.routing_key
+    ELSE CAST(e.more_destinations AS json) -> (w.destination_no - 1) ->> 1
+  END AS routing_key,
+  CASE WHEN CASE WHEN e.log_key_hash IS NOT NULL THEN
+      (SELECT g.last_id FROM outbox_event o
+       JOIN outbox_receipt_range g ON g.last_id BETWEEN o.id AND o.id + 2000
+       WHERE o.id = e.id AND g.first_id <= o.id
+         AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,
+                      o.recorded_at <= g.sent_at)
+       LIMIT 1) END IS NOT NULL THEN 'SENT'
+    WHEN e.log_key_hash IS NOT NULL AND e.id > (SELECT first_id FROM outbox_cdc) THEN 'PENDING'
+    ELSE 'ORPHAN' END AS status,
+  CAST(NULL AS bigint) AS retry_count,
+  CAST(NULL AS timestamptz) AS next_retry_at,
+  CAST(NULL AS text) AS locked_by,
+  CAST(NULL AS timestamptz) AS locked_until,
+  CASE WHEN e.log_key_hash IS NOT NULL THEN
+      (SELECT g.sent_at FROM outbox_event o
+       JOIN outbox_receipt_range g ON g.last_id BETWEEN o.id AND o.id + 2000
+       WHERE o.id = e.id AND g.first_id <= o.id
+         AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,
+                      o.recorded_at <= g.sent_at)
+       LIMIT 1) END AS sent_at,
+  CASE WHEN e.log_key_hash IS NOT NULL THEN
+      (SELECT g.relay FROM outbox_event o
+       JOIN outbox_receipt_range g ON g.last_id BETWEEN o.id AND o.id + 2000
+       WHERE o.id = e.id AND g.first_id <= o.id
+         AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,
+                      o.recorded_at <= g.sent_at)
+       LIMIT 1) END AS sent_by,
+  CAST(NULL AS bigint) AS broker_partition,
+  CAST(NULL AS bigint) AS broker_offset,
+  CAST(NULL AS text) AS last_error,
+  CAST(NULL AS timestamptz) AS last_error_at,
+  e.occurred_at AS occurred_at,
+  e.recorded_at AS recorded_at,
+  e.content_type AS content_type,
+  CASE WHEN encode(e.payload, 'hex') ~
+      '^(0[1-9a-f]|[1-7][0-9a-f]|(c[2-9a-f]|d[0-9a-f])[89ab][0-9a-f]|e0[ab][0-9a-f][89ab][0-9a-f]|(e[1-9abcef])([89ab][0-9a-f]){2}|ed[89][0-9a-f][89ab][0-9a-f]|f0[9ab][0-9a-f]([89ab][0-9a-f]){2}|f[123]([89ab][0-9a-f]){3}|f48[0-9a-f]([89ab][0-9a-f]){2})*$'
+      THEN convert_from(e.payload, 'UTF8') END AS payload_text,
+  w.id AS id,
+  w.destination_no AS destination_no
+FROM (SELECT id, 0 AS destination_no FROM outbox_event) w JOIN outbox_event e ON e.id = w.id
+WHERE NOT EXISTS (SELECT 1 FROM outbox_receipt r WHERE r.id = w.id)
+  -- outbox_ready has no index on the ID alone, so its primary key is searched once for each partition. The literal
+  -- numbers keep the view correct if outbox_partition has been emptied.
+  AND NOT EXISTS (SELECT 1 FROM (SELECT 0 AS partition_no UNION SELECT 1 UNION SELECT 2 UNION SELECT 3 UNION SELECT 4
+      UNION SELECT 5 UNION SELECT 6 UNION SELECT 7 UNION SELECT 8 UNION SELECT 9 UNION SELECT 10 UNION SELECT 11 UNION
+      SELECT 12 UNION SELECT 13 UNION SELECT 14 UNION SELECT 15 UNION SELECT partition_no FROM outbox_partition) p,
+      outbox_ready r
+    WHERE r.partition_no = p.partition_no AND r.id = w.id)
+  AND NOT EXISTS (SELECT 1 FROM outbox_parked k
+    WHERE k.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED', 'CANCELED') AND k.id = w.id);

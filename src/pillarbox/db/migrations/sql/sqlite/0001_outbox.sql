@@ -1,0 +1,454 @@
+-- Revision 1: create the outbox. db/schema.py describes the tables and their columns.
+
+CREATE TABLE IF NOT EXISTS outbox_revision (
+    revision SMALLINT NOT NULL,
+    PRIMARY KEY (revision)
+) WITHOUT ROWID;
+
+CREATE TABLE IF NOT EXISTS outbox_event (
+    id INTEGER NOT NULL PRIMARY KEY AUTOINCREMENT,
+    event_id VARCHAR(36) NOT NULL,
+    event_type VARCHAR(255) NOT NULL,
+    schema_version INTEGER NOT NULL,
+    aggregate_type VARCHAR(255),
+    aggregate_id VARCHAR(255),
+    event_key VARCHAR(255),
+    destination VARCHAR(255) NOT NULL,
+    routing_key VARCHAR(255),
+    more_destinations TEXT,
+    headers TEXT,
+    content_type VARCHAR(255) NOT NULL,
+    payload BLOB NOT NULL,
+    occurred_at DATETIME NOT NULL,
+    recorded_at DATETIME NOT NULL,
+    log_key_hash BIGINT,
+    CONSTRAINT outbox_event_event_id UNIQUE (event_id)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_ready (
+    partition_no SMALLINT NOT NULL,
+    id INTEGER NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    key_hash BIGINT NOT NULL,
+    isolated_attempts SMALLINT DEFAULT '0' NOT NULL,
+    attempts SMALLINT DEFAULT '0' NOT NULL,
+    PRIMARY KEY (partition_no, id, destination_no)
+) WITHOUT ROWID;
+
+CREATE TABLE IF NOT EXISTS outbox_parked (
+    partition_no SMALLINT NOT NULL,
+    key_hash BIGINT NOT NULL,
+    id INTEGER NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    state VARCHAR(16) NOT NULL,
+    due_at DATETIME,
+    attempts SMALLINT NOT NULL,
+    cause VARCHAR(32),
+    error TEXT NOT NULL,
+    error_at DATETIME NOT NULL,
+    isolated_attempts SMALLINT DEFAULT '0' NOT NULL,
+    destination_hash BIGINT DEFAULT '0' NOT NULL,
+    PRIMARY KEY (partition_no, key_hash, id, destination_no)
+) WITHOUT ROWID;
+
+CREATE INDEX IF NOT EXISTS outbox_parked_due ON outbox_parked (state, due_at, partition_no, id);
+
+CREATE INDEX IF NOT EXISTS outbox_parked_state ON outbox_parked (state, id);
+
+CREATE TABLE IF NOT EXISTS outbox_partition (
+    partition_no SMALLINT NOT NULL,
+    owner VARCHAR(64) DEFAULT '' NOT NULL,
+    token BIGINT DEFAULT '0' NOT NULL,
+    nonce BIGINT DEFAULT '0' NOT NULL,
+    leased_until DATETIME DEFAULT '1970-01-01 00:00:00' NOT NULL,
+    lease_ms INTEGER DEFAULT '0' NOT NULL,
+    low_watermark BIGINT DEFAULT '0' NOT NULL,
+    in_flight_max_id BIGINT DEFAULT '0' NOT NULL,
+    recovery_max_id BIGINT DEFAULT '0' NOT NULL,
+    crashes SMALLINT DEFAULT '0' NOT NULL,
+    PRIMARY KEY (partition_no)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_hold (
+    partition_no SMALLINT NOT NULL,
+    key_hash BIGINT NOT NULL,
+    destination_hash BIGINT NOT NULL,
+    mode VARCHAR(16) NOT NULL,
+    head_id BIGINT NOT NULL,
+    due_at DATETIME,
+    since DATETIME NOT NULL,
+    destination VARCHAR(255) NOT NULL,
+    reason TEXT NOT NULL,
+    cause VARCHAR(32),
+    PRIMARY KEY (partition_no, key_hash, destination_hash)
+) WITHOUT ROWID;
+
+CREATE INDEX IF NOT EXISTS outbox_hold_mode ON outbox_hold (mode, partition_no);
+
+CREATE TABLE IF NOT EXISTS outbox_relay (
+    relay_id VARCHAR(64) NOT NULL,
+    alive_until DATETIME NOT NULL,
+    lease_ms INTEGER NOT NULL,
+    session_lock BIGINT,
+    role VARCHAR(16) DEFAULT 'standalone' NOT NULL,
+    has_published BOOLEAN,
+    wants_partitions BOOLEAN NOT NULL,
+    version VARCHAR(64) NOT NULL,
+    host VARCHAR(255) NOT NULL,
+    started_at DATETIME NOT NULL,
+    state VARCHAR(32),
+    state_since DATETIME,
+    reason TEXT,
+    cause VARCHAR(32),
+    PRIMARY KEY (relay_id)
+) WITHOUT ROWID;
+
+CREATE TABLE IF NOT EXISTS outbox_stats (
+    period_start DATETIME NOT NULL,
+    destination VARCHAR(255) NOT NULL,
+    waiting BIGINT NOT NULL,
+    oldest_ms BIGINT NOT NULL,
+    sent BIGINT NOT NULL,
+    dead BIGINT NOT NULL,
+    PRIMARY KEY (period_start, destination)
+) WITHOUT ROWID;
+
+CREATE TABLE IF NOT EXISTS outbox_attempt (
+    id INTEGER NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    attempted_at DATETIME NOT NULL,
+    relay VARCHAR(64) NOT NULL,
+    outcome VARCHAR(16) NOT NULL,
+    error TEXT NOT NULL,
+    PRIMARY KEY (id, destination_no, attempted_at)
+) WITHOUT ROWID;
+
+CREATE TABLE IF NOT EXISTS outbox_incident (
+    incident_id VARCHAR(64) NOT NULL,
+    kind VARCHAR(32) NOT NULL,
+    reported_at DATETIME NOT NULL,
+    reported_by VARCHAR(255) NOT NULL,
+    detail TEXT NOT NULL,
+    first_id BIGINT NOT NULL,
+    last_id BIGINT NOT NULL,
+    events BIGINT NOT NULL,
+    affected_since DATETIME,
+    PRIMARY KEY (incident_id)
+) WITHOUT ROWID;
+
+CREATE INDEX IF NOT EXISTS outbox_incident_kind ON outbox_incident (kind, reported_at);
+
+CREATE TABLE IF NOT EXISTS outbox_receipt (
+    id INTEGER NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    sent_at DATETIME NOT NULL,
+    relay VARCHAR(64) NOT NULL,
+    token BIGINT NOT NULL,
+    broker_partition INTEGER,
+    broker_offset BIGINT,
+    PRIMARY KEY (id, destination_no)
+) WITHOUT ROWID;
+
+CREATE TABLE IF NOT EXISTS outbox_receipt_range (
+    last_id BIGINT NOT NULL,
+    first_id BIGINT NOT NULL,
+    event_id VARCHAR(36) NOT NULL,
+    sent_at DATETIME NOT NULL,
+    relay VARCHAR(64) NOT NULL,
+    PRIMARY KEY (last_id)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_cdc (
+    singleton SMALLINT NOT NULL,
+    epoch BIGINT NOT NULL,
+    slot VARCHAR(63) NOT NULL,
+    connector VARCHAR(63),
+    first_id BIGINT NOT NULL,
+    seen_id BIGINT NOT NULL,
+    log_position TEXT NOT NULL,
+    read_at DATETIME NOT NULL,
+    lost TEXT NOT NULL,
+    PRIMARY KEY (singleton)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_repair (
+    seq INTEGER NOT NULL,
+    id INTEGER NOT NULL,
+    destination_no SMALLINT NOT NULL,
+    action VARCHAR(16) NOT NULL,
+    acted_at DATETIME NOT NULL,
+    acted_by VARCHAR(255) NOT NULL,
+    reason TEXT NOT NULL,
+    attempts SMALLINT NOT NULL,
+    cause VARCHAR(32),
+    error TEXT NOT NULL,
+    PRIMARY KEY (seq)
+);
+
+CREATE INDEX IF NOT EXISTS outbox_repair_event ON outbox_repair (id, destination_no);
+
+CREATE TABLE IF NOT EXISTS outbox_audit (
+    action_id VARCHAR(64) NOT NULL,
+    action VARCHAR(32) NOT NULL,
+    acted_at DATETIME NOT NULL,
+    acted_by VARCHAR(255) NOT NULL,
+    subject VARCHAR(255) NOT NULL,
+    reason TEXT NOT NULL,
+    affected BIGINT DEFAULT '0' NOT NULL,
+    outcome VARCHAR(32) DEFAULT 'done' NOT NULL,
+    detail TEXT,
+    request_id VARCHAR(32),
+    event_id VARCHAR(100),
+    cause VARCHAR(32),
+    retired_name VARCHAR(255),
+    PRIMARY KEY (action_id)
+) WITHOUT ROWID;
+
+CREATE INDEX IF NOT EXISTS outbox_audit_action ON outbox_audit (action, acted_at);
+
+CREATE INDEX IF NOT EXISTS outbox_audit_time ON outbox_audit (acted_at);
+
+CREATE TABLE IF NOT EXISTS outbox_state (
+    singleton SMALLINT NOT NULL,
+    broker_type TEXT,
+    broker_addresses TEXT,
+    broker_namespace TEXT,
+    broker_cluster_id TEXT,
+    broker_version TEXT,
+    broker_previous_ids TEXT,
+    broker_database TEXT,
+    broker_messages BIGINT,
+    orphan_scan_id BIGINT,
+    retention_seconds DOUBLE,
+    pruning_error TEXT,
+    last_run_at DATETIME,
+    run_interval_seconds DOUBLE,
+    PRIMARY KEY (singleton)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_meta (
+    singleton SMALLINT NOT NULL,
+    schema_version INTEGER NOT NULL,
+    partitions SMALLINT NOT NULL,
+    hash_name VARCHAR(32) NOT NULL,
+    mode VARCHAR(16) NOT NULL,
+    PRIMARY KEY (singleton)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_broker_partition (
+    id INTEGER NOT NULL,
+    topic VARCHAR(255) NOT NULL,
+    partition_no SMALLINT NOT NULL,
+    first_offset BIGINT DEFAULT '0' NOT NULL,
+    next_offset BIGINT DEFAULT '0' NOT NULL,
+    awaits_consumer BOOLEAN DEFAULT 1 NOT NULL,
+    PRIMARY KEY (id),
+    CONSTRAINT outbox_broker_partition_topic UNIQUE (topic, partition_no)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_broker_message (
+    partition_id BIGINT NOT NULL,
+    message_offset BIGINT NOT NULL,
+    message_key TEXT NOT NULL,
+    headers TEXT NOT NULL,
+    payload BLOB NOT NULL,
+    published_at DATETIME NOT NULL,
+    PRIMARY KEY (partition_id, message_offset)
+);
+
+CREATE TABLE IF NOT EXISTS outbox_broker_offset (
+    partition_id BIGINT NOT NULL,
+    consumer VARCHAR(100) NOT NULL,
+    next_offset BIGINT NOT NULL,
+    owner VARCHAR(64) NOT NULL,
+    PRIMARY KEY (partition_id, consumer)
+) WITHOUT ROWID;
+
+CREATE TABLE IF NOT EXISTS outbox_broker_member (
+    consumer VARCHAR(100) NOT NULL,
+    member_id VARCHAR(64) NOT NULL,
+    topics TEXT NOT NULL,
+    lease_ms INTEGER NOT NULL,
+    renewed_at DATETIME NOT NULL,
+    PRIMARY KEY (consumer, member_id)
+) WITHOUT ROWID;
+
+INSERT INTO outbox_meta (singleton, schema_version, partitions, hash_name, mode)
+SELECT 1, 1, 16, 'sha256-60', 'polling' FROM (SELECT 1 AS singleton) AS single_row
+WHERE NOT EXISTS (SELECT 1 FROM outbox_meta);
+
+INSERT INTO outbox_partition (partition_no)
+SELECT partition_no FROM (
+    SELECT 0 AS partition_no UNION SELECT 1 UNION SELECT 2 UNION SELECT 3 UNION SELECT 4 UNION SELECT 5
+    UNION SELECT 6 UNION SELECT 7 UNION SELECT 8 UNION SELECT 9 UNION SELECT 10 UNION SELECT 11
+    UNION SELECT 12 UNION SELECT 13 UNION SELECT 14 UNION SELECT 15
+) AS numbers
+WHERE NOT EXISTS (SELECT 1 FROM outbox_partition);
+
+-- The four branches select ready rows, parked rows, receipts, and events with none of these. See db/status_view.py.
+CREATE VIEW IF NOT EXISTS outbox_status AS
+SELECT
+  e.event_id AS event_id,
+  e.event_type AS event_type,
+  e.schema_version AS schema_version,
+  e.aggregate_type AS aggregate_type,
+  e.aggregate_id AS aggregate_id,
+  e.event_key AS event_key,
+  CASE WHEN w.destination_no = 0 THEN e.destination
+    ELSE json_extract(e.more_destinations, '$[' || (w.destination_no - 1) || '][0]')
+  END AS destination,
+  CASE WHEN w.destination_no = 0 THEN e.routing_key
+    ELSE json_extract(e.more_destinations, '$[' || (w.destination_no - 1) || '][1]')
+  END AS routing_key,
+  CASE WHEN w.id <= p.in_flight_max_id AND p.leased_until > strftime('%Y-%m-%d %H:%M:%f', 'now') THEN 'PROCESSING'
+      ELSE 'PENDING' END AS status,
+  w.attempts AS retry_count,
+  NULL AS next_retry_at,
+  CASE WHEN w.id <= p.in_flight_max_id AND p.leased_until > strftime('%Y-%m-%d %H:%M:%f', 'now') THEN p.owner END AS
+      locked_by,
+  CASE WHEN w.id <= p.in_flight_max_id AND p.leased_until > strftime('%Y-%m-%d %H:%M:%f', 'now') THEN p.leased_until
+      END AS locked_until,
+  NULL AS sent_at,
+  CAST(NULL AS text) AS sent_by,
+  NULL AS broker_partition,
+  NULL AS broker_offset,
+  CAST(NULL AS text) AS last_error,
+  NULL AS last_error_at,
+  e.occurred_at AS occurred_at,
+  e.recorded_at AS recorded_at,
+  e.content_type AS content_type,
+  CASE WHEN (substr(e.content_type, 1, 16) = 'application/json' OR substr(e.content_type, 1, 5) = 'text/') THEN
+      CAST(e.payload AS TEXT) END AS payload_text,
+  w.id AS id,
+  w.destination_no AS destination_no
+FROM outbox_ready w LEFT JOIN outbox_partition p ON p.partition_no = w.partition_no LEFT JOIN outbox_event e ON e.id =
+    w.id
+UNION ALL
+SELECT
+  e.event_id AS event_id,
+  e.event_type AS event_type,
+  e.schema_version AS schema_version,
+  e.aggregate_type AS aggregate_type,
+  e.aggregate_id AS aggregate_id,
+  e.event_key AS event_key,
+  CASE WHEN w.destination_no = 0 THEN e.destination
+    ELSE json_extract(e.more_destinations, '$[' || (w.destination_no - 1) || '][0]')
+  END AS destination,
+  CASE WHEN w.destination_no = 0 THEN e.routing_key
+    ELSE json_extract(e.more_destinations, '$[' || (w.destination_no - 1) || '][1]')
+  END AS routing_key,
+  w.state AS status,
+  w.attempts AS retry_count,
+  w.due_at AS next_retry_at,
+  CAST(NULL AS text) AS locked_by,
+  NULL AS locked_until,
+  NULL AS sent_at,
+  CAST(NULL AS text) AS sent_by,
+  NULL AS broker_partition,
+  NULL AS broker_offset,
+  NULLIF(w.error, '') AS last_error,
+  CASE WHEN w.error <> '' THEN w.error_at END AS last_error_at,
+  e.occurred_at AS occurred_at,
+  e.recorded_at AS recorded_at,
+  e.content_type AS content_type,
+  CASE WHEN (substr(e.content_type, 1, 16) = 'application/json' OR substr(e.content_type, 1, 5) = 'text/') THEN
+      CAST(e.payload AS TEXT) END AS payload_text,
+  w.id AS id,
+  w.destination_no AS destination_no
+FROM outbox_parked w LEFT JOIN outbox_event e ON e.id = w.id
+UNION ALL
+SELECT
+  e.event_id AS event_id,
+  e.event_type AS event_type,
+  e.schema_version AS schema_version,
+  e.aggregate_type AS aggregate_type,
+  e.aggregate_id AS aggregate_id,
+  e.event_key AS event_key,
+  CASE WHEN w.destination_no = 0 THEN e.destination
+    ELSE json_extract(e.more_destinations, '$[' || (w.destination_no - 1) || '][0]')
+  END AS destination,
+  CASE WHEN w.destination_no = 0 THEN e.routing_key
+    ELSE json_extract(e.more_destinations, '$[' || (w.destination_no - 1) || '][1]')
+  END AS routing_key,
+  'SENT' AS status,
+  NULL AS retry_count,
+  NULL AS next_retry_at,
+  CAST(NULL AS text) AS locked_by,
+  NULL AS locked_until,
+  w.sent_at AS sent_at,
+  w.relay AS sent_by,
+  w.broker_partition AS broker_partition,
+  w.broker_offset AS broker_offset,
+  CAST(NULL AS text) AS last_error,
+  NULL AS last_error_at,
+  e.occurred_at AS occurred_at,
+  e.recorded_at AS recorded_at,
+  e.content_type AS content_type,
+  CASE WHEN (substr(e.content_type, 1, 16) = 'application/json' OR substr(e.content_type, 1, 5) = 'text/') THEN
+      CAST(e.payload AS TEXT) END AS payload_text,
+  w.id AS id,
+  w.destination_no AS destination_no
+FROM outbox_receipt w LEFT JOIN outbox_event e ON e.id = w.id
+UNION ALL
+SELECT
+  e.event_id AS event_id,
+  e.event_type AS event_type,
+  e.schema_version AS schema_version,
+  e.aggregate_type AS aggregate_type,
+  e.aggregate_id AS aggregate_id,
+  e.event_key AS event_key,
+  CASE WHEN w.destination_no = 0 THEN e.destination
+    ELSE json_extract(e.more_destinations, '$[' || (w.destination_no - 1) || '][0]')
+  END AS destination,
+  CASE WHEN w.destination_no = 0 THEN e.routing_key
+    ELSE json_extract(e.more_destinations, '$[' || (w.destination_no - 1) || '][1]')
+  END AS routing_key,
+  CASE WHEN CASE WHEN e.log_key_hash IS NOT NULL THEN
+      (SELECT g.last_id FROM outbox_event o
+       JOIN outbox_receipt_range g ON g.last_id BETWEEN o.id AND o.id + 2000
+       WHERE o.id = e.id AND g.first_id <= o.id
+         AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,
+                      o.recorded_at <= g.sent_at)
+       LIMIT 1) END IS NOT NULL THEN 'SENT'
+    WHEN e.log_key_hash IS NOT NULL AND e.id > (SELECT first_id FROM outbox_cdc) THEN 'PENDING'
+    ELSE 'ORPHAN' END AS status,
+  NULL AS retry_count,
+  NULL AS next_retry_at,
+  CAST(NULL AS text) AS locked_by,
+  NULL AS locked_until,
+  CASE WHEN e.log_key_hash IS NOT NULL THEN
+      (SELECT g.sent_at FROM outbox_event o
+       JOIN outbox_receipt_range g ON g.last_id BETWEEN o.id AND o.id + 2000
+       WHERE o.id = e.id AND g.first_id <= o.id
+         AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,
+                      o.recorded_at <= g.sent_at)
+       LIMIT 1) END AS sent_at,
+  CASE WHEN e.log_key_hash IS NOT NULL THEN
+      (SELECT g.relay FROM outbox_event o
+       JOIN outbox_receipt_range g ON g.last_id BETWEEN o.id AND o.id + 2000
+       WHERE o.id = e.id AND g.first_id <= o.id
+         AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,
+                      o.recorded_at <= g.sent_at)
+       LIMIT 1) END AS sent_by,
+  NULL AS broker_partition,
+  NULL AS broker_offset,
+  CAST(NULL AS text) AS last_error,
+  NULL AS last_error_at,
+  e.occurred_at AS occurred_at,
+  e.recorded_at AS recorded_at,
+  e.content_type AS content_type,
+  CASE WHEN (substr(e.content_type, 1, 16) = 'application/json' OR substr(e.content_type, 1, 5) = 'text/') THEN
+      CAST(e.payload AS TEXT) END AS payload_text,
+  w.id AS id,
+  w.destination_no AS destination_no
+FROM (SELECT id, 0 AS destination_no FROM outbox_event) w JOIN outbox_event e ON e.id = w.id
+WHERE NOT EXISTS (SELECT 1 FROM outbox_receipt r WHERE r.id = w.id)
+  -- outbox_ready has no index on the ID alone, so its primary key is searched once for each partition. The literal
+  -- numbers keep the view correct if outbox_partition has been emptied.
+  AND NOT EXISTS (SELECT 1 FROM (SELECT 0 AS partition_no UNION SELECT 1 UNION SELECT 2 UNION SELECT 3 UNION SELECT 4
+      UNION SELECT 5 UNION SELECT 6 UNION SELECT 7 UNION SELECT 8 UNION SELECT 9 UNION SELECT 10 UNION SELECT 11 UNION
+      SELECT 12 UNION SELECT 13 UNION SELECT 14 UNION SELECT 15 UNION SELECT partition_no FROM outbox_partition) p,
+      outbox_ready r
+    WHERE r.partition_no = p.partition_no AND r.id = w.id)
+  AND NOT EXISTS (SELECT 1 FROM outbox_parked k
+    WHERE k.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED', 'CANCELED') AND k.id = w.id);

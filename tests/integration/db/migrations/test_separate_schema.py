@@ -1,0 +1,107 @@
+"""Pillarbox's tables stay in their own PostgreSQL schema, and the application's tables stay out of it."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from sqlalchemy import Engine, NullPool, create_engine, inspect, make_url
+
+from pillarbox import Event, Pillarbox, Received, install
+from pillarbox.db.migrations.offline import ddl
+from pillarbox.db.migrations.scripts import PARTS
+from pillarbox.errors import ConfigError
+from pillarbox.retention.archive import create_archive
+from tests.integration.db.migrations.revisions import add_revisions, run_script
+from tests.waiting import wait_until
+
+NEW_TABLES = {part: [f"CREATE TABLE IF NOT EXISTS {part}_addition (id INTEGER)"] for part in PARTS}
+
+
+@pytest.fixture
+def url(postgres_url: str) -> str:
+    run_script(postgres_url, 'CREATE SCHEMA events; CREATE SCHEMA "Acme-1"')
+    return postgres_url
+
+
+def connect(url: str, search_path: str) -> Engine:
+    return create_engine(
+        make_url(url).update_query_dict({"options": f"-csearch_path={search_path}"}), poolclass=NullPool
+    )
+
+
+def names_in(engine: Engine, schema: str) -> set[str]:
+    return {*inspect(engine).get_table_names(schema), *inspect(engine).get_view_names(schema)}
+
+
+def test_the_advised_search_path_delivers_events_and_keeps_the_tables_apart(url: str) -> None:
+    with pytest.raises(ConfigError) as refusal:
+        Pillarbox(url, broker="database", schema="events")
+    engine = connect(url, re.findall(r"search_path%3D([\w,]+)", str(refusal.value))[0])
+    pillarbox, handled = Pillarbox(engine, broker="database", run_relay=True, run_consumers=True), []
+
+    @pillarbox.consumer("stock", sources=["orders"]).on("placed")
+    def handle(event: Received) -> None:
+        handled.append(event.id)
+
+    assert "in the schema events" in pillarbox.install(schema="events")[0]
+    with engine.begin() as connection:
+        create_archive(connection)
+        connection.exec_driver_sql("CREATE TABLE invoices (id INTEGER)")
+        pillarbox.add(connection, Event({}, type="placed"), to="orders")
+    with pillarbox.running():
+        wait_until(lambda: handled)
+    assert names_in(engine, "public") == {"invoices"}
+
+
+@pytest.mark.parametrize("printed", [False, True], ids=["install", "printed"])
+def test_each_part_is_migrated_in_its_own_schema(
+    url: str, printed: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    engine = connect(url, 'public,events,"Acme-1"')
+    install(engine, ["outbox"], schema="events", table_prefix="shop_")
+    run_script(url, ddl("postgresql", ["inbox"], schema="Acme-1"))
+    add_revisions(monkeypatch, tmp_path, NEW_TABLES)
+    with engine.begin() as connection:
+        if printed:
+            connection.exec_driver_sql(ddl("postgresql", since=1, table_prefix="shop_", in_transaction=True))
+        else:
+            install(connection, table_prefix="shop_")
+        connection.exec_driver_sql("CREATE TABLE invoices (id INTEGER)")
+    assert names_in(engine, "public") == {"invoices"}
+    assert "outbox_addition" in names_in(engine, "events")
+    assert "inbox_addition" in names_in(engine, "Acme-1")
+
+
+def test_a_missing_part_and_a_missing_view_are_created_beside_the_existing_tables(url: str) -> None:
+    engine = connect(url, "public,events")
+    install(engine, ["outbox"], schema="events")
+    run_script(url, "DROP VIEW events.outbox_status")
+    install(engine)
+    assert {"inbox_event", "outbox_status"} <= names_in(engine, "events")
+    assert names_in(engine, "public") == set()
+
+
+def test_a_forgotten_search_path_does_not_create_tables_that_hide_the_existing_ones(url: str) -> None:
+    engine = connect(url, "public")
+    install(engine, ["inbox"], schema="events")
+    with pytest.raises(ConfigError, match=r"PB-001.*inbox already exists in the schema events.*--schema public"):
+        install(engine)
+    assert names_in(engine, "public") == set()
+    assert install(engine, ["inbox"], schema="public")[0].startswith("Created")
+    with pytest.raises(ConfigError, match=r"PB-001.*No schema in the search_path"):
+        install(connect(url, "misspelled"))
+
+
+def test_migrating_one_tenant_neither_changes_nor_waits_for_another(
+    url: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    first, second = connect(url, "events,public"), connect(url, '"Acme-1",public')
+    install(first, ["inbox"])
+    install(second, ["inbox"])
+    add_revisions(monkeypatch, tmp_path, {"inbox": ["DROP TABLE inbox_event"]})
+    with first.connect() as handler:
+        handler.exec_driver_sql("SELECT count(*) FROM inbox_event")
+        install(first, ["inbox"], schema="Acme-1")
+    assert names_in(first, "events") - names_in(first, "Acme-1") == {"inbox_event"}
