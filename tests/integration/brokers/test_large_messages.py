@@ -2,13 +2,9 @@
 
 import subprocess
 import sys
-from contextlib import closing
 
 import pika
 import pytest
-
-from pillarbox.brokers.rabbitmq.source import RabbitSource
-from pillarbox_lab.conformance.source_harness import fetch
 
 SCRIPT = """
 import resource, sys
@@ -41,16 +37,6 @@ def test_publishing_300_mib_uses_less_than_100_mib(
     done = subprocess.run([sys.executable, "-c", SCRIPT, broker_url, name], capture_output=True, text=True, timeout=90)
     assert done.returncode == 0, done.stderr
     assert int(done.stdout) < 100
-
-
-@pytest.mark.long
-def test_a_message_over_pikas_default_limit_of_64_mib_is_received(rabbitmq_url: str) -> None:
-    queue, size = small_queue(rabbitmq_url), 65 * 1024 * 1024
-    with pika.BlockingConnection(pika.URLParameters(rabbitmq_url)) as connection:
-        connection.channel().basic_publish("", queue, bytes(size))
-    with closing(RabbitSource(rabbitmq_url, "stock", [queue])) as source:
-        source.open()
-        assert [len(incoming.body) for incoming in fetch(source, 1)] == [size]
 
 
 def small_queue(url: str) -> str:

@@ -19,6 +19,7 @@ from pillarbox.brokers.publishing import Confirmed, Unknown
 from pillarbox.brokers.rabbitmq.channel import DeliveryTags
 from pillarbox.brokers.rabbitmq.encoding import build_properties
 from pillarbox.brokers.rabbitmq.errors import describe_error
+from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import PROPERTIES, AmqpProperties, Message, from_wire
 from pillarbox_lab.conformance.publisher_harness import message, messages
@@ -102,3 +103,8 @@ def test_connection_error_reports_the_innermost_cause() -> None:
         [AMQPConnectorTransportSetupError(OSError()), AMQPConnectorSocketConnectError(refused)]
     )
     assert describe_error(AMQPConnectionError(failed)) == "ConnectionRefusedError: [Errno 111] Connection refused"
+
+
+def test_a_connection_accepts_the_largest_message_that_rabbitmq_allows() -> None:
+    (node,) = parse_rabbitmq_url("amqp://host", connect_timeout=1).nodes
+    assert node.max_inbound_message_body_size >= 512 * 1024 * 1024
