@@ -4,7 +4,7 @@ import pymysql
 import pytest
 
 
-@pytest.mark.parametrize("name", ["_execute_command", "_sock", "_force_close"])
+@pytest.mark.parametrize("name", ["_execute_command", "_sock"])
 def test_a_pymysql_connection_still_has_the_private_attribute(name: str) -> None:
     connection = pymysql.Connection(defer_connect=True)
 

@@ -135,7 +135,8 @@ class MysqlStream:
         return end.server == self._server
 
     def close(self) -> None:
-        private_pymysql.force_close(self._driver)
+        if self._driver.open:
+            self._driver.close()  # This sends five bytes and awaits no response, so a frozen server cannot block it.
 
     def _request_dump(self, start: Position) -> None:
         server_id = 2**31 + secrets.randbits(31)  # If two replicas have the same ID, the server disconnects one.

@@ -30,9 +30,3 @@ def send_command(connection: Any, command: int, body: bytes) -> None:
 def get_socket(connection: Any) -> socket:
     raw_socket: socket = connection._sock
     return raw_socket
-
-
-@private_api("PyMySQL", "stop reading the binary log of a frozen database")
-def force_close(connection: Any) -> None:
-    """Close the socket without sending COM_QUIT, which could block or fail in the middle of a binary log stream."""
-    connection._force_close()
