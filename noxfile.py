@@ -54,7 +54,7 @@ def newest(session: nox.Session) -> None:
     groups = [PROJECT["project"]["dependencies"], *PROJECT["project"]["optional-dependencies"].values()]
     uncapped = [re.sub(r",<[\d.]+", "", item) for group in groups for item in group if not item.startswith("pillarbox")]
     overrides = Path(session.create_tmp(), "overrides.txt")
-    overrides.write_text("\n".join(uncapped))
+    overrides.write_text("\n".join([*uncapped, "httpx<1"]))  # The tests use httpx, whose 1.0 previews have another API.
     options = ["--upgrade", "--prerelease=allow", f"--overrides={overrides}"]
     install(session, *options, "--requirement", "requirements/dev.in")
     install(session, "--no-deps", "--no-build-isolation", "--editable", ".", "--editable", "lab")
