@@ -241,6 +241,9 @@ class _Connector(aiohttp.TCPConnector):
         connection = await super().connect(*args, **kwargs)
         if connection.transport is not None:
             self._on_connected(connection.transport)
+        if connection.closed:  # `on_connected` may close it, and aiohttp expects an open connection.
+            connection.close()
+            raise aiohttp.ServerDisconnectedError
         return connection
 
 
