@@ -147,13 +147,15 @@ class DeadLetters:
 
         Raises:
             OperationError: The consumer has never run on this database (PB-050).
-            ConfigError: ``limit`` or ``offset`` is out of range (PB-001).
+            ConfigError: A filter is not a string, or ``limit`` or ``offset`` is out of range (PB-001).
         """
         if not 1 <= limit <= _MAX_LIMIT or offset < 0:
             raise ConfigError(
                 f"Cannot list dead letters with limit={limit} and offset={offset}.",
                 fix=f"Pass a limit from 1 to {_MAX_LIMIT:,}, and an offset of 0 or more.",
             )
+        filters = {"event_type": event_type, "destination": destination, "key": key, "error": error}
+        _check_strings(**{name: value for name, value in filters.items() if value is not None})
         criteria = FailureFilter(event_type, destination, error, key, state="DEAD")
         with self._open_failures(consumer) as failures:
             return _to_dead_letters(failures.read_page(criteria, limit, offset))
@@ -220,6 +222,7 @@ class DeadLetters:
         Raises:
             ConfigError: An argument is invalid, or an event needs ``allow_old``. Nothing was replayed (PB-001).
         """
+        _check_strings(by=by, reason=reason)
         if not rate >= 0:
             raise ConfigError(f"rate cannot be {rate}.", fix="Pass a positive number, or 0 for no limit.")
         with self._open_failures(None) as failures:
@@ -245,6 +248,7 @@ class DeadLetters:
         Raises:
             ConfigError: An argument is invalid. Nothing was discarded (PB-001).
         """
+        _check_strings(by=by, reason=reason)
         with self._open_failures(None) as failures:
             return _make_plan(failures, "discard", letters).apply(by=by, reason=reason).changed
 
@@ -259,6 +263,15 @@ def _make_plan(failures: Failures, action: Action, letters: DeadLetter | Iterabl
     return make_plan(
         failures, action, event_ids, only=lambda failure: failure.state == "DEAD" and _to_letter(failure) in unchanged
     )
+
+
+def _check_strings(**arguments: object) -> None:
+    for name, value in arguments.items():
+        if not isinstance(value, str):
+            raise ConfigError(
+                f"`{name}` must be a string, got {type(value).__name__}.",
+                fix="Pass the name of a class or user, and convert a number or UUID with str().",
+            )
 
 
 def _check_dead_letter(letter: object) -> None:

@@ -175,6 +175,14 @@ def test_mistakes_are_reported_and_change_nothing(shop: Shop) -> None:
         shop.dead_letters.discard([*letters, *event_ids], **AUDIT)
     with pytest.raises(ConfigError, match="operator's name"):
         shop.dead_letters.discard(letters, by="", reason="fixed")
+    wrong_types: dict[str, Any] = {"key": 7, "event_type": Event, "destination": ["orders"], "error": KeyError}
+    for name, value in wrong_types.items():
+        with pytest.raises(ConfigError, match=f"`{name}` must be a string"):
+            shop.dead_letters.list(**{name: value})
+    for change in (shop.dead_letters.replay, shop.dead_letters.discard):
+        for name in AUDIT:
+            with pytest.raises(ConfigError, match=f"`{name}` must be a string"):
+                change(letters, **AUDIT | {name: None})
     with pytest.raises(ConfigError, match="rate"):
         shop.dead_letters.replay(letters, rate=-1, **AUDIT)
     with pytest.raises(ConfigError, match="limit=0"):
