@@ -165,6 +165,7 @@ class ConsumerLoop:
             self._stop,
             runtime.pause_flag,
             batch=batch,
+            batch_without_transaction=batch if handlers.any_batch_without_transaction else 1,
             mode_of=handlers.mode_of,
         )
         self._claimer = HoldClaimer(claimant, monotonic, parked, handlers, queue, outage, runtime.hold_watch)

@@ -51,6 +51,7 @@ class WorkQueue:
         stop: Once this is set, workers do not get any more jobs.
         pause: While this is set, workers do not get jobs and ``free_slots`` is 0.
         batch: The maximum number of messages in one transaction.
+        batch_without_transaction: The maximum number of messages in one call of a handler without a transaction.
         mode_of: Returns how a message's handlers run.
 
     Attributes:
@@ -70,6 +71,7 @@ class WorkQueue:
         pause: Flag,
         *,
         batch: int,
+        batch_without_transaction: int = 1,
         mode_of: Callable[[IncomingMessage], Mode] = lambda _: Mode(),
     ) -> None:
         self.start_worker: Wake = lambda: None
@@ -78,7 +80,7 @@ class WorkQueue:
         self.ack_batch = scheduler.count_free_slots() // 2
         self.worker_error: BaseException | None = None
         self._scheduler = scheduler
-        self._policy = RunPolicy(scheduler, limits, batch)
+        self._policy = RunPolicy(scheduler, limits, batch, batch_without_transaction)
         self._pending = PendingWork(scheduler, self._policy, capacity)
         self._stop = stop
         self._pause = pause

@@ -2,12 +2,14 @@
 
 import random
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
 
 from pillarbox import Received
+from pillarbox.consumer.scheduling.claim_budget import QUICK_HANDLER_SECONDS
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
@@ -46,8 +48,30 @@ def test_prefetch_follows_the_batch_size(under_test: Rabbit | Nats, postgres_url
     engine.dispose()
 
 
+def test_a_batch_handler_does_not_increase_the_claims_of_a_slow_handler(
+    under_test: Rabbit | Nats, postgres_url: str
+) -> None:
+    """No other process can run a claimed event, and a crash counts as one of its attempts."""
+    engine = consumer_engine(postgres_url)
+    install(engine, ["inbox"])
+    harness, holds = ConsumerHarness(under_test, engine), list[int]()
+    consumer = harness.consumer(workers=1)
+    consumer.on_batch("thing.ended", atomic=True)(lambda events: None)
+
+    @consumer.on("thing.happened")
+    def handle(event: Received[Thing]) -> None:
+        time.sleep(2 * QUICK_HANDLER_SECONDS)
+        holds.append(harness.hold_count(consumer))
+
+    harness.send(*[harness.message(n, key=str(n)) for n in range(50)])
+    with consumer.start() as running:
+        running.wait_until(lambda: len(holds) >= 3, WAIT)
+    engine.dispose()
+    assert max(holds[:3]) <= 3
+
+
 def test_rabbitmq_delivers_bodies_of_any_size_unchanged(rabbitmq_url: str) -> None:
-    """A message that arrives in one read takes a shorter path than one with no body frame, or with several."""
+    """A message can have no body frame, or several, and a frame can arrive in several reads."""
     rabbit = Rabbit(rabbitmq_url)
     harness = SourceHarness(rabbit)
     bodies = [random.Random(size).randbytes(size) for size in [0, 1, 300_000, *range(0, 40_000, 997)]]

@@ -202,6 +202,10 @@ class HandlerRegistry:
     def any_atomic(self) -> bool:
         return any(mode.atomic for mode in self._modes.values())
 
+    @property
+    def any_batch_without_transaction(self) -> bool:
+        return Mode(atomic=False, shares_batch=True) in self._modes.values()
+
     def mode_of(self, incoming: IncomingMessage) -> Mode:
         """Return how a message's handlers run. This reads only the message's headers."""
         if self._common_mode is not None:

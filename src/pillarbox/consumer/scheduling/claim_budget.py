@@ -53,7 +53,9 @@ class ClaimBudget:
     def count_unused(self, kind: ClaimKind, now: float) -> int:
         """Return the size of a budget minus its use. This is negative after the handlers have become slower."""
         policy = self._policy
-        size = policy.retries.workers if kind is ClaimKind.RETRY else policy.limits.workers * policy.batch
+        # A new event is claimed only if its handlers have no transaction.
+        batch = policy.batch_without_transaction if kind is ClaimKind.NEW else policy.batch
+        size = policy.retries.workers if kind is ClaimKind.RETRY else policy.limits.workers * batch
         used = len(self._in_use[kind])
         if kind is ClaimKind.NEW:
             used += len(self._scheduler.ready[Step.RUN_CHECKED])

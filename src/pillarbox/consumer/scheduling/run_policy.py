@@ -24,9 +24,10 @@ class RunPolicy:
         progress_at: When a worker last started or finished a job.
     """
 
-    def __init__(self, scheduler: Scheduler, limits: Limits, batch: int) -> None:
+    def __init__(self, scheduler: Scheduler, limits: Limits, batch: int, batch_without_transaction: int) -> None:
         self.limits = limits
         self.batch = batch
+        self.batch_without_transaction = batch_without_transaction
         self.slots = Slots(limits)
         self.retries = RetryShare(scheduler, limits)
         self.running: dict[Job, None] = {}  # an ordered set
