@@ -186,7 +186,7 @@ class DeadLetters:
             The current details.
 
         Raises:
-            OperationError: The event is no longer among the failed events, or it was deleted (PB-050).
+            OperationError: The event was deleted, or the consumer has since handled or discarded it (PB-050).
         """
         _check_dead_letter(letter)
         with self._open_failures(None) as failures:
