@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, ConsumerSettings, Received
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange
+from services.rabbitmq import AMQP, MANAGEMENT
 from tests.conformance.shared_database import shared_database
 from tests.publisher_pump import OrderedPump
 from tests.rabbitmq_cluster import Cluster, rabbitmq_cluster
@@ -38,8 +39,11 @@ def engine(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @pytest.fixture
-def cluster() -> Iterator[Cluster]:
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     with rabbitmq_cluster() as cluster:
+        # The nodes share a host, so their management APIs cannot have the default port.
+        apis = {node.layout.port(AMQP): f"http://127.0.0.1:{node.layout.port(MANAGEMENT)}" for node in cluster.nodes}
+        monkeypatch.setattr("pillarbox.brokers.rabbitmq.inspection._default_address", lambda node: apis[node.port])
         yield cluster
 
 
@@ -77,6 +81,7 @@ def test_killing_the_leader_loses_nothing_and_recovery_takes_seconds(
                 leader = cluster.leader_of(QUEUE, asked=survivor)
                 if leader is survivor:
                     survivor = cluster.others(leader)[0]
+                running.wait_until(lambda: consumer.stats.applied, 60)
                 applied = consumer.stats.applied
                 killed_at = time.monotonic()
                 leader.process.kill()

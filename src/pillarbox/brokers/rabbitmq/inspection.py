@@ -412,6 +412,17 @@ async def check_queue(connection: Connection, url: RabbitUrl, name: str) -> Mapp
     return queue
 
 
+async def has_no_reachable_consumer(connection: Connection, url: RabbitUrl, name: str) -> bool:
+    """Return whether the queue's statistics show neither a consumer nor an unacknowledged message."""
+    api = ManagementApi(url, time.monotonic() + _API_TIMEOUT_SECONDS, connection.raw.params)
+    try:
+        queue = await asyncio.to_thread(api.get, "queues", name) or {}
+    except PillarboxError as error:
+        _log.warning("could not check whether the other consumer of %r was on a failed node: %s", name, error)
+        return False
+    return (queue.get("consumers"), queue.get("messages_unacknowledged")) == (0, 0)
+
+
 async def _read_queue_with_policy(connection: Connection, url: RabbitUrl, name: str) -> Mapping[str, Any]:
     """Describe an existing queue. This asks the connection's node, because the cluster's other nodes may be down."""
     give_up_at = time.monotonic() + _STATISTICS_TIMEOUT_SECONDS

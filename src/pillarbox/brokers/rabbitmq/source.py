@@ -6,6 +6,7 @@ A queue keeps the order only while it has one active consumer. If RabbitMQ does 
 from __future__ import annotations
 
 import asyncio
+import time
 from bisect import bisect_left
 from collections.abc import Awaitable, Sequence
 from functools import partial
@@ -18,7 +19,12 @@ from pillarbox.brokers.loop_thread import LEASE_CHECK_SECONDS, ThreadedSource
 from pillarbox.brokers.rabbitmq.connection import Channel, Connection, connect, make_resolver
 from pillarbox.brokers.rabbitmq.encoding import DECODE_ERROR, RAW_PROPERTIES, text_headers, text_properties
 from pillarbox.brokers.rabbitmq.errors import ACCESS_REFUSED, NOT_FOUND, describe_error, translate_connect_error
-from pillarbox.brokers.rabbitmq.inspection import SINGLE_ACTIVE_ARGUMENT, check_queue, find_discards
+from pillarbox.brokers.rabbitmq.inspection import (
+    SINGLE_ACTIVE_ARGUMENT,
+    check_queue,
+    find_discards,
+    has_no_reachable_consumer,
+)
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.errors import (
     AccessDeniedError,
@@ -37,6 +43,9 @@ _log = get_logger("pillarbox.consumer")
 
 DEFAULT_PREFETCH = 100
 MAX_PREFETCH = 65_535
+
+FAILOVER_SECONDS = 15.0
+"""The time that a cluster gets to elect a queue's leader and update its statistics, which it collects every 5 s."""
 
 
 class RabbitDelivery(NamedTuple):
@@ -105,6 +114,8 @@ class RabbitSource(ThreadedSource):
         self._prefetch_bytes = cap_to_memory_limit(prefetch_bytes)
         self._queues = list(dict.fromkeys(sources))
         self._lease_names: dict[str, str] = {}  # for the queues that need a lease
+        self._replicated: set[str] = set()  # the quorum queues in a cluster
+        self._waiting_since: dict[tuple[str, int], float] = {}  # by queue and its reported number of consumers
         self._subscribed: set[str] = set()
         self._generation = 0  # changes with each connection, because delivery tags are only valid on their own channel
         self._connection: Connection | None = None
@@ -161,6 +172,9 @@ class RabbitSource(ThreadedSource):
             if self.leases is None and not is_shared:
                 template = "consumer %s: competing=True has no effect on %r; use a queue without %s"
                 _log.warning(template, self.consumer, queue, SINGLE_ACTIVE_ARGUMENT)
+            has_several_nodes = len(description.get("members", self._url.nodes)) > 1
+            if description.get("type") == "quorum" and has_several_nodes:
+                self._replicated.add(queue)
             self.traits[queue] = QueueTraits(
                 single_active=not is_shared,
                 leased=is_shared and self.leases is not None,
@@ -181,14 +195,30 @@ class RabbitSource(ThreadedSource):
         if self.leases is None or queue not in self._lease_names:
             return True
         if self.leases.is_held(self._lease_names[queue]):
-            reply = await channel.call(channel.raw.queue_declare, queue, passive=True)
-            if reply.method.consumer_count:
-                self._report_other_client(queue)
+            counts = (await channel.call(channel.raw.queue_declare, queue, passive=True)).method
+            if not await self._is_unused(queue, counts.consumer_count, counts.message_count):
+                if counts.consumer_count:
+                    self._report_other_client(queue)
                 return False
             self.blocked.pop(queue, None)
             return self.leases.is_held(self._lease_names[queue])
         self.blocked.pop(queue, None)
         return False
+
+    async def _is_unused(self, queue: str, consumers: int, messages: int) -> bool:
+        """Return whether no other client has the queue's messages. After a node fails, the counts can be wrong.
+
+        A quorum queue without a leader reports no consumers and no messages. Its new leader may count a consumer of
+        the failed node until that node returns, although it has requeued that consumer's messages.
+        """
+        if queue not in self._replicated or (messages and not consumers):
+            return not consumers
+        now = time.monotonic()
+        if now - self._waiting_since.setdefault((queue, consumers), now) < FAILOVER_SECONDS:
+            return False
+        del self._waiting_since[queue, consumers]
+        assert self._connection is not None
+        return not consumers or await has_no_reachable_consumer(self._connection, self._url, queue)
 
     def _report_other_client(self, queue: str) -> None:
         if queue not in self.blocked:
@@ -255,6 +285,7 @@ class RabbitSource(ThreadedSource):
         self._channels.clear()
         self._generation += 1
         self._subscribed.clear()
+        self._waiting_since.clear()
         self.drop_buffered()
         if connection is not None:
             await connection.close()
