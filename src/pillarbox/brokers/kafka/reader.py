@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import operator
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,13 +22,12 @@ from pillarbox.brokers.kafka.client import (
     parse_consumer_url,
     require_topics,
 )
+from pillarbox.brokers.kafka.private_confluent_kafka import Headers, repair_headers
 from pillarbox.brokers.kafka.url import KafkaUrl
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.ids import decode_header, read_event_id
 from pillarbox.events.message import KEY, PACKED, unpack_headers
-
-Headers = list[tuple[str, str | bytes | None]]
 
 
 def readable_headers(message: Message) -> Headers:
@@ -39,24 +37,8 @@ def readable_headers(message: Message) -> Headers:
         # that exception once it has optimized a direct call. With operator.call(), the exception is always raised.
         headers: Any = operator.call(message.headers) or []
     except (SystemError, UnicodeDecodeError):
-        headers = _repair_headers(message)
+        headers = repair_headers(message)
     return _unpack_debezium_headers(headers) if headers and headers[-1][0] == PACKED else headers
-
-
-def _repair_headers(message: Message) -> Headers:
-    """Replace the client's cached headers after it failed to decode a name.
-
-    confluent-kafka raises on the first call to ``headers()``. It also caches the list of headers, with a NULL pointer
-    in place of that name, and reading the name crashes the interpreter. ``gc.get_referents`` finds such a (name, value)
-    pair safely: it skips NULL pointers, so it returns one object instead of two.
-    """
-    try:
-        cached = cast("Headers", operator.call(message.headers) or [])
-    except (SystemError, UnicodeDecodeError):  # this version of the client caches nothing
-        return []
-    repaired = [pair if len(gc.get_referents(pair)) == 2 else ("\ufffd", pair[1]) for pair in cached]
-    message.set_headers(repaired)
-    return repaired
 
 
 def _unpack_debezium_headers(headers: Headers) -> Headers:

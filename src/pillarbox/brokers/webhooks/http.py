@@ -22,6 +22,7 @@ import aiohttp
 from aiohttp.http import HttpProcessingError
 from yarl import URL
 
+from pillarbox.brokers.webhooks.private_aiohttp import MAX_RESPONSE_BYTES, ResponseLimiter
 from pillarbox.config.models import WebhookConfig
 from pillarbox.errors import ConfigError
 from pillarbox.events.codec import JSON
@@ -30,9 +31,6 @@ from pillarbox.events.webhook_signing import LOCAL_HOSTS, decode_secrets, sign
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers")
-
-MAX_RESPONSE_BYTES: Final = 65_536
-"""The connection is closed once a response is longer. A body is never decompressed, only discarded."""
 
 _BODY_TIMEOUT: Final = 1.0  # Seconds to spend on discarding a body, which only serves to keep the connection usable.
 _MAX_IDLE_SECONDS: Final = 4.0  # Many servers close an idle connection after 5 seconds.
@@ -181,49 +179,6 @@ def _tls_context() -> ssl.SSLContext:
     return ssl.create_default_context()
 
 
-class _ResponseLimiter(asyncio.Protocol):
-    """Passes a connection's data to aiohttp, and closes the connection if the server sends too much.
-
-    By itself, aiohttp reads any number of 1xx responses. It also stores all responses that arrive while a connection is
-    idle, and returns them for later requests. Flow control is not passed on, because a request is already in memory.
-    """
-
-    def __init__(self, transport: asyncio.Transport) -> None:
-        self.transport = transport
-        self.is_open = True
-        self.is_idle = False
-        self.received = 0  # Bytes of the current response.
-        self._protocol: Any = transport.get_protocol()
-        transport.set_protocol(self)
-
-    def data_received(self, data: bytes) -> None:
-        allowed = 0 if self.is_idle else MAX_RESPONSE_BYTES - self.received
-        self.received += min(len(data), allowed)
-        # aiohttp discards valid headers if it gets them together with an invalid body, such as any body after a 204.
-        head, blank_line, body = data[:allowed].partition(b"\r\n\r\n")
-        for part in (head + blank_line, body):
-            if part and not self.transport.is_closing():
-                self._protocol.data_received(part)
-        if len(data) > allowed or self.transport.is_closing():
-            self.abort()
-
-    def end_response(self) -> None:
-        """Keep the connection only if it has neither unsent data nor a surplus response."""
-        self.is_idle = True
-        if self.transport.is_closing() or self.transport.get_write_buffer_size() or self._protocol.should_close:
-            self.abort()
-
-    def abort(self) -> None:
-        """Close the socket now. aiohttp would keep it open until the server has read the whole request."""
-        if self.is_open:
-            self.is_open = False
-            self.transport.abort()
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self.is_open = False
-        self._protocol.connection_lost(error)
-
-
 class _Connector(aiohttp.TCPConnector):
     """Calls ``on_connected`` with a request's connection, whether new or reused, before the request is sent."""
 
@@ -253,7 +208,7 @@ class Connection:
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
         self._session: aiohttp.ClientSession | None = None
-        self._limiter: _ResponseLimiter | None = None
+        self._limiter: ResponseLimiter | None = None
         self._has_connected = False  # for the current request
         self._is_check = False
 
@@ -296,7 +251,7 @@ class Connection:
     def _on_connected(self, transport: asyncio.Transport) -> None:
         if self._limiter is None or self._limiter.transport is not transport:
             self.abort()
-            self._limiter = _ResponseLimiter(transport)
+            self._limiter = ResponseLimiter(transport)
         self._limiter.is_idle = False
         self._has_connected = True
         if self._is_check:

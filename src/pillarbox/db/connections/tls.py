@@ -10,7 +10,7 @@ from __future__ import annotations
 import configparser
 import os
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,7 +19,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine, event
 
 from pillarbox.db.connections.credentials import resolve_credentials
-from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry
+from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry, wrap_connect
 from pillarbox.errors import ConfigError
 
 MYSQL_MODES: Final = {
@@ -77,10 +77,10 @@ def enforce_tls(engine: Engine) -> None:
             engine, "do_connect", _adapt_asyncpg_options if engine.driver == "asyncpg" else _set_default_sslmode
         )
         return
-    dialect, connect = engine.dialect, engine.dialect.connect
+    dialect = engine.dialect
     operational_error = dialect.loaded_dbapi.OperationalError
 
-    def connect_with_tls(*arguments: Any, **parameters: Any) -> Any:
+    def connect_with_tls(connect: Callable[..., Any], /, *arguments: Any, **parameters: Any) -> Any:
         tls = read_mysql_tls(parameters, dialect.driver)
         parameters = {name: value for name, value in parameters.items() if not _is_tls_option(name)}
         try:
@@ -102,8 +102,7 @@ def enforce_tls(engine: Engine) -> None:
             raise operational_error(_SSL_CONNECTION_ERROR, "SSL is required but the server doesn't support it")
         return connection
 
-    # Replace connect() instead of adding a do_connect listener, because later listeners could change the arguments.
-    dialect.connect = connect_with_tls  # type: ignore[method-assign]
+    wrap_connect(engine, connect_with_tls)
 
 
 def read_connection_tls(connection: Connection) -> Tls | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from inspect import getclosurevars, isfunction
 from typing import TYPE_CHECKING, Any, Final
 
@@ -161,3 +162,9 @@ def get_bind_during_flush(session: Session, statement: ClauseElement) -> Engine 
         return session.get_bind(clause=statement)
     finally:
         session._flushing = was_flushing
+
+
+@private_api("SQLAlchemy", "enforce the TLS options")
+def wrap_connect(engine: Engine, wrapper: Callable[..., Any]) -> None:
+    """Open connections through ``wrapper(connect, ...)``. After a listener, later ones could change the arguments."""
+    engine.dialect.connect = partial(wrapper, engine.dialect.connect)  # type: ignore[method-assign]

@@ -1,0 +1,28 @@
+"""The code that relies on confluent-kafka's internals. Guarantee: an invalid header cannot crash a consumer."""
+
+import gc
+import operator
+from typing import cast
+
+from confluent_kafka import Message
+
+from pillarbox.process.dependencies import private_api
+
+Headers = list[tuple[str, str | bytes | None]]
+
+
+@private_api("confluent-kafka", "read a record with an invalid header name")
+def repair_headers(message: Message) -> Headers:
+    """Replace the client's cached headers after it failed to decode a name.
+
+    confluent-kafka raises on the first call to ``headers()``. It also caches the list of headers, with a NULL pointer
+    in place of that name, and reading the name crashes the interpreter. ``gc.get_referents`` finds such a (name, value)
+    pair safely: it skips NULL pointers, so it returns one object instead of two.
+    """
+    try:
+        cached = cast("Headers", operator.call(message.headers) or [])
+    except (SystemError, UnicodeDecodeError):  # this version of the client caches nothing
+        return []
+    repaired = [pair if len(gc.get_referents(pair)) == 2 else ("\ufffd", pair[1]) for pair in cached]
+    message.set_headers(repaired)
+    return repaired
