@@ -23,14 +23,17 @@ class OrderedPump:
     """Publishes batches of numbered messages for a few keys on a background thread.
 
     On exit, it keeps publishing until every message is confirmed. ``sent`` lists all messages, and ``outcomes`` counts
-    the outcomes by type.
+    the outcomes by type. ``pause`` is the number of seconds between two batches.
     """
 
-    def __init__(self, publisher: Publisher, destination: Destination, *, size: int = 200, keys: int = 5) -> None:
+    def __init__(
+        self, publisher: Publisher, destination: Destination, *, size: int = 200, keys: int = 5, pause: float = 0.0
+    ) -> None:
         self.sent: list[Message] = []
         self.outcomes: Counter[str] = Counter()
         self.odd: list[Outcome] = []  # neither confirmed nor withheld
         self._publisher, self._destination, self._size, self._keys = publisher, destination, size, keys
+        self._pause = pause
         self._unconfirmed: list[Message] = []
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run)
@@ -60,7 +63,7 @@ class OrderedPump:
             time.sleep(0.03)
 
     def _run(self) -> None:
-        while not self._stop.is_set():
+        while not self._stop.wait(self._pause):
             self._unconfirmed += self._new_messages(self._size - len(self._unconfirmed))
             self._publish()
         deadline = time.monotonic() + 60

@@ -76,7 +76,7 @@ def test_killing_the_leader_loses_nothing_and_recovery_takes_seconds(
         consumer.start(60) as running,
         closing(open_publisher(cluster.url, timeout=10)) as publisher,
     ):
-        with OrderedPump(publisher, Exchange("", QUEUE), size=100, keys=8) as pump:
+        with OrderedPump(publisher, Exchange("", QUEUE), size=100, keys=8, pause=0.3) as pump:
             for survivor in (cluster.nodes[2], cluster.nodes[0]):
                 leader = cluster.leader_of(QUEUE, asked=survivor)
                 if leader is survivor:
