@@ -345,6 +345,14 @@ class TestOneConsumerPerQueue:
             pass
 
 
+def test_doctor_warns_if_messages_outlast_their_inbox_records(sqs: Sqs, sqlite_url: str) -> None:
+    doctor, queue = DoctorHarness(sqlite_url), sqs.queues.make()
+    doctor.settings["broker"] = sqs.url
+    doctor.assert_verdict("sqs-queues", "pass", destinations=[queue], within=30)
+    doctor.assert_verdict("sqs-queues", "warn", "outlast", destinations=[queue], inbox_retention=86_400, within=30)
+    doctor.engine.dispose()
+
+
 def test_low_receive_limit_and_a_missing_queue_are_errors(sqs: Sqs, sqlite_url: str) -> None:
     target = sqs.queues.attributes(sqs.queues.make(fifo=False))["QueueArn"]
     policy = json.dumps({"deadLetterTargetArn": target, "maxReceiveCount": 3})

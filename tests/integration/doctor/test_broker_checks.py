@@ -77,6 +77,26 @@ def test_exchanges_and_queues_that_can_lose_events_are_reported(doctor: DoctorHa
         assert "set_user_tags" in doctor.assert_verdict("quorum-queues", "unknown").evidence[0].fix
 
 
+@pytest.mark.parametrize("limit", ["x-message-ttl", "x-expires", "x-max-length"])
+def test_durable_queue_that_discards_events_is_a_failure(doctor: DoctorHarness, rabbitmq_url: str, limit: str) -> None:
+    doctor.settings["broker"] = with_api(rabbitmq_url)
+    with pika.BlockingConnection(pika.URLParameters(rabbitmq_url)) as connection:
+        channel = connection.channel()
+        channel.exchange_declare("orders", "topic", durable=True)
+        channel.queue_declare("stock", durable=True, arguments={limit: 3_600_000})
+        channel.queue_bind("stock", "orders", "#")
+    result = doctor.assert_verdict("quorum-queues", "fail", "queue stock", destinations=["orders"], within=30)
+    assert "runbook queue-discards" in result.evidence[0].fix
+
+
+def test_database_topic_that_never_had_a_consumer_is_reported(doctor: DoctorHarness) -> None:
+    doctor.settings["broker"] = "database"
+    doctor.assert_verdict("database-broker", "pass")
+    doctor.order(1)
+    relay_for(doctor.url, "database").run(until_empty=True)
+    doctor.assert_verdict("database-broker", "warn", "orders has never had a consumer")
+
+
 @pytest.mark.long
 def test_rabbitmq_message_that_bypassed_the_outbox_is_detected(doctor: DoctorHarness, each_rabbitmq_url: str) -> None:
     doctor.settings["broker"] = with_api(each_rabbitmq_url)

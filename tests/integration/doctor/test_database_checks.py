@@ -176,6 +176,18 @@ def test_operational_problems_are_detected(doctor: DoctorHarness) -> None:
 
 
 @on("sqlite")
+def test_the_doctor_writes_nothing(doctor: DoctorHarness) -> None:
+    doctor.order(1)
+    relay_for(doctor.url, "database").run(until_empty=True)
+    doctor.order(2)
+    with doctor.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        version = text("PRAGMA data_version")  # It changes whenever another connection commits a change.
+        before = connection.scalar(version)
+        assert not examine(Config(database=doctor.url, broker="database")).errors
+        assert connection.scalar(version) == before
+
+
+@on("sqlite")
 def test_dead_letter_in_a_separate_inbox_is_reported_without_its_error(doctor: DoctorHarness, tmp_path: Path) -> None:
     inbox = DoctorHarness(f"sqlite:///{tmp_path / 'inbox.db'}")
     doctor.assert_verdict("parked-events", "pass", inbox=inbox.url)

@@ -155,6 +155,25 @@ def test_headers_are_unchanged_if_they_have_a_trace_context_or_no_room_for_one(
     assert (kept, set(joined)) == (headers, {"tenant", "traceparent"})
 
 
+@pytest.mark.parametrize("atomic", [True, False])
+def test_spans_contain_no_payload_key_or_handler_error_message(spans: Spans, shop: Shop, atomic: bool) -> None:
+    failures = FailurePolicy(retry=RetryPolicy(base=0.01))
+    consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["orders"], failures=failures)
+    errors = [KeyError("s3cret error")]
+
+    @consumer.on("placed", atomic=atomic)
+    def reserve(event: Received) -> None:
+        if errors:
+            raise errors.pop()
+
+    with span("POST /orders"), sqlite_engine(shop.database).begin() as connection:
+        Outbox().add(connection, Event({"card": "s3cret"}, type="placed", key="s3cret-key"), to="orders")
+    publish_and_consume(shop, consumer)
+    exported = "".join(item.to_json() for item in spans.get_finished_spans())
+    assert all(text in exported for text in ("send orders", "process orders", "KeyError"))
+    assert "s3cret" not in exported
+
+
 def test_consumer_batch_starts_a_new_trace_with_128_links(spans: Spans, shop: Shop) -> None:
     consumer = Consumer(
         "stock", database=shop.database, broker=shop.broker, sources=["orders"], settings=ConsumerSettings(batch=200)
