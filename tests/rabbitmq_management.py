@@ -78,10 +78,10 @@ class Management:
     def limit_connections(self, count: int) -> None:
         self._call("PUT", f"/vhost-limits/{self._vhost}/max-connections", {"value": count})
 
-    def set_policy(self, queue: str, *, wait: bool = True, **definition: object) -> None:
+    def set_policy(self, queue: str, *, wait: bool = True, apply_to: str = "queues", **definition: object) -> None:
         """Apply a policy to one queue and wait until it is in effect. Write ``_`` for ``-`` in its keys."""
         settings = {name.replace("_", "-"): value for name, value in definition.items()}
-        body = {"pattern": f"^{queue}$", "definition": settings, "apply-to": "queues"}
+        body = {"pattern": f"^{queue}$", "definition": settings, "apply-to": apply_to}
         self._call("PUT", f"/policies/{self._vhost}/{queue}", body)
         if not wait:
             return

@@ -175,6 +175,13 @@ def test_exchange_that_can_lose_events_gets_a_warning(broker: RabbitBroker) -> N
         assert any(warning in text for text in info.warnings)
 
 
+def test_alternate_exchange_from_a_policy_gets_a_warning(broker: RabbitBroker) -> None:
+    Management.of(broker.direct).set_policy("shop", wait=False, apply_to="exchanges", alternate_exchange="lost")
+    broker.channel.exchange_declare("shop", "topic", durable=True)
+    (info,) = inspect_destinations(broker, Topic("shop"))
+    assert any("alternate exchange 'lost'" in text for text in info.warnings)
+
+
 def test_PB_005_and_PB_008_unreachable_or_denied_management_api_is_reported(broker: RabbitBroker) -> None:
     with pytest.raises(BrokerUnavailableError, match="rabbitmq_management"):
         inspect(f"{broker.direct}?management=http://127.0.0.1:1", [QUEUE])

@@ -156,7 +156,7 @@ def _inspect_destination(api: ManagementApi, destination: Destination) -> Destin
     exchanges: dict[str, Mapping[str, Any]] = {}
     names = dict.fromkeys(_reachable_queues(api, exchange, destination.routing_key, exchanges))
     queues = tuple(queue for queue in (_inspect_queue(api, name) for name in names) if queue is not None)
-    warnings = (*_exchange_warnings(exchange, queues), *_order_warnings(exchanges.values()))
+    warnings = (*_exchange_warnings(api, exchange, queues), *_order_warnings(exchanges.values()))
     return DestinationInfo(destination, True, queues, warnings)
 
 
@@ -184,12 +184,18 @@ def _reachable_queues(
             yield from _reachable_queues(api, next_exchange, key, seen)
 
 
-def _exchange_warnings(exchange: Mapping[str, Any], queues: Sequence[QueueInfo]) -> Iterator[str]:
+def _exchange_warnings(api: ManagementApi, exchange: Mapping[str, Any], queues: Sequence[QueueInfo]) -> Iterator[str]:
     if not exchange["durable"]:
         yield "the exchange is not durable: it is lost when the broker restarts"
     if exchange["auto_delete"]:
         yield "the exchange is deleted with its last binding"
-    if (alternate := exchange["arguments"].get("alternate-exchange")) is not None:
+    settings = exchange["arguments"]
+    if policy := exchange.get("policy"):
+        try:
+            settings = (api.get("policies", policy) or {}).get("definition", {}) | settings
+        except AccessDeniedError:
+            yield f"its policy {policy!r} may set an alternate exchange (checking needs the user tag `policymaker`)"
+    if (alternate := settings.get("alternate-exchange")) is not None:
         yield f"unroutable events go to the alternate exchange {alternate!r} and count as delivered"
     if not queues:
         yield "it leads to no queue: every event waits until one is bound"
