@@ -10,8 +10,11 @@ from __future__ import annotations
 import configparser
 import os
 import ssl
-from collections.abc import Callable, Mapping
-from contextlib import closing
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -66,6 +69,22 @@ class Tls:
     options: Mapping[str, Any] = field(default_factory=dict, repr=False)
 
 
+@contextmanager
+def _delay_exit() -> Iterator[None]:
+    """If the process exits during the block, wait for the block, but no longer than two seconds from its start.
+
+    PyMySQL loads all CA certificates for each connection. The process crashes if a daemon thread is doing that while
+    OpenSSL frees its state at exit. A finalizer runs at exit too, and unlike `atexit` leaves nothing behind.
+    """
+    finished, deadline = threading.Event(), time.monotonic() + 2.0
+    finalizer = weakref.finalize(finished, lambda: finished.wait(deadline - time.monotonic()))
+    try:
+        yield
+    finally:
+        finished.set()
+        finalizer.detach()
+
+
 def enforce_tls(engine: Engine) -> None:
     """Make the TLS options of an engine take effect.
 
@@ -80,6 +99,7 @@ def enforce_tls(engine: Engine) -> None:
     dialect = engine.dialect
     operational_error = dialect.loaded_dbapi.OperationalError
 
+    @_delay_exit()
     def connect_with_tls(connect: Callable[..., Any], /, *arguments: Any, **parameters: Any) -> Any:
         tls = read_mysql_tls(parameters, dialect.driver)
         parameters = {name: value for name, value in parameters.items() if not _is_tls_option(name)}
