@@ -14,7 +14,7 @@ from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.brokers.nats.connection import Connection, connect
 from pillarbox.brokers.nats.errors import CLIENT_ERRORS, describe_error
 from pillarbox.brokers.nats.url import parse_nats_url
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError
+from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, InvalidConsumerError
 
 T = TypeVar("T")
 
@@ -59,7 +59,7 @@ class JetStreamApi:
         action = f"create the consumer {config.name!r} of the stream {stream!r}"
         try:
             return await self._call(action, self._client.add_consumer(stream, config))
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             if isinstance(error.__cause__, APIError) and error.__cause__.code in (400, 409):
                 fix = "Compare your stream and consumer with docs/guides/nats.md."
                 raise InvalidConsumerError(error.message, fix=fix) from error.__cause__
