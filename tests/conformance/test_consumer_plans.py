@@ -9,6 +9,7 @@ from sqlalchemy import Connection
 from pillarbox.consumer.parking.early_retries import schedule_similar
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import chunked
+from pillarbox.db.schema import inbox_metadata
 from pillarbox.inbox import operator_actions, parking
 from pillarbox.inbox.claims import PAGE_SIZE, Claimant, Release
 from pillarbox.inbox.deduplication_sql import insert_records_nowait
@@ -55,6 +56,8 @@ def reads_at_most(connection: Connection, limit: int, *, writes: bool = True) ->
     try:
         if writes:  # as InboxConnection.write() does
             connection.exec_driver_sql(dialect_of(connection).limit_transaction(lock_wait=5, idle=600).apply)
+        for table in inbox_metadata.tables:  # MySQL also counts the dictionary rows that it reads to open a table.
+            connection.exec_driver_sql(f"SELECT 1 FROM {table} LIMIT 0")
         before = count_rows()
         yield
         assert 0 < count_rows() - before <= limit
