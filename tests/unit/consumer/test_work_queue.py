@@ -355,3 +355,21 @@ def test_transactions_and_a_busy_parking_worker_take_turns_on_sqlite() -> None:
         harness.queue.end_parking()
         assert harness.queue.begin_parking() > 0
         harness.settle(Finished())
+
+
+@pytest.mark.parametrize(("batchable", "expected"), [([False], 5), ([True], 500), ([True, False], 10)])
+def test_whole_batches_of_held_events_are_claimed_only_for_a_batch_handler(
+    batchable: list[bool], expected: int
+) -> None:
+    harness = QueueHarness(batch=100, limits=Limits(5, 5))
+    work, now, hashes = harness.work, harness.clock.monotonic(), itertools.count()
+    event = ParkedEvent("id", "orders", "", None, {}, b"", "HELD", 0, 0.0, is_recorded=False)
+    modes = itertools.cycle(Mode(shares_batch=each) for each in batchable)
+    for _ in range(2):  # The second pass shows that a released claim no longer counts.
+        while count := work.budget.count_free(ClaimKind.HELD, now):
+            holds = [ClaimedHold(next(hashes), 0, [event]) for _ in range(count)]
+            work.add_claimed(holds, lambda _: next(modes), now, now)
+        assert len(work.claims) == expected
+        work.release_waiting_claims(now, release_all=True)
+        harness.store_writes()
+        assert not work.claims

@@ -212,7 +212,8 @@ class HandlerRegistry:
             return self._common_mode
         event_type = incoming.headers.get(TYPE) or to_plain(incoming.headers).get(TYPE)
         if event_type is None:  # Its schema may still name a type, so choose a mode that suits every handler.
-            return Mode(self.any_atomic, shares_batch=False)
+            modes = set(self._modes.values())
+            return modes.pop() if len(modes) == 1 else Mode(self.any_atomic, shares_batch=False)
         return self._modes.get(event_type, _ATOMIC)
 
     def _update_session_class(self, handler: Handler) -> None:

@@ -29,16 +29,20 @@ class ClaimBudget:
         self._scheduler = scheduler
         self._policy = policy
         self._in_use = {kind: set[Claim]() for kind in ClaimKind}
+        self._unbatched = set[Claim]()  # the claims of held events that each need a worker of their own
         self._quick_runs = {kind: deque[float](maxlen=MAX_EVENTS_AHEAD) for kind in ClaimKind}  # when they ended
         self._due_at = {ClaimKind.HELD: inf, ClaimKind.RETRY: inf}
         self._searched_at = -inf
 
     def add(self, claim: Claim) -> None:
         self._in_use[claim.kind].add(claim)
+        if claim.kind is ClaimKind.HELD and any(job.isolated for job in claim.queue.jobs):
+            self._unbatched.add(claim)
 
     def remove(self, claim: Claim) -> None:
         """Stop counting a claim that needs no more workers, even if its release is not stored yet."""
         self._in_use[claim.kind].discard(claim)
+        self._unbatched.discard(claim)
 
     def record_success(self, job: Job, now: float) -> None:
         if now - job.started_at < QUICK_HANDLER_SECONDS:
@@ -52,14 +56,17 @@ class ClaimBudget:
 
     def count_unused(self, kind: ClaimKind, now: float) -> int:
         """Return the size of a budget minus its use. This is negative after the handlers have become slower."""
-        policy = self._policy
-        # A new event is claimed only if its handlers have no transaction.
-        batch = policy.batch_without_transaction if kind is ClaimKind.NEW else policy.batch
-        size = policy.retries.workers if kind is ClaimKind.RETRY else policy.limits.workers * batch
-        used = len(self._in_use[kind])
-        if kind is ClaimKind.NEW:
-            used += len(self._scheduler.ready[Step.RUN_CHECKED])
-        return size + self.count_ahead(kind, now) - used
+        policy, used = self._policy, len(self._in_use[kind])
+        workers = policy.limits.workers
+        if kind is ClaimKind.NEW:  # A new event is claimed only if its handlers have no transaction.
+            unused = workers * policy.batch_without_transaction - used - len(self._scheduler.ready[Step.RUN_CHECKED])
+        elif kind is ClaimKind.RETRY:
+            unused = policy.retries.workers - used
+        else:
+            # A hold's event types are unknown until it is claimed, so the budget grows only while all fit in batches.
+            next_round = workers - len(self._unbatched) if self._unbatched else workers + used
+            unused = min(workers * policy.batch - used, next_round)
+        return unused + self.count_ahead(kind, now)
 
     def count_free(self, kind: ClaimKind, now: float) -> int:
         """Return how many of the waiting events to claim now."""

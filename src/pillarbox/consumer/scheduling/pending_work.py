@@ -202,8 +202,8 @@ class PendingWork:
                 events.append((parked, incoming, mode_of(incoming)))
             kind = ClaimKind.RETRY if hold.events[0].is_retry else ClaimKind.HELD
             claim = Claim(hold.key_hash, kind, KeyQueue(None), claimed_at, now, hold.crashes)
-            self._add_claim(claim)
             self._scheduler.add_claimed(claim, events)
+            self._add_claim(claim)
 
     def _add_claim(self, claim: Claim) -> None:
         self.claims[claim.key_hash] = claim
