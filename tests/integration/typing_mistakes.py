@@ -32,6 +32,10 @@ class B:
 
 
 box = Pillarbox(create_engine("sqlite://"), broker="database", routes={A: "a"})
+name_routes, class_routes = {"a": "a"}, {A: ["a"]}
+Pillarbox("sqlite://", broker="database", routes=name_routes)
+Pillarbox("sqlite://", broker="database", routes=class_routes)
+Pillarbox("sqlite://", broker="database", routes={"a": 1})  # WRONG
 stock = box.consumer("stock", sources=["a"], settings=ConsumerSettings(workers=8))
 box.consumer("other", sources=["a"], workers=8)  # WRONG
 box.consumer("misspelled", sources=["a"], settings=ConsumerSettings(wokers=8))  # WRONG

@@ -18,7 +18,8 @@ from pillarbox.events.types import declared_type
 from pillarbox.outbox.sql.insert import Row, build_row
 from pillarbox.process.clock import Clock
 
-Routes = Mapping[str | type, To]
+# The keys are names or classes. With `str | type`, type checkers would reject a dict that has only one of the two.
+Routes = Mapping[Any, To]
 
 
 class Draft(NamedTuple):
