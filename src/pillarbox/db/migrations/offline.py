@@ -23,6 +23,16 @@ BEGIN
   END LOOP;
 END $$"""
 
+# A second copy of the tables could hide the first, with its unpublished events. See also `search_path.py`.
+_CHECK_NOT_INSTALLED: Final = """DO $$
+BEGIN
+  IF EXISTS (SELECT FROM pg_class WHERE relname IN ({tables}) AND ({is_conflict})) THEN
+    RAISE 'This script creates the tables of Pillarbox, but they already exist.'
+      USING HINT = 'To upgrade them, print the script with --since REVISION. For another copy, use --schema NAME. '
+        'In Alembic, pass since= or schema=.';
+  END IF;
+END $$"""
+
 
 def ddl(
     dialect_name: str,
@@ -57,6 +67,8 @@ def ddl(
     statements = [statement for part in parts for statement in by_part[part]]
     if dialect is POSTGRES and since:
         statements = _lock_postgres_tables(statements) + _in_existing_schemas(by_part)
+    if dialect is POSTGRES and not since:
+        statements.insert(0, _check_not_installed(parts, schema))
     if dialect is MYSQL and since:
         statements = _with_mysql_timeouts(statements)
     if schema:
@@ -78,6 +90,12 @@ def _terminate(statement: str) -> str:
     if scripts.creates_procedure(statement):  # The mysql client would end the statement at its first semicolon.
         return f"DELIMITER //\n{statement}//\nDELIMITER ;\n"
     return f"{statement};\n"
+
+
+def _check_not_installed(parts: Sequence[Part], schema: str) -> str:
+    tables = ", ".join(f"'{REVISION_TABLES[part]}'" for part in parts)
+    is_conflict = "pg_table_is_visible(oid)" + ("" if schema else " OR current_schema() = 'public'")
+    return _CHECK_NOT_INSTALLED.format(tables=tables, is_conflict=is_conflict)
 
 
 def _lock_postgres_tables(statements: Sequence[str]) -> list[str]:

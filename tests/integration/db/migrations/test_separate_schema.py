@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import psycopg
 import pytest
 from sqlalchemy import Engine, NullPool, create_engine, inspect, make_url
 
@@ -92,6 +93,18 @@ def test_a_forgotten_search_path_does_not_create_tables_that_hide_the_existing_o
     assert install(engine, ["inbox"], schema="public")[0].startswith("Created")
     with pytest.raises(ConfigError, match=r"PB-001.*No schema in the search_path"):
         install(connect(url, "misspelled"))
+
+
+def test_a_script_that_was_printed_without_since_does_not_hide_the_existing_tables(url: str) -> None:
+    engine = connect(url, "public")
+    install(engine, ["inbox"], schema="events")
+    for search_path in ("public, events", '"Acme-1", events', "public"):
+        with pytest.raises(psycopg.Error, match="--since REVISION"):
+            run_script(url, f"SET search_path = {search_path};\n{ddl('postgresql')}")
+    assert names_in(engine, "public") == set()
+    run_script(url, f'SET search_path = "Acme-1";\n{ddl("postgresql", ["inbox"])}')  # another tenant
+    run_script(url, ddl("postgresql", ["inbox"], schema="public"))
+    assert names_in(engine, "public") == names_in(engine, "Acme-1") == names_in(engine, "events")
 
 
 def test_migrating_one_tenant_neither_changes_nor_waits_for_another(
