@@ -18,7 +18,7 @@ from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.migrations.scripts import Part
-from pillarbox.db.migrations.table_locks import MYSQL_TIMEOUTS, read_wait_left, tables_in_use_error
+from pillarbox.db.migrations.table_locks import MYSQL_TIMEOUTS, read_deadline, tables_in_use_error
 from pillarbox.db.naming import Naming, naming_of, temporary_naming, with_table_prefix
 from pillarbox.errors import MigrationLockedError
 
@@ -99,7 +99,7 @@ def _lock_postgres(connection: Connection, timeout: float, namings: Sequence[Nam
 @contextmanager
 def _lock_postgres_in_savepoint(connection: Connection, timeout: float, namings: Sequence[Naming]) -> Iterator[None]:
     with connection.begin_nested():  # A failed migration must not abort the caller's transaction.
-        may_wait = read_wait_left(connection) is None  # Otherwise, this transaction already blocks the application.
+        may_wait = read_deadline(connection) is None  # Otherwise, this transaction already blocks the application.
         _poll_advisory_locks(connection, timeout if may_wait else 0, namings)
         yield
 

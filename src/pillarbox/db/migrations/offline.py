@@ -14,12 +14,15 @@ from pillarbox.errors import ConfigError, InvalidUrlError
 DIALECTS: Final = ("mysql", "mariadb", "postgresql", "sqlite")
 
 _LOCK_TABLES: Final = """DO $$
-DECLARE table_name text;
+DECLARE
+  table_name text;
+  blocks_writers boolean := ({blocks_writers});
 BEGIN
   FOR table_name IN
     {select_tables}
   LOOP
-    EXECUTE 'LOCK TABLE ' || table_name || ' IN ACCESS EXCLUSIVE MODE';
+    EXECUTE 'LOCK TABLE ' || table_name || ' IN ACCESS EXCLUSIVE MODE'
+      || CASE WHEN blocks_writers THEN ' NOWAIT' ELSE '' END;
   END LOOP;
 END $$"""
 
@@ -100,8 +103,9 @@ def _check_not_installed(parts: Sequence[Part], schema: str) -> str:
 
 def _lock_postgres_tables(statements: Sequence[str]) -> list[str]:
     names = ", ".join(f"'{name}'" for name in scripts.find_used_names(statements))
-    lock = _LOCK_TABLES.format(select_tables=table_locks.SELECT_TABLES.format(names=f"ARRAY[{names}]"))
-    return _with_postgres_setting("statement_timeout", f"'{table_locks.POSTGRES_WAIT_MS}ms'", [lock])
+    select_tables = table_locks.SELECT_TABLES.format(names=f"ARRAY[{names}]")
+    lock = _LOCK_TABLES.format(select_tables=select_tables, blocks_writers=table_locks.BLOCKS_WRITERS)
+    return _with_postgres_setting("statement_timeout", f"({table_locks.SELECT_WAIT_MS})::text", [lock])
 
 
 def _in_existing_schemas(by_part: Mapping[Part, list[str]]) -> list[str]:

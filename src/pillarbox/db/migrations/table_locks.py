@@ -5,7 +5,8 @@ So this rule applies: **from its first request for a table's lock until it has r
 waits for at most one second in total.** It then pauses, so that the blocked transactions can finish.
 
 * PostgreSQL keeps locks until the transaction ends. So one statement with one timeout locks the tables of all parts.
-  Later migrations in the same transaction get only the rest of that timeout, and cannot try again.
+  If the transaction has already locked any table, the migration polls with NOWAIT for the rest of that timeout, and
+  then fails. Waiting could cause a deadlock, which PostgreSQL may resolve by aborting the application's transaction.
 * MySQL releases the locks after each statement. So each statement has its own timeout and its own pause.
 """
 
@@ -24,8 +25,14 @@ from pillarbox.db.migrations.search_path import local_setting
 from pillarbox.db.naming import naming_of
 from pillarbox.errors import MigrationLockedError
 
-POSTGRES_WAIT_MS: Final = 800
-"""Below the default ``deadlock_timeout``, so an attempt ends before PostgreSQL aborts an application's transaction."""
+SELECT_WAIT_MS: Final = (
+    "SELECT LEAST(800, ceil(0.8 * CAST(setting AS int))) FROM pg_settings WHERE name = 'deadlock_timeout'"
+)
+"""Below ``deadlock_timeout``, so an attempt ends before PostgreSQL aborts an application's transaction."""
+
+BLOCKS_WRITERS: Final = """SELECT count(*) > 0 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
+    AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')"""
+"""A PostgreSQL query for whether this transaction has a table lock for which the application may be waiting."""
 
 MYSQL_TIMEOUTS: Final = {"lock_wait_timeout": 1, "innodb_lock_wait_timeout": 1}
 """The shortest timeouts for table locks and row locks, in seconds. By default, DDL waits for up to a year."""
@@ -38,15 +45,16 @@ SELECT_TABLES: Final = """SELECT CAST(CAST(COALESCE(i.indrelid, c.oid) AS regcla
 """A PostgreSQL query for those ``names`` that exist, in the given order. It replaces an index with its table."""
 
 _PAUSE_SECONDS: Final = 0.8
+_POLL_SECONDS: Final = 0.02
 _QUERY_CANCELED: Final = "57014"
-_WAIT_LEFT_SETTING: Final = "pillarbox.lock_wait_left_ms"  # A local setting lasts exactly as long as the locks.
+_DEADLINE_SETTING: Final = "pillarbox.lock_deadline"  # A local setting lasts exactly as long as the locks.
 _MYSQL_ALREADY_APPLIED: Final = (1060, 1061, 1091)  # The column or index already exists, or was already dropped.
 
 
-def read_wait_left(connection: Connection) -> int | None:
-    """Return the milliseconds that this PostgreSQL transaction may still wait, or None if it has locked no table."""
-    value = connection.scalar(text(f"SELECT current_setting('{_WAIT_LEFT_SETTING}', true)"))
-    return int(value) if value else None
+def read_deadline(connection: Connection) -> float | None:
+    """Return the monotonic time until which this transaction may poll, or None if `install` has locked no table."""
+    value = connection.scalar(text(f"SELECT current_setting('{_DEADLINE_SETTING}', true)"))
+    return float(value) if value else None
 
 
 def lock_postgres_tables(connection: Connection, names: Sequence[str], timeout: float) -> None:
@@ -58,27 +66,38 @@ def lock_postgres_tables(connection: Connection, names: Sequence[str], timeout: 
     tables = ", ".join(connection.scalars(text(SELECT_TABLES.format(names=":names")), {"names": list(names)}))
     if not tables:
         return
-    wait_left = read_wait_left(connection)
-    wait_ms = wait_left or POSTGRES_WAIT_MS
+    wait_ms = int(connection.execute(text(SELECT_WAIT_MS)).scalar_one())
+    if connection.scalar(text(BLOCKS_WRITERS)):
+        _poll_for_locks(connection, tables, read_deadline(connection) or time.monotonic() + wait_ms / 1000)
+        return
 
     def lock_all() -> None:
         # lock_timeout would start again for each table.
         with connection.begin_nested(), local_setting(connection, "statement_timeout", str(wait_ms)):
-            started = time.monotonic()
-            run_statement(connection, f"LOCK TABLE {tables} IN ACCESS EXCLUSIVE MODE")
-            waited_ms = round((time.monotonic() - started) * 1000)
-        # Even a free lock takes some time, and a timeout of 0 would mean no limit.
-        run_statement(connection, f"SET LOCAL {_WAIT_LEFT_SETTING} = {max(wait_ms - waited_ms, 50)}")
+            _lock_tables(connection, tables, time.monotonic() + wait_ms / 1000)
 
-    if wait_left is None:
-        _retry_lock_conflicts(lock_all, tables, timeout)
-    elif not _try_once(lock_all):
-        raise MigrationLockedError(
-            f"Other transactions use {tables}. This migration cannot wait for them, because an earlier migration in "
-            "the same transaction has locked tables that the application needs.",
-            fix="Try again, or commit after each call of install(). In Alembic, give each call its own revision and "
-            "set transaction_per_migration=True.",
-        )
+    _retry_lock_conflicts(lock_all, tables, timeout)
+
+
+def _poll_for_locks(connection: Connection, tables: str, deadline: float) -> None:
+    def lock_all() -> None:
+        with connection.begin_nested():
+            _lock_tables(connection, tables, deadline, "NOWAIT")
+
+    while not _try_once(lock_all):
+        if time.monotonic() > deadline:
+            raise MigrationLockedError(
+                f"Other transactions use {tables}. This migration cannot wait for them, because its transaction has "
+                "already locked tables that the application may need.",
+                fix="Try again, or give each call of install() its own transaction. In Alembic, give each call its own "
+                "migration and set transaction_per_migration=True.",
+            )
+        time.sleep(_POLL_SECONDS)
+
+
+def _lock_tables(connection: Connection, tables: str, deadline: float, option: str = "") -> None:
+    run_statement(connection, f"LOCK TABLE {tables} IN ACCESS EXCLUSIVE MODE {option}")
+    run_statement(connection, f"SET LOCAL {_DEADLINE_SETTING} = '{deadline}'")
 
 
 def run_mysql_statement(connection: Connection, statement: str, timeout: float, *, in_use: bool) -> None:

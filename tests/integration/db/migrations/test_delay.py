@@ -18,11 +18,13 @@ from pathlib import Path
 import psycopg
 import pymysql
 import pytest
-from sqlalchemy import Engine, create_engine, text
+from sqlalchemy import Connection, Engine, create_engine, text
+from sqlalchemy.exc import DBAPIError
 
 from pillarbox import Event, Outbox, install
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.migrations.scripts import PARTS
+from pillarbox.db.migrations.table_locks import SELECT_WAIT_MS
 from pillarbox.errors import MigrationLockedError
 from tests.deadlines import FOREVER
 from tests.integration.db.migrations.revisions import add_revisions, add_second_revision, run_script
@@ -170,3 +172,48 @@ def test_a_printed_migration_gives_up_instead_of_blocking_the_application(
         with pytest.raises((psycopg.Error, pymysql.Error), match="timeout"):
             run_script(database_url, ddl(engine.dialect.name, since=1))
     assert install(engine)[1] == "Migrated the inbox from revision 1 to 2."
+
+
+def upgrade(connection: Connection, since: int, *, printed: bool) -> None:
+    if printed:
+        connection.exec_driver_sql(ddl("postgresql", since=since, revision=since + 1, in_transaction=True))
+    else:
+        install(connection, revision=since + 1, timeout=0)
+
+
+@on_databases("postgres")
+@pytest.mark.parametrize("printed", [False, True], ids=["install", "printed"])
+@pytest.mark.parametrize("locked", ["outbox_ready", "orders"])
+def test_a_migration_that_already_blocks_the_application_does_not_deadlock_with_it(
+    engine: Engine, locked: str, printed: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    revisions = [{"outbox": [f"ALTER TABLE {table} ADD added INTEGER"]} for table in ("outbox_ready", "outbox_event")]
+    add_revisions(monkeypatch, tmp_path, *revisions)
+    with engine.begin() as connection:
+        connection.execute(text("CREATE TABLE orders (id INTEGER)"))
+
+    def place_order() -> None:
+        with engine.begin() as connection:
+            connection.execute(text("SET LOCAL deadlock_timeout = 600"))  # It expires during the last upgrade.
+            Outbox().add(connection, Event({}, type="ordered"), to="orders")
+            connection.execute(text("INSERT INTO orders VALUES (1)"))
+
+    with ThreadPoolExecutor(1) as threads, engine.connect() as migration:
+        upgrade(migration, 1, printed=printed)
+        if locked == "orders":
+            migration.commit()
+            migration.execute(text("ALTER TABLE orders ADD total INTEGER"))
+        ordering = threads.submit(place_order)
+        wait_until(lambda: read_waits(engine)[1])
+        with pytest.raises((MigrationLockedError, DBAPIError), match=r"cannot wait for them|could not obtain lock"):
+            upgrade(migration, 2, printed=printed)
+    ordering.result()
+
+
+@on_databases("postgres")
+def test_an_attempt_ends_before_a_lowered_deadlock_timeout(engine: Engine) -> None:
+    with engine.begin() as connection:
+        connection.execute(text("SET LOCAL deadlock_timeout = '200ms'"))
+        assert connection.scalar(text(SELECT_WAIT_MS)) == 160
+        connection.execute(text("SET LOCAL deadlock_timeout = '1min'"))
+        assert connection.scalar(text(SELECT_WAIT_MS)) == 800
