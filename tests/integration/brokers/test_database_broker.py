@@ -102,6 +102,18 @@ def broker(database_url: str) -> Iterator[Broker]:
 # Offsets
 
 
+@on_postgres
+def test_add_does_not_wait_for_the_lock_on_the_offsets(broker: Broker, database_url: str) -> None:
+    engine = create_engine(database_url)
+    app = Pillarbox(engine, broker="database", table_prefix="shop_")
+    broker.send("first", key="a")
+    with broker.topics.database.engine.connect() as relay, engine.begin() as connection:
+        append(relay, [record("uncommitted", "a")])
+        connection.exec_driver_sql("SET LOCAL lock_timeout = '1s'")
+        app.add(connection, Event({}, type="placed", key="a"), to="orders")
+    engine.dispose()
+
+
 @on_servers
 def test_a_message_whose_transaction_commits_late_is_not_skipped(broker: Broker) -> None:
     with broker.member() as member, broker.topics.database.engine.connect() as slow:

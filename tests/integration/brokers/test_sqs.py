@@ -7,6 +7,7 @@ from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -19,6 +20,8 @@ from pillarbox.brokers.sqs.client import Client, RequestError
 from pillarbox.brokers.sqs.queues import HeldMessages, Queue, owner_queue_name
 from pillarbox.brokers.sqs.subscriptions import read_subscriptions
 from pillarbox.brokers.subscriptions import Subscription
+from pillarbox.config import Config
+from pillarbox.doctor import Options, examine
 from pillarbox.errors import (
     AccessDeniedError,
     BrokerUnavailableError,
@@ -351,6 +354,15 @@ def test_doctor_warns_if_messages_outlast_their_inbox_records(sqs: Sqs, sqlite_u
     doctor.assert_verdict("sqs-queues", "pass", destinations=[queue], within=30)
     doctor.assert_verdict("sqs-queues", "warn", "outlast", destinations=[queue], inbox_retention=86_400, within=30)
     doctor.engine.dispose()
+
+
+def test_doctor_needs_only_the_documented_iam_actions(sqs: Sqs, sqlite_url: str) -> None:
+    doctor, queue = DoctorHarness(sqlite_url), sqs.queues.make()
+    doctor.order(1, to=queue)
+    with patch.object(Client, "request", autospec=True, side_effect=Client.request) as request:
+        examine(Config(database=sqlite_url, broker=sqs.url), Options())
+    doctor.engine.dispose()
+    assert {call.args[1] for call in request.call_args_list} == {"get_queue_url", "get_queue_attributes"}
 
 
 def test_low_receive_limit_and_a_missing_queue_are_errors(sqs: Sqs, sqlite_url: str) -> None:

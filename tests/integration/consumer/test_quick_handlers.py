@@ -7,7 +7,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from sqlalchemy import Engine, event, func, insert, update
+from sqlalchemy import Engine, event, func, insert, select, update
 
 from pillarbox import Received, install
 from pillarbox.brokers.database.source import DatabaseSource
@@ -204,3 +204,26 @@ def test_events_that_ran_during_two_crashes_still_run_together(harness: Consumer
         connection.execute(update(inbox_hold).where(inbox_hold.c.consumer == consumer.name).values(crashes=2))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied == 12, WAIT)
+
+
+@pytest.mark.parametrize("database", ["postgres", "mysql"], indirect=True)
+@pytest.mark.matrix("each_case_and_database")
+def test_the_transaction_of_a_handler_does_not_lock_its_hold(harness: ConsumerHarness) -> None:
+    consumer, started, proceed = harness.consumer(), threading.Event(), threading.Event()
+
+    @consumer.on("thing.happened", atomic=True)
+    def handle(event: Received[Thing]) -> None:
+        started.set()
+        proceed.wait(FOREVER)
+
+    def can_lock_hold() -> bool:
+        holds = select(inbox_hold).where(inbox_hold.c.consumer == consumer.name).with_for_update(skip_locked=True)
+        with harness.database.begin() as connection:
+            return bool(connection.execute(holds).all())
+
+    park_messages(harness, consumer.name, [harness.message()])
+    with consumer.start() as running:
+        try:
+            running.wait_until(lambda: started.is_set() and can_lock_hold(), WAIT)
+        finally:
+            proceed.set()

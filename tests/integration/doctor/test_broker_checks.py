@@ -5,6 +5,8 @@ import pytest
 from confluent_kafka import Producer
 
 from pillarbox import relay_for
+from pillarbox.config import Config
+from pillarbox.doctor import Options, examine
 from tests.integration.doctor.harness import DoctorHarness, evidence_text, on
 from tests.kafka_broker import PASSWORD, KafkaBroker
 from tests.rabbitmq_management import Management, with_api
@@ -127,3 +129,12 @@ def test_redis_persistence_and_eviction_are_checked_even_if_the_outbox_is_empty(
         doctor.assert_verdict("redis-settings", "warn", "can lose sent events")
         server.client.config_set("maxmemory-policy", "allkeys-lru")
         doctor.assert_verdict("redis-settings", "fail", "can evict whole streams")
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["amqp://{0}?management=http://{0}", "nats://{}", "redis://{}", pytest.param("kafka://{}", marks=pytest.mark.long)],
+)
+def test_a_wrong_broker_address_is_reported_before_the_first_event(doctor: DoctorHarness, url: str) -> None:
+    report = examine(Config(database=doctor.url, broker=url.format("127.0.0.1:1")), Options(destinations=["orders"]))
+    assert [error.code for error in report.errors] == ["PB-005"]

@@ -79,6 +79,15 @@ def test_each_destination_of_the_relay_is_repaired_separately(shop: Shop) -> Non
     assert [(message.event_id, message.destination) for message in broker.arrived] == [(event_id, "us")]
 
 
+def test_an_event_that_is_still_retried_is_neither_listed_nor_changed(shop: Shop) -> None:
+    (event_id,) = shop.add("a")
+    shop.reject_all()
+    (letter,) = shop.dead_letters.list()
+    shop.execute(f"UPDATE {PREFIX}outbox_parked SET state = 'RETRY'")
+    assert shop.dead_letters.list() == shop.dead_letters.find(event_id) == []
+    assert shop.dead_letters.discard(letter, **AUDIT) == shop.dead_letters.replay(letter, **AUDIT) == 0
+
+
 def test_each_consumer_is_repaired_separately_and_in_order(shop: Shop) -> None:
     first, second = shop.add("a", "a")
     shop.publish("database")

@@ -224,6 +224,13 @@ def test_relay_without_the_endpoint_keeps_the_event_instead_of_publishing_it_to_
     assert "has no endpoint with this name" in shop.findings()["webhook:new"].evidence[0]
 
 
+def test_an_event_cannot_choose_a_url(shop: Shop, server: WebhookServer) -> None:
+    shop.add(destination := f"webhook:{server.url}/shop/{TOKEN}", range(1))
+    shop.relay(server.endpoints("shop")).run(until_empty=True)
+    assert shop.states(destination) == {"RETRY": 1}
+    assert not server.requests
+
+
 def test_event_that_the_endpoint_always_fails_becomes_a_dead_letter_and_can_be_replayed(
     shop: Shop, server: WebhookServer, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -110,6 +110,7 @@ def test_headers_that_only_have_pillarboxs_names_do_not_override_the_real_fields
         ({}, None, "has no event ID and no event type"),
         ({"amqp_type": "t", "correlation_id": "1"}, None, r"has no event ID\."),
         ({"id": "1"}, None, r"has no event type\."),
+        ({"id": "1", "amqp_routing_key": "t", "__TypeId__": "t"}, None, r"has no event type\."),
         (BINARY | {"ce_id": ""}, None, r"has no event ID\."),
         ({}, lambda _: ParsedMessage(id="", type="t"), r"has no event ID\."),
         ({}, lambda _: ParsedMessage(id=uuid4(), type="t"), "a new ID for each call"),
