@@ -481,6 +481,20 @@ def test_timeout_covers_the_whole_request(server: WebhookServer, make_publisher:
     assert "within 0.3 s" in post(make_publisher(timeout=0.3)).reason
 
 
+@pytest.mark.parametrize(("rest", "kind"), [(b"", "destination-outage"), (b"HTTP/1.1 200 X\r\n", "unknown")])
+def test_timeout_after_an_interim_response_counts_only_if_the_final_response_has_begun(
+    server: WebhookServer, make_publisher: MakePublisher, rest: bytes, kind: str
+) -> None:
+    def respond(request: Request) -> Iterator[bytes]:
+        yield b"HTTP/1.1 100 X\r\n\r\nHTTP/1.1 103 X\r\na: b\r\n\r\n" + rest
+        done.wait(FOREVER)
+
+    server.behaviors["shop"], done = respond, threading.Event()
+    outcome = post(make_publisher(timeout=1))
+    done.set()
+    assert (classify(outcome), outcome.reason) == (kind, "no response within 1 s")
+
+
 def test_connection_that_the_server_closes_after_each_response_causes_no_failure(
     server: WebhookServer, make_publisher: MakePublisher
 ) -> None:

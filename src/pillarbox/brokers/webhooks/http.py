@@ -245,8 +245,8 @@ class Connection:
             await self._session.close()
 
     @property
-    def _received_bytes(self) -> int:
-        return self._limiter.received if self._limiter else 0
+    def _received(self) -> bytes:
+        return bytes(self._limiter.received) if self._limiter else b""
 
     def _on_connected(self, transport: asyncio.Transport) -> None:
         if self._limiter is None or self._limiter.transport is not transport:
@@ -272,7 +272,7 @@ class Connection:
                 return response
             response.close()
         except aiohttp.ClientConnectionError:
-            if self._received_bytes:
+            if self._received:
                 raise
         self.abort()
         return None
@@ -281,7 +281,7 @@ class Connection:
         if self._session is None:
             self._session = _create_session(_Connector(self._endpoint.url, self._on_connected))
         if self._limiter is not None:
-            self._limiter.received = 0
+            self._limiter.received.clear()
         proxy = self._endpoint.proxy
         return await self._session.post(
             self._endpoint.url,
@@ -304,8 +304,11 @@ class Connection:
         """Describe an error without aiohttp's message, which can contain the URL or the response."""
         sent, cause = self._has_connected, error.__cause__ or error
         # A connection that fails before the status has arrived is an outage, not a malformed response.
-        has_status = self._received_bytes >= len("HTTP/1.1 200")
-        malformed = has_status or (self._received_bytes > 0 and isinstance(error, aiohttp.ClientResponseError))
+        malformed = (
+            len(_skip_interim_responses(self._received)) >= len("HTTP/1.1 200")
+            or len(self._received) >= MAX_RESPONSE_BYTES
+            or (bool(self._received) and isinstance(error, aiohttp.ClientResponseError))
+        )
         if timed_out:
             reason = f"no {'response' if sent else 'connection'} within {self._endpoint.timeout:g} s"
         elif malformed:
@@ -320,6 +323,13 @@ class Connection:
         else:
             reason = f"cannot connect: {type(error).__name__}"
         return NoResponse(reason, sent, malformed)
+
+
+def _skip_interim_responses(data: bytes) -> bytes:
+    """Remove the complete 1xx responses. A proxy can send them before it finds that the endpoint is down."""
+    while data.startswith(b"HTTP/1.1 1") and b"\r\n\r\n" in data:
+        data = data.partition(b"\r\n\r\n")[2]
+    return data
 
 
 def _create_session(connector: _Connector) -> aiohttp.ClientSession:

@@ -29,13 +29,13 @@ class ResponseLimiter(asyncio.Protocol):
         self.transport = transport
         self.is_open = True
         self.is_idle = False
-        self.received = 0  # Bytes of the current response.
+        self.received = bytearray()  # The current response.
         self._protocol: Any = transport.get_protocol()
         transport.set_protocol(self)
 
     def data_received(self, data: bytes) -> None:
-        allowed = 0 if self.is_idle else MAX_RESPONSE_BYTES - self.received
-        self.received += min(len(data), allowed)
+        allowed = 0 if self.is_idle else MAX_RESPONSE_BYTES - len(self.received)
+        self.received += data[:allowed]
         # aiohttp discards valid headers if it gets them together with an invalid body, such as any body after a 204.
         head, blank_line, body = data[:allowed].partition(b"\r\n\r\n")
         for part in (head + blank_line, body):
