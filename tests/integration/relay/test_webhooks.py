@@ -339,8 +339,13 @@ def test_waiting_events_can_be_discarded_with_cdc(server: WebhookServer) -> None
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("failure", [400, 422, 500, b"", "timeout"])
-def test_thousand_failing_events_do_not_block_other_keys(shop: Shop, server: WebhookServer, failure: Any) -> None:
+@pytest.mark.parametrize(
+    ("failure", "event_type"),
+    [*((failure, "counted") for failure in (400, 422, 500, b"", "timeout")), ("timeout", "other")],
+)
+def test_thousand_failing_events_do_not_block_other_keys(
+    shop: Shop, server: WebhookServer, failure: Any, event_type: str
+) -> None:
     def respond(request: Request) -> int | bytes:
         if request.data < 0:
             return 200
@@ -351,7 +356,6 @@ def test_thousand_failing_events_do_not_block_other_keys(shop: Shop, server: Web
     shop.add("webhook:shop", range(1_000), keys=1_000)
     with shop.relay(server.endpoints("shop", timeout=2)).started() as relay:
         wait_until(lambda: relay.stats.retried > 3)
-        event_type = "other" if failure == "timeout" else "counted"
         with shop.engine.begin() as connection:
             Outbox().add_all(connection, [Event(-1, type=event_type, key=key) for key in "abcde"], to="webhook:shop")
         wait_until(lambda: relay.stats.sent == 5, 40)

@@ -5,7 +5,8 @@ for an endpoint that is as fast as a broker. The requests of any other endpoint 
 reported as `Withheld` with ``retry_after``. The relay parks these events and passes them again after that delay.
 It then gets the outcomes of the requests that have finished, without a second request.
 
-A request that is likely to fail gets only half of the connections, because it may occupy one until its timeout.
+A request that is likely to fail gets only half of the connections, because it may occupy one until its timeout. Among
+those requests, the newest event goes first and retries go last, so that a new event does not wait for earlier failures.
 
 Everything in this module runs on the publisher's event loop.
 """
@@ -15,10 +16,12 @@ from __future__ import annotations
 import asyncio
 import selectors
 import time
+from bisect import insort
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final
 
 from pillarbox.brokers.ordering import BlockedKeys, OrderingKey, withheld_behind
@@ -82,6 +85,7 @@ class _Request:
     updated_at: float  # When the relay last passed the message, or when the request finished.
     outcome: Outcome | None = None
     waiter: _Waiter | None = None
+    rank: float = 0.0  # Among the requests that are likely to fail, the lowest rank is sent first.
 
 
 class EndpointQueue:
@@ -199,7 +203,8 @@ class EndpointQueue:
             request = (self._likely_failures if uses_share else self._ready).popleft()
             is_retry, event_type = self._health.has_failed(request.message.event_id), request.message.event_type
             if not uses_share and (is_retry or event_type in self._unanswered_types):
-                self._likely_failures.append(request)
+                request.rank = inf if is_retry else -request.message.occurred_at.timestamp()
+                insort(self._likely_failures, request, key=lambda queued: queued.rank)
                 continue
             if request.waiter is None and time.monotonic() - request.updated_at > _QUEUED_SECONDS:
                 self._finish(request, _EXPIRED)
