@@ -27,7 +27,9 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
         cause = stored_cause or "destination-rejects"
         title, fix = _describe_outage(name, cause)
         backlog = backlogs.get(name)
-        advice = gettext("{fix} Publishing then resumes within 15 s. Waiting does not count as an attempt.", fix=fix)
+        advice = gettext(
+            "{fix} Publishing then resumes, usually within 15 s. Waiting does not count as an attempt.", fix=fix
+        )
         commands = [join(["pillarbox", "failures", "list", "--destination", name])]
         # Kafka answers "not authorized" for a topic that does not exist, unless the user may use that name.
         if cause not in ("too-few-replicas", "schema-registry") and (intended := find_intended(name, known)):
