@@ -11,6 +11,7 @@ The rule is always the same: if a message is not confirmed, the later messages w
 
 from __future__ import annotations
 
+import socket
 import threading
 import time
 from asyncio import TimerHandle
@@ -20,6 +21,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Unavailable, Unknown, Withheld, cause_of
+from pillarbox.errors import BrokerError
 from pillarbox.events.message import Message
 
 OrderingKey = tuple[str, str]
@@ -33,6 +35,7 @@ remaining time to wait for the responses to the messages in flight."""
 OUT_OF_TIME: Final = Withheld("not sent: all earlier messages were confirmed, but the publish call ran out of time")
 """Neither the message nor the destination is at fault. The relay passes the message to the next ``publish`` call."""
 
+_MAX_WRAPPED_ERRORS: Final = 10
 _NO_RESPONSE: Final = Unknown("the broker did not respond in time", destination_healthy=False, known_outage=True)
 
 
@@ -108,8 +111,9 @@ def publish_one_by_one(
     Args:
         messages: The messages that were passed to ``publish``.
         unordered: The indexes that were passed to ``publish``.
-        send: Sends one message and returns its outcome. An exception is treated as an outage: that message becomes
-            `Unknown`, and all remaining messages become `Unavailable`.
+        send: Sends one message and returns its outcome. After an exception, that message becomes `Unknown`, and all
+            remaining messages become `Unavailable`. The relay then tries other keys, unless the exception was caused by
+            a refused connection, a failed DNS lookup or a `BrokerUnavailableError`.
         seconds: The time after which ``send`` is no longer called. The remaining messages are withheld.
 
     Returns:
@@ -135,13 +139,22 @@ def publish_one_by_one(
             reason = f"{type(error).__name__}: {error}"
             return [
                 *outcomes,
-                Unknown(reason, destination_healthy=False, cause=cause_of(error)),
+                Unknown(reason, destination_healthy=False, known_outage=_proves_outage(error), cause=cause_of(error)),
                 *[Unavailable(reason, cause=cause_of(error))] * len(messages[index + 1 :]),
             ]
         if not isinstance(outcome, Confirmed):
             blocked.block(key, message)
         outcomes.append(outcome)
     return outcomes
+
+
+def _proves_outage(error: BaseException | None) -> bool:
+    """Return True if no message can have caused the error. Client libraries wrap the errors of their sockets."""
+    for _ in range(_MAX_WRAPPED_ERRORS):
+        if error is None or isinstance(error, BrokerError | ConnectionRefusedError | socket.gaierror):
+            return error is not None
+        error = error.__cause__ or error.__context__
+    return False
 
 
 class ChainedBatch(AwaitedBatch):

@@ -41,6 +41,7 @@ class Batch:
             is the hold's ordering key, and the value is True if more parked rows remain after this batch.
         bytes: The total size of the payloads.
         holds: The holds that `dead_letter` created to block the later events of a key.
+        is_isolated: True if no other batch can be in flight together with this one.
     """
 
     partitions: Mapping[int, OwnedPartition]
@@ -50,6 +51,7 @@ class Batch:
     draining: Mapping[OrderingKey, bool] | None = None
     bytes: int = 0
     holds: list[Hold] = field(default_factory=list)
+    is_isolated: bool = False
 
     @property
     def is_drain(self) -> bool:

@@ -1,6 +1,12 @@
 """Tracks an outage of the whole broker. `outages` tracks those of single destinations.
 
 A probe is a publish that tests whether the outage has ended. Times are passed in, as seconds of a monotonic clock.
+
+A publish is *interrupted* if the broker seems to fail while it receives an event: the connection breaks, for example,
+or the publisher raises an exception. Either an outage has begun, or one of the batch's events is the cause. The relay
+therefore *isolates* its batches for a while: it sends one batch at a time, and retries one key at a time. It repeats
+the interrupted events first, starting with a single one. If a single event is interrupted, its key is held as in an
+outage of its destination, and the next probe uses another key.
 """
 
 from __future__ import annotations
@@ -18,6 +24,11 @@ log = get_logger("pillarbox.relay")
 
 _RAMP_UP_FACTOR: Final = 8
 """After an outage, the batch size grows by this factor with each batch: 1, 8, 64 and so on."""
+
+_ISOLATION_SECONDS: Final = 5.0
+
+_KEYS_PER_PROBE_INTERVAL: Final = 20
+"""While every publish is interrupted, the relay tries at most this many keys in ``settings.probe_interval``."""
 
 _MAX_PROBES_WITHOUT_BROKER: Final = 32
 """Probes take turns among the partitions. If this many in a row do not use the broker, no event is waiting for it.
@@ -45,6 +56,7 @@ class BrokerOutage:
             log, "the relay", "the broker (the outage does not count as an attempt)", monotonic
         )
         self._started_at = self._probe_at = 0.0
+        self._isolate_until = float("-inf")
         self._batch_limit = self._max_batch_size = settings.batch_size("log")
         # True if only the broker's answer to an event can end the outage. If the relay merely failed to connect, any
         # batch ends it, because `BrokerGuard` lets no batch start until it has connected.
@@ -71,7 +83,12 @@ class BrokerOutage:
 
     def allows_batch(self, now: float, batches_in_flight: int) -> bool:
         """Return True if there is no outage, or if it is time for a probe."""
-        return not self.is_active or (now >= self._probe_at and not batches_in_flight)
+        if self.is_active:
+            return now >= self._probe_at and not batches_in_flight
+        return not (batches_in_flight and self.is_isolating(now))
+
+    def is_isolating(self, now: float) -> bool:
+        return now < self._isolate_until
 
     def limit_batch_size(self, batch_size: int) -> int:
         """Return how many events the next batch may have, at most ``batch_size``."""
@@ -89,6 +106,11 @@ class BrokerOutage:
         self._probe_at = now + self._probe_interval
         self._awaits_answer |= awaits_answer
         self._tracker.record_failure(error, 0.0, cause)
+
+    def record_interruption(self, now: float) -> None:
+        """Isolate the next batches, and probe sooner than in other outages."""
+        self._probe_at = now + self._probe_interval / _KEYS_PER_PROBE_INTERVAL
+        self._isolate_until = self._probe_at + _ISOLATION_SECONDS
 
     def record_batch(self, decision: Decision, now: float, *, used_broker: bool) -> None:
         """Start, prolong or end an outage, depending on the outcomes of a batch."""

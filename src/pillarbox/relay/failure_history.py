@@ -120,4 +120,4 @@ def _looks_like_outage(outcome: Rejected | Unavailable | Unknown) -> bool:
     """Return True for a failure that does not count as an attempt, and that the event could have caused."""
     if isinstance(outcome, Rejected):
         return outcome.route_wide and not outcome.destination_wide
-    return outcome.broker_reachable if isinstance(outcome, Unavailable) else not outcome.destination_healthy
+    return outcome.broker_reachable and (isinstance(outcome, Unavailable) or not outcome.destination_healthy)

@@ -27,6 +27,7 @@ class OwnedPartition:
     busy: bool = False  # A batch of this partition is in flight. There is never more than one.
     releasing: bool = False  # The partition will be released as soon as it is not busy.
     consecutive_drains: int = 0  # Drains (batches from outbox_parked) since outbox_ready was last read.
+    interrupted_rows: int = 0  # The number of ready rows to read before other partitions (see broker_outage.py).
 
     # The low watermark (see watermark.py)
     settled_max_id: int = 0  # Up to this ID, every row that the relay has read is no longer in outbox_ready.

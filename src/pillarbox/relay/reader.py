@@ -97,26 +97,47 @@ class BatchReader:
         self._next_drain_partition = 0
         self._last_batch_was_drain = False
 
-    def next_batch(self, limit: int, max_bytes: int, now: float, *, large: bool = False) -> Batch | None:
+    def next_batch(
+        self, limit: int, max_bytes: int, now: float, *, large: bool = False, isolated: bool = False
+    ) -> Batch | None:
         """Read up to ``limit`` events and ``max_bytes`` of payload, or return None if there are no events.
 
         The first event may exceed ``max_bytes``. ``large`` means that ``limit`` is the larger batch size that applies
-        when events come from the transaction log.
+        when events come from the transaction log. With ``isolated``, a drain reads the events of only one hold.
         """
+        max_holds = 1 if isolated else _MAX_HOLDS_PER_BATCH
         crash_recovery.resume_paused(self.partitions, now)
         drain_first, self._last_batch_was_drain = not self._last_batch_was_drain, False
-        if drain_first and (batch := self._next_drain(limit, max_bytes, now)) is not None:
+        if drain_first and (batch := self._next_drain(limit, max_bytes, max_holds, now)) is not None:
             self._last_batch_was_drain = True
             return batch
         # `consecutive_drains` may have prevented a drain above. Reading ready events resets that counter, so try a
         # drain again at the end.
         return (
             self._next_recovery_batch(limit, max_bytes, now)
+            or self._next_interrupted_batch(limit, max_bytes)
             or self._next_ready_batch(limit, max_bytes, large)
-            or self._next_drain(limit, max_bytes, now)
+            or self._next_drain(limit, max_bytes, max_holds, now)
         )
 
+    def repeat(self, batch: Batch, interrupted: Sequence[Delivery]) -> None:
+        """Read these deliveries next. If other events came first, the batch size would have grown again by then."""
+        self._last_batch_was_drain = not batch.is_drain
+        for number, row_ids in group_ids_by_partition(interrupted).items():
+            if batch.is_drain:
+                self._next_drain_partition, batch.partitions[number].consecutive_drains = number, 0
+            else:
+                batch.partitions[number].interrupted_rows += len(row_ids)
+
     # Ready events
+
+    def _next_interrupted_batch(self, limit: int, max_bytes: int) -> Batch | None:
+        for partition in self.partitions.available(lambda owned: owned.interrupted_rows > 0 and not owned.in_recovery):
+            result, batch = self._read_ready([partition], limit, max_bytes)
+            partition.interrupted_rows = max(0, partition.interrupted_rows - limit) if result.more else 0
+            if batch.partitions:
+                return batch
+        return None
 
     def _next_ready_batch(self, limit: int, max_bytes: int, large: bool) -> Batch | None:
         available = self.partitions.available(lambda partition: not partition.in_recovery)
@@ -187,7 +208,7 @@ class BatchReader:
 
     # Parked events
 
-    def _next_drain(self, limit: int, max_bytes: int, now: float) -> Batch | None:
+    def _next_drain(self, limit: int, max_bytes: int, max_holds: int, now: float) -> Batch | None:
         """Read parked events from the next partition that has due holds."""
         recovering = crash_recovery.next_to_recover(self.partitions, now)
         candidates = [
@@ -198,7 +219,7 @@ class BatchReader:
         ]
         for partition in sorted(candidates, key=lambda partition: partition.number < self._next_drain_partition):
             group_size = crash_recovery.group_size(partition.crashes, limit)
-            due_holds = partition.holds.due(now, min(group_size, _MAX_HOLDS_PER_BATCH))
+            due_holds = partition.holds.due(now, min(group_size, max_holds))
             if due_holds:
                 partition.consecutive_drains += 1
                 self._next_drain_partition = partition.number + 1

@@ -211,7 +211,7 @@ class _DecisionBuilder:
         kind = classify(outcome)
         destination = delivery.message.destination
         decision, rules = self._decision, self._rules
-        decision.broker_answered = decision.broker_answered or kind in ("permanent", "retryable")
+        decision.broker_answered = decision.broker_answered or kind in ("permanent", "retryable", "unknown")
         if kind == "permanent":
             decision.rejections[destination] += 1
         if kind == "destination-outage" or (kind == "permanent" and self._rejects_everything(destination)):
@@ -263,6 +263,9 @@ class _DecisionBuilder:
         reason = f"{'the destination rejects every event' if was_rejected else 'destination-outage'}: {outcome.reason}"
         cause: OutageCause = outcome.cause or "destination-rejects"
         due_in = self._rules.probe_delay(scope)
+        # The destination accepted events until the first keys failed, so these are the best probes.
+        if is_best_probe := self._rules.failed_first(delivery.key):
+            due_in = min(due_in, MAX_PROBE_DELAY)
         self._decision.destination_outages.setdefault(scope, outcome.reason)
         blocks_key = self._rules.on_failure == "hold" and is_ordered(delivery.message.key, delivery.key_hash)
         rejects_all = isinstance(outcome, Rejected) and outcome.destination_wide
@@ -274,8 +277,7 @@ class _DecisionBuilder:
             is_down = was_rejected or self._rules.is_down(delivery.message)
             holds_key = not rejects_all
             holds_destination = rejects_all or (is_down and (outcome.known_outage or held_keys > MAX_HELD_KEYS))
-            # The destination accepted events until the first keys failed, so these are the best probes.
-            if not holds_destination and not self._rules.failed_first(delivery.key):
+            if not holds_destination and not is_best_probe:
                 due_in += extra_probe_delay(held_keys, self._rules.rng())
         if holds_key:
             self._add_hold(delivery, ordering_key, "outage", due_in, reason, cause)

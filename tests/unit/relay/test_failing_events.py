@@ -5,17 +5,18 @@ The relay runs in simulated time, which passes only while it has nothing to do.
 
 import itertools
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from random import Random
 
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.ordering import publish_one_by_one
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.events.message import Message
 from pillarbox.process.clock import FakeClock
-from pillarbox.relay import Relay, RelaySettings, retries
+from pillarbox.relay import Relay, RelaySettings, outages, retries
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.relay.test_failures import message
@@ -32,12 +33,33 @@ EVENT_FAILURES = [
 KNOWN_OUTAGES = [ERROR._replace(reason="no-leader", known_outage=True), Rejected("missing", False, True)]
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))]
 LEASE = 3_600
+RESET = Unknown("connection reset", destination_healthy=False)
+
+
+class AtomicPublisher(MemoryPublisher):
+    """Confirms nothing if one message of the batch fails."""
+
+    def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
+        return [next(filter(None, map(self.answer, messages)), Confirmed())] * len(messages)
+
+
+class RaisingPublisher(MemoryPublisher):
+    def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
+        return publish_one_by_one(messages, unordered, self.send, LEASE)
+
+    def send(self, published: Message) -> Outcome:
+        if failure := self.answer(published):
+            raise RuntimeError from ConnectionRefusedError() if failure.known_outage else ConnectionResetError()
+        return Confirmed()
 
 
 class Simulation:
     """The destination "orders" answers with ``outage`` if that is set. Events also fail as `add` specifies."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(
+        self, seed: int, publisher: type[MemoryPublisher] = MemoryPublisher, steps_per_second: int = 1
+    ) -> None:
+        self.publisher, self._steps_per_second = publisher(self._answer), steps_per_second
         self.random, self.clock = Random(seed), FakeClock()
         self.outbox = MemoryOutbox(self.clock)
         self.outage: Outcome | None = None
@@ -64,9 +86,9 @@ class Simulation:
             on_failure=self.random.choice(["hold", "skip"]),
             retry=RetryPolicy(max_attempts=max_attempts),
         )
-        relay = Relay(MemoryStore(self.outbox, lease=LEASE), MemoryPublisher(self._answer), settings, clock=self.clock)
-        steps = (1 for seconds in script for _ in range(seconds))
-        relay._run_state.sleep = lambda _: self.clock.advance(1) if next(steps, 0) else relay.stop()
+        relay = self.relay = Relay(MemoryStore(self.outbox, lease=LEASE), self.publisher, settings, clock=self.clock)
+        steps = (1 / self._steps_per_second for seconds in script for _ in range(seconds * self._steps_per_second))
+        relay._run_state.sleep = lambda _: self.clock.advance(step) if (step := next(steps, 0)) else relay.stop()
         relay.run(broker_timeout=LEASE)  # With this argument, the relay raises the script's errors.
 
     def _answer(self, published: Message) -> Outcome | None:
@@ -162,3 +184,80 @@ def test_outage_holds_a_limited_number_of_keys(monkeypatch: pytest.MonkeyPatch) 
     simulation.outage = None
     simulation.run(iter([20]))
     assert waiting == set(simulation.accepted)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("publisher", [AtomicPublisher, RaisingPublisher])
+def test_only_the_events_that_break_the_connection_become_dead_letters(
+    publisher: type[MemoryPublisher], seed: int
+) -> None:
+    simulation = Simulation(seed, publisher, steps_per_second=16)
+    failing = [60, 1, 10, 300][seed]
+
+    def script() -> Iterator[int]:
+        simulation.add(failing, RESET)
+        for _ in range(3):
+            simulation.add(simulation.random.randint(0, 20), key="busy")
+            simulation.add(1, RESET)
+        for _ in range(10 + failing // 10):
+            simulation.add(2)
+            yield 2
+
+    simulation.run(script(), max_attempts=1)
+    states = Counter(simulation.outbox.states().values())
+    assert (states.keys(), states["DEAD"]) == ({"SENT", "DEAD"}, failing + 3)
+    assert simulation.relay.stats.sent == len(set(simulation.accepted))
+    busy = [int(item.event_id[2:]) for item in dict.fromkeys(simulation.accepted) if item.key == "busy"]
+    assert busy == sorted(busy)
+
+
+def test_event_that_breaks_the_connection_is_found_while_other_partitions_have_a_backlog() -> None:
+    simulation = Simulation(0, AtomicPublisher, steps_per_second=16)
+    simulation.add(3, key="blocked")
+    simulation.add(1, RESET, key="blocked")
+    simulation.add(20, key="blocked")
+
+    def script() -> Iterator[int]:
+        simulation.add(2_000)
+        yield 1
+        assert simulation.relay.stats.sent >= 2_003
+        assert simulation.relay.stats.outages <= 8
+
+    simulation.run(script())
+
+
+@pytest.mark.parametrize(("outage", "tries_per_second"), [(RESET, 20), (RESET._replace(known_outage=True), 1)])
+def test_outage_that_breaks_every_connection_uses_no_attempts_and_causes_few_tries(
+    outage: Outcome, tries_per_second: int
+) -> None:
+    simulation = Simulation(0, RaisingPublisher, steps_per_second=32)
+
+    def script() -> Iterator[int]:
+        simulation.outage = outage
+        waiting = simulation.add(200)
+        yield 4
+        assert simulation.tries["orders"] <= 2 + 4 * tries_per_second
+        assert simulation.relay.health().details["state"] == "broker-outage"
+        simulation.outage = None
+        yield 3
+        assert waiting == set(simulation.accepted)
+
+    simulation.run(script(), max_attempts=1)
+
+
+def test_destination_is_probed_every_15_seconds_however_many_other_keys_are_held(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(outages, "_MAX_PROBES_PER_SECOND", 0.1)
+    simulation = Simulation(0)
+
+    def script() -> Iterator[int]:
+        simulation.outage = ERROR
+        simulation.add(20, ERROR, destination="other")
+        simulation.add(1)
+        for _ in range(8):
+            tries = simulation.tries["orders"]
+            yield 16
+            assert simulation.tries["orders"] > tries
+
+    simulation.run(script())

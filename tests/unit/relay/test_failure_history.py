@@ -28,7 +28,7 @@ def is_counted(history: FailureHistory, number: int, outcome: Outcome, **fields:
     return classify(attributed) in ("retryable", "unknown")
 
 
-@pytest.mark.parametrize("failure", [BUSY, NACK, Unknown("500", False, True), Unknown("disconnected", False)])
+@pytest.mark.parametrize("failure", [BUSY, NACK, Unknown("500", False, True)])
 def test_failure_counts_once_for_each_time_that_other_events_were_accepted(failure: Outcome) -> None:
     history = FailureHistory()
     assert not any(is_counted(history, 1, failure) for _ in range(5))
@@ -44,6 +44,7 @@ def test_failure_counts_once_for_each_time_that_other_events_were_accepted(failu
         (NACK._replace(known_outage=True), {}),
         (NACK._replace(destination_wide=True), {}),
         (Unavailable("the broker is down"), {}),
+        (Unknown("another event may have broken the connection", False), {}),
         (BUSY, {"destination": "other"}),
         (BUSY, {"routing_key": "other"}),
         (NACK, {"event_type": "other"}),

@@ -118,18 +118,19 @@ class DatabasePublisher(Publisher):
         return [next(appended) if outcome is None else outcome for outcome in batch.outcomes]
 
     def _append(self, records: Sequence[NewRecord], *, may_repeat: bool = True) -> Sequence[Outcome]:
-        started_at, may_have_committed = time.monotonic(), False
+        started_at, was_sent = time.monotonic(), False
 
         def append_at_once(connection: Connection) -> list[tuple[int, int]]:
-            nonlocal may_have_committed
-            may_have_committed = True
+            nonlocal was_sent
+            was_sent = True
             positions = append_in_one_statement(connection, records)
-            may_have_committed = bool(positions)
+            was_sent = bool(positions)
             return positions
 
         def append_in_transaction(connection: Connection) -> list[tuple[int, int]]:
-            nonlocal may_have_committed
-            positions, may_have_committed = append(connection, records), True
+            nonlocal was_sent
+            was_sent = self._database.dialect.has_server  # With `Unknown`, the relay checks if a record is the cause.
+            positions, was_sent = append(connection, records), True
             return positions
 
         is_small = sum(len(record.body) for record in records) <= _MAX_SINGLE_STATEMENT_BYTES
@@ -145,7 +146,7 @@ class DatabasePublisher(Publisher):
                 outcomes = self._append(records, may_repeat=False)
             if isinstance(outcomes[0], Unavailable):
                 self._is_checked = False  # The server may restart with other settings.
-                if may_have_committed and not is_lock_conflict(error):
+                if was_sent and not is_lock_conflict(error):
                     return [Unknown(error.message, destination_healthy=False, cause=cause_of(error))] * len(records)
             return outcomes
         if self._restores:

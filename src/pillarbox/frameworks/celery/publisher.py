@@ -30,6 +30,7 @@ from pillarbox.brokers.publishing import (
     Rejected,
     Unavailable,
     Unknown,
+    is_interrupted,
     to_unavailable,
 )
 from pillarbox.brokers.registry import make_publisher
@@ -222,7 +223,7 @@ class CeleryPublisher(Publisher):
             One outcome for each message, in the same order.
         """
         outcomes = self._publisher.publish(messages, unordered)
-        if self._events is None:
+        if self._events is None or any(map(is_interrupted, outcomes)):  # The relay must first find the cause.
             return outcomes
         # The relay sees the two brokers as one. Set `broker_reachable` even if one of them is down, so that the relay
         # pauses only the affected destinations and keeps publishing to the other broker.
