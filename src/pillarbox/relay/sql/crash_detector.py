@@ -176,7 +176,7 @@ class LockSession:
         self._retry_at = 0.0
         self._failures = self._unregistered_checks = 0
         self._is_disabled = not self._dialect.has_server
-        self._is_alone = self.has_lock = False
+        self.is_alone = self.has_lock = False
         self._has_stored_lock = self._has_stored_lock_on_connection = False
 
     @property
@@ -186,7 +186,7 @@ class LockSession:
         A relay that is alone checks half as often, to save CPU time. It still notices the loss of its own lock before a
         new relay could revoke its leases.
         """
-        return 2 * CHECK_INTERVAL if self._is_alone else CHECK_INTERVAL
+        return 2 * CHECK_INTERVAL if self.is_alone else CHECK_INTERVAL
 
     @property
     def has_seen_free_lock(self) -> bool:
@@ -223,7 +223,7 @@ class LockSession:
         """Run one check. Errors are logged and not raised, because the relay works without the detector."""
         if self._is_disabled:
             return
-        was_connected, self._is_alone = self.connection is not None, False
+        was_connected, self.is_alone = self.connection is not None, False
         if time.monotonic() >= self._retry_at and not self._try_check() and was_connected:
             self._try_check()
         if self._has_stored_lock and not self.has_lock:
@@ -265,7 +265,7 @@ class LockSession:
         if self.has_lock and not self._has_stored_lock_on_connection:
             self._store_lock(connection)
 
-        self._is_alone = self.has_lock and [row.lock for row in rows if row.is_registered] == [self._lock]
+        self.is_alone = self.has_lock and [row.lock for row in rows if row.is_registered] == [self._lock]
         registered_ids = {row.relay_id for row in rows if row.is_registered}
         self._unregistered_checks = 0 if self._relay_id in registered_ids else self._unregistered_checks + 1
         if self._unregistered_checks == 1 or self._relay_id in revoked:

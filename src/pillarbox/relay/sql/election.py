@@ -80,6 +80,8 @@ class DatabaseElection:
             if has_published and not self._has_recorded_publish:
                 self.heartbeat_database.read(self.registration.record_publish)
                 self._has_recorded_publish = True
+            if self._session is not None and self._session.is_alone:
+                return False
             candidates = self.heartbeat_database.read(self._read_candidates)
         except DatabaseError as error:  # The relay's loop reports the outage.
             log.debug("could not read the other relays: %s", error)
