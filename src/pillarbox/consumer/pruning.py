@@ -22,7 +22,7 @@ from pillarbox.consumer.heartbeat import SampledRuntime
 from pillarbox.consumer.monitoring import event_age
 from pillarbox.db import clock
 from pillarbox.db.connections.engines import Timeouts, relay_engine
-from pillarbox.db.connections.sharing import shared_pool
+from pillarbox.db.connections.sharing import Registry, database_key, shared_pool
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.queries.audit_log import HISTORY_SECONDS, Action
 from pillarbox.errors import DatabaseError, PillarboxError
@@ -56,6 +56,31 @@ class PrunedRuntime(SampledRuntime, Protocol):
     """The parts of ``ConsumerRuntime`` that pruning uses."""
 
     def broker_url(self) -> str: ...
+
+
+class _ScanLock:
+    """Makes the consumers of a process scan a database one at a time, because each scan opens a connection."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def hold(self, stopping: threading.Event) -> Iterator[bool]:
+        """Provide True while holding the lock, or False if the consumer stops before it gets the lock."""
+        while not self._lock.acquire(timeout=_STOP_TIMEOUT):
+            if stopping.is_set():
+                yield False
+                return
+        try:
+            yield True
+        finally:
+            self._lock.release()
+
+    def close(self) -> None:
+        """Do nothing. `Registry` requires this method."""
+
+
+_scan_locks: Final = Registry[_ScanLock]()
 
 
 @contextmanager
@@ -97,9 +122,13 @@ def prune_if_due(
         return
     try:
         database = runtime.database_for_probe()
-        with shared_pool(database) as pool:
-            position = pool.run_periodic(partial(claim_scan, consumer=runtime.name), writes=True)
-        if position is not None:
+        with _scan_locks.use(database_key(database), _ScanLock) as lock, lock.hold(stopping) as is_held:
+            if not is_held:
+                return
+            with shared_pool(database) as pool:
+                position = pool.run_periodic(partial(claim_scan, consumer=runtime.name), writes=True)
+            if position is None:
+                return
             engine = relay_engine(database, pool_size=1, timeouts=Timeouts(lock=1))
             try:
                 _Scan(runtime, retention, engine, stopping, position, share).run(min_pause)

@@ -1,7 +1,9 @@
 """Consumers delete their old inbox records, but never one whose event can still come back."""
 
 import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -114,6 +116,20 @@ def test_only_old_records_whose_events_are_gone_are_deleted(engine: Engine, data
     assert read(engine) == {*kept, "\x1finvoice-17", "of-another-consumer"}
     assert read(engine, schema.inbox_audit.c.affected) == {1_201}
     assert find_problems(engine) == "mail has a record that is 90 days old. No running consumer prunes it."
+
+
+def test_the_consumers_of_a_process_scan_one_at_a_time(sqlite: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps = []
+
+    def scan(*_: object) -> None:
+        steps.append("start")
+        time.sleep(0.1)
+        steps.append("end")
+
+    monkeypatch.setattr("pillarbox.consumer.pruning._Scan.run", scan)
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(lambda name: prune(sqlite, name=name), ["stock", "mail", "payments", "search"]))
+    assert steps == ["start", "end"] * 4
 
 
 def test_a_completed_effect_is_deleted_with_the_last_record_that_may_own_it(engine: Engine) -> None:
