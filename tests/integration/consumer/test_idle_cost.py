@@ -60,7 +60,11 @@ class Shop:
     def wait_until_idle(self) -> None:
         count = len(self.pillarbox.consumers)
         wait_until(lambda: self.query("SELECT count(*) FROM outbox_broker_member") == count, interval=0.1)
-        wait_until(lambda: self.query(f"SELECT count(*) {OTHER_CONNECTIONS}") <= 5, interval=0.1)
+        wait_until(lambda: self.query(f"SELECT count(*) {OTHER_CONNECTIONS}") <= 5, what=self.describe, interval=0.1)
+
+    def describe(self) -> str:
+        sessions = self.query(f"SELECT array_agg(concat(state_change, ' ', left(query, 80))) {OTHER_CONNECTIONS}")
+        return f"at most five of these connections: {sessions}"
 
 
 @contextmanager
@@ -105,8 +109,28 @@ def test_an_idle_process_sends_five_statements_per_second(
         started_at = time.monotonic()
         with recording_statements(monkeypatch) as statements:
             time.sleep(60)
-        rate = len(statements) / (time.monotonic() - started_at)
+        # This minute also has the first scan of the inbox, which is repeated only every ten minutes.
+        count = sum(0.1 if thread.startswith("pillarbox-pruner-c") else 1 for thread, _ in statements)
+        rate = count / (time.monotonic() - started_at)
         assert rate <= (5 if consumers == 1 else 10), Counter(statements).most_common(10)
+
+
+@pytest.mark.parametrize("max_age", [60, 0], ids=["growing", "replacing"])
+def test_the_shared_pool_returns_to_one_connection_after_each_burst(
+    postgres_url: str, max_age: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sharing, "_BUSY_WAIT", 0.01)
+    monkeypatch.setattr("pillarbox.db.connections.persistent_connection.MAX_CONNECTION_AGE", max_age)
+    count_others = text(f"SELECT count(*) {OTHER_CONNECTIONS}")
+
+    def use_connections(count: int) -> None:
+        if count:
+            pool.run_periodic(lambda _: use_connections(count - 1))
+
+    with sharing.shared_pool(postgres_url) as pool:
+        for burst in (4, 2):
+            use_connections(burst)
+            wait_until(lambda: pool.run(lambda connection: connection.scalar(count_others)) == 0, 15, interval=0.1)
 
 
 def test_an_idle_consumer_handles_a_dead_letter_that_an_operator_replays(postgres_url: str) -> None:

@@ -55,6 +55,7 @@ class PersistentConnection:
         self._setup_sql = ""  # Behind a connection pooler, each transaction has to repeat the session settings.
         self._pool: Pool | None = None
         self._opened_at = 0.0
+        self._next: tuple[Pool, Connection] | None = None
 
     def read(self, work: Callable[[Connection], T]) -> T:
         """Run ``work`` in autocommit mode, or in a transaction if the connection goes through a pooler.
@@ -66,6 +67,13 @@ class PersistentConnection:
     def write(self, work: Callable[[Connection], T]) -> T:
         """Run ``work`` in a transaction and commit. After a lost COMMIT response, ``work`` runs a second time."""
         return self.transactions.run_with_retries(lambda: self._attempt(self._run_in_transaction, work))
+
+    def open_next(self) -> None:
+        """Open the connection that is used next. The driver's error is raised as it is, and closes nothing.
+
+        The connection is not returned to the engine's pool, which might then open yet another one and keep both.
+        """
+        self._next = self.engine.pool, self.engine.connect()
 
     def close(self) -> None:
         """Return the connection to the pool."""
@@ -114,8 +122,10 @@ class PersistentConnection:
             else:
                 self.discard()
         if self._connection is None:
-            pool, now = self.engine.pool, time.monotonic()
-            connection = self._connection = self.engine.connect().execution_options(isolation_level="AUTOCOMMIT")
+            now = time.monotonic()
+            pool, connection = self._next or (self.engine.pool, self.engine.connect())
+            self._next = None
+            self._connection = connection.execution_options(isolation_level="AUTOCOMMIT")
             self._setup_sql = transaction_setup_sql(connection)
             if self.on_connect is not None:
                 try:
@@ -137,7 +147,7 @@ class PersistentConnection:
         if old_connection is None or not (on_access_denied or self.keep_if_refused):
             return None
         try:
-            self.engine.connect().close()  # The new connection stays in the pool.
+            self.open_next()
         except (exc.SQLAlchemyError, OSError) as error:  # If the error persists, the next attempt raises it.
             if (kind := classify_error(error)) is ErrorKind.ACCESS_DENIED and on_access_denied:
                 reason = str(translate_error(error, self.engine.url))

@@ -160,7 +160,7 @@ class SharedPool:
             self._wait_for_turn(periodic=periodic)
             is_additional = bool(self._in_use) and not self._free
             connection, idle_seconds = self._take_free_or_new()
-        if is_additional and not self._can_connect():
+        if is_additional and not self._try_to_open(connection):
             # The server may be at its connection limit. Raising the error would close the working connections too.
             with self._changed:
                 del self._in_use[connection]
@@ -206,9 +206,9 @@ class SharedPool:
         self._in_use[connection] = now
         return connection, now - used_at
 
-    def _can_connect(self) -> bool:
+    def _try_to_open(self, connection: PersistentConnection) -> bool:
         try:
-            self.engine.connect().close()  # The new connection stays in the engine's pool.
+            connection.open_next()
         except Exception as error:  # noqa: BLE001 - if the error persists, the statement raises it
             _log.debug("cannot open another shared connection: %s", error)
             return False
