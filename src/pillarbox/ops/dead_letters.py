@@ -173,6 +173,7 @@ class DeadLetters:
         Raises:
             OperationError: The consumer has never run on this database (PB-050).
         """
+        _check_strings(event_id=str(event_id))
         with self._open_failures(consumer) as failures:
             return _to_dead_letters(failures.read_page([str(event_id)], _MAX_LIMIT))
 
@@ -272,6 +273,8 @@ def _check_strings(**arguments: object) -> None:
                 f"`{name}` must be a string, got {type(value).__name__}.",
                 fix="Pass the name of a class or user, and convert a number or UUID with str().",
             )
+        if "\0" in value:
+            raise ConfigError(f"`{name}` contains a NUL character.", fix="Remove that character.")
 
 
 def _check_dead_letter(letter: object) -> None:

@@ -194,6 +194,8 @@ def test_mistakes_are_reported_and_change_nothing(shop: Shop) -> None:
                 change(letters, **AUDIT | {name: None})
     with pytest.raises(ConfigError, match="rate"):
         shop.dead_letters.replay(letters, rate=-1, **AUDIT)
+    with pytest.raises(ConfigError, match="NUL"):
+        shop.dead_letters.find("order\0")
     with pytest.raises(ConfigError, match="limit=0"):
         shop.dead_letters.list(limit=0)
     with pytest.raises(OperationError, match="no consumer 'stok'"):
