@@ -157,6 +157,50 @@ class SettlingConformance:
         new.acquire()
         assert (old.settle(sent=deliveries).sent, harness.states()) == (0, ["PENDING"] * 10)
 
+    def test_lease_with_a_reused_fencing_token_changes_nothing(self, harness: StoreHarness) -> None:
+        """A database that loses commits in a failover gives out a token twice. Only the leases' nonces differ."""
+        harness.add()
+        relay = harness.relay().enter()
+        (delivery,) = relay.read()
+        number = delivery.key.partition_no
+        current = relay.lease(number)
+        stale = current._replace(nonce=current.nonce + 1)
+        relay.owned[number] = relay.owned[number]._replace(lease=stale)
+        assert list(relay.settle(sent=[delivery]).lost) == [stale]
+        assert list(relay.store.renew(60.0, [stale])) == [stale]
+        relay.store.release(relay.progress([number]))
+        assert list(relay.store.renew(60.0, [current])) == []
+        assert harness.states() == ["PENDING"]
+
+    def test_released_lease_changes_nothing_although_its_token_is_still_the_latest(self, harness: StoreHarness) -> None:
+        harness.add()
+        relay = harness.relay().enter()
+        (delivery,) = relay.read()
+        lease = relay.lease(delivery.key.partition_no)
+        relay.store.release(relay.progress([lease.partition_no]))
+        assert list(relay.store.renew(60.0, [lease])) == [lease]
+        assert list(relay.settle(sent=[delivery]).lost) == [lease]
+        assert harness.states() == ["PENDING"]
+
+    def test_retries_and_holds_are_settled_even_if_another_partition_was_lost(self, harness: StoreHarness) -> None:
+        harness.add(2)
+        relay = harness.relay().enter()
+        sent, dead = retries = sorted(relay.read(), key=lambda delivery: delivery.key.id)
+        for delivery in retries:
+            relay.settle(parked=[park(delivery, "RETRY", 0.0)], holds=[hold_on(delivery, "backoff", 0.0)])
+        lost_partition = min(relay.owned.keys() - {delivery.key.partition_no for delivery in retries})
+        relay.store.release(relay.progress([lost_partition]))
+        settled = relay.settle(
+            sent_parked=[sent],
+            parked_again=[park(dead, "DEAD")],
+            holds=[hold_on(dead, "dead")],
+            freed=[ordering_key_of(sent), ordering_key_of(sent)._replace(partition_no=lost_partition)],
+        )
+        assert settled == SettleResult(1, 1, (relay.lease(lost_partition),))
+        assert harness.states() == ["SENT", "DEAD"]
+        holds = relay.store.holds(range(PARTITIONS), drain_only=False)
+        assert [(hold.head_id, hold.mode) for hold in holds] == [(dead.key.id, "dead")]
+
     def test_settling_is_idempotent(self, harness: StoreHarness) -> None:
         """If the reply to COMMIT is lost, the relay repeats the settlement."""
         harness.add(3, key="k")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -230,6 +231,9 @@ def test_a_mysql_migration_waits_for_a_reader_in_short_attempts_and_keeps_the_vi
     add_second_revision(monkeypatch, tmp_path)
     writer = relay_engine(engine.url)
     lock_timeouts: list[int] = []
+    pauses: list[float] = []
+    clock = SimpleNamespace(monotonic=lambda: len(lock_timeouts), sleep=pauses.append)  # One second per attempt.
+    monkeypatch.setattr("pillarbox.db.migrations.table_locks.time", clock)
 
     @event.listens_for(engine, "before_cursor_execute")
     def write_before_the_second_attempt(connection: Any, _cursor: Any, statement: str, *_rest: Any) -> None:
@@ -245,6 +249,8 @@ def test_a_mysql_migration_waits_for_a_reader_in_short_attempts_and_keeps_the_vi
         assert install(engine, ["outbox"]) == ["Migrated the outbox from revision 1 to 2."]
     writer.dispose()
     assert lock_timeouts == [1, 1]
+    # Both attempts have blocked the application, so it needs a pause after each of them.
+    assert [seconds for seconds in pauses if seconds] == [0.8, 0.8]
 
 
 @on_databases("sqlite", "postgres", "mysql")

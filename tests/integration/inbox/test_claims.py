@@ -1,0 +1,151 @@
+"""Which events a claim reads, how it counts crashes, and which holds it leaves unchanged."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from uuid import uuid4
+
+import pytest
+from sqlalchemy import Connection, Engine
+
+from pillarbox.inbox import claims, parking
+from pillarbox.inbox.claims import Claimant, ClaimedHold, Release
+from pillarbox.inbox.deduplication_sql import insert_records
+from pillarbox.inbox.parking import Failure, Hold, NewEvent
+from tests.conformance.shared_database import shared_database
+from tests.matrix import MAIN_DATABASES
+
+KEY, OTHER_KEY = 7, 8
+RETRY, DEAD = Failure("broken", 1, delay=600), Failure("broken", 1, delay=None)
+
+
+@pytest.fixture(scope="module", params=["sqlite", *MAIN_DATABASES])
+def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    with shared_database(request, request.param, tmp_path_factory) as engine:
+        yield engine
+
+
+@pytest.fixture
+def connection(database: Engine) -> Iterator[Connection]:
+    with database.connect() as connection:
+        yield connection
+
+
+class Process:
+    """One process of a consumer. In the arguments and results, each letter of a string is an event ID."""
+
+    def __init__(self, connection: Connection, consumer: str = "stock") -> None:
+        self.connection, self.consumer = connection, consumer
+        self.claimant = Claimant(consumer, ["orders"], uuid4().hex[:16], lease=3600, skip_locked=False)
+
+    def park(self, event_ids: str, failure: Failure | None = None, key: int = KEY) -> parking.ParkResult:
+        events = [NewEvent(key, event_id, "orders", "", "k", {}, b"x" * 100, failure) for event_id in event_ids]
+        return parking.park(self.connection, self.consumer, events)
+
+    def claim(self, page_size: int = 10) -> ClaimedHold:
+        """Claim the hold as if it were due. If another process has claimed it, that counts as a crash."""
+        (claimed,) = self.claimant.claim(self.connection, [KEY], lambda _: 0.0, page_size)
+        return claimed
+
+    def read_hold(self, key: int = KEY) -> Hold:
+        return parking.lock_holds(self.connection, self.consumer, [key])[key]
+
+
+@pytest.fixture
+def process(connection: Connection) -> Process:
+    return Process(connection)
+
+
+def ids_of(claimed: ClaimedHold) -> str:
+    return "".join(event.event_id for event in claimed.events)
+
+
+def test_claim_is_limited_by_count_and_size_but_has_at_least_one_event(
+    process: Process, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    process.park("abcd")
+    assert [ids_of(process.claim(page_size)) for page_size in (1, 2, 10)] == ["a", "ab", "abcd"]
+    monkeypatch.setattr(claims, "PAGE_BYTES", 350)
+    assert ids_of(process.claim()) == "abc"
+    monkeypatch.setattr(claims, "PAGE_BYTES", 1)
+    assert ids_of(process.claim()) == "a"
+
+
+def test_claim_ends_before_a_dead_letter_which_then_holds_the_key(connection: Connection, process: Process) -> None:
+    process.park("ab")
+    process.park("c", DEAD)
+    process.park("d")
+    assert ids_of(process.claim()) == "ab"
+    process.claimant.release(connection, [Release(KEY, finished=["a", "b"])])
+    assert process.read_hold().due_in is None
+    assert process.claimant.claim(connection, [KEY], lambda _: 0.0, 10) == []
+
+
+def test_each_crash_counts_against_the_first_unfinished_event_which_then_runs_alone(
+    connection: Connection, process: Process
+) -> None:
+    process.park("abc")
+    assert process.claim().crashes == 0
+    insert_records(connection, process.consumer, ["a"])
+    for crashes in (1, 2):
+        claimed = Process(connection).claim()
+        assert (ids_of(claimed), claimed.crashes, claimed.events[0].attempts) == ("b", crashes, crashes)
+
+
+def test_delay_after_a_crash_depends_on_a_count_that_includes_this_crash(
+    connection: Connection, process: Process
+) -> None:
+    process.park("a")
+    Process(connection).claim()
+    assert process.claimant.claim(connection, [KEY], lambda hold: 1000.0 * hold.crashes, 10) == []
+    assert process.read_hold().due_in > 0
+
+
+def test_hold_that_is_not_due_does_not_prevent_other_claims(connection: Connection, process: Process) -> None:
+    process.park("a", DEAD)
+    process.park("b", key=OTHER_KEY)
+    delays = {KEY: None, OTHER_KEY: 0.0}
+    (claimed,) = process.claimant.claim(connection, delays, lambda hold: delays[hold.key_hash], 10)
+    assert ids_of(claimed) == "b"
+
+
+def test_unused_claim_is_released_with_its_count_of_crashes(connection: Connection, process: Process) -> None:
+    process.park("a")
+    Process(connection).claim()
+    process.claim()
+    process.claimant.release(connection, [Release(KEY)])
+    hold = process.read_hold()
+    assert (hold.claim, hold.crashes) == ("", 1)
+
+
+def test_failed_event_is_due_only_after_its_delay(connection: Connection, process: Process) -> None:
+    process.park("a")
+    process.claim()
+    assert process.claimant.release(connection, [Release(KEY, failed=("a", RETRY))]) == ({"a"}, RETRY.delay)
+    assert not process.claimant.has_work(connection)
+
+
+def test_only_the_owner_can_resume_a_claim_which_extends_its_lease(connection: Connection, process: Process) -> None:
+    process.park("ab")
+    process.claim()
+    assert Process(connection).claimant.resume(connection, [KEY]) == set()
+    assert replace(process.claimant, lease=36_000).resume(connection, [KEY]) == {"a"}
+    assert process.read_hold().due_in > 3600
+
+
+def test_search_leaves_out_the_holds_whose_events_the_process_is_running(
+    connection: Connection, process: Process
+) -> None:
+    process.park("a")
+    process.park("b", key=OTHER_KEY)
+    assert [key for key, *_ in process.claimant.find_next(connection, 10, excluded=[KEY])] == [OTHER_KEY]
+
+
+def test_finishing_an_event_does_not_affect_another_consumer_that_has_parked_it(connection: Connection) -> None:
+    stock, mail = Process(connection, "stock"), Process(connection, "mail")
+    stock.park("a")
+    mail.park("a")
+    stock.claim()
+    stock.claimant.release(connection, [Release(KEY, finished=["a"], unrecorded=["a"])])
+    assert claims.have_scheduled_holds(connection, [("stock", ["orders"]), ("mail", ["orders"])]) == [False, True]
+    claimed = mail.claim()
+    assert (ids_of(claimed), claimed.crashes, claimed.events[0].is_recorded) == ("a", 0, False)

@@ -1,0 +1,43 @@
+"""The thread that renews the claims of slow handlers."""
+
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.parking.lease_renewal import LeaseRenewer
+from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.inbox.claims import Claimant
+from pillarbox.inbox.parking import Schedule, insert_holds
+from tests.conformance.shared_database import shared_database
+from tests.unit.consumer.test_work_queue import QueueHarness
+from tests.waiting import wait_until
+
+LEASE = 0.1
+
+
+def test_renewal_continues_after_a_database_error_and_finds_the_claim_that_was_taken_over(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    harness, errors = QueueHarness(), [DatabaseUnavailableError("The server is restarting.")]
+    harness.add_retries(2)
+    kept, lost = (job.claim for job in harness.take_all())
+    harness.clock.advance(LEASE / 2)
+
+    def with_connection(work: Callable[[InboxConnection], Any]) -> Any:
+        if errors:
+            raise errors.pop()
+        with closing(InboxConnection(engine)) as inbox:
+            return work(inbox)
+
+    with shared_database(request, "sqlite", tmp_path_factory) as engine:
+        with engine.begin() as connection:
+            for claim, token in ((kept, "ours"), (lost, "theirs")):
+                insert_holds(connection, "stock", {claim.key_hash: ("orders", Schedule(LEASE, token))})
+        claimant = Claimant("stock", ["orders"], "ours", LEASE, skip_locked=False)
+        with LeaseRenewer(claimant, harness.queue, harness.clock.monotonic, with_connection).running():
+            wait_until(lambda: lost.is_lost)
+    assert not kept.is_lost
+    assert lost.renewed_at < kept.renewed_at == harness.clock.monotonic()
