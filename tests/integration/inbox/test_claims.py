@@ -149,3 +149,19 @@ def test_finishing_an_event_does_not_affect_another_consumer_that_has_parked_it(
     assert claims.have_scheduled_holds(connection, [("stock", ["orders"]), ("mail", ["orders"])]) == [False, True]
     claimed = mail.claim()
     assert (ids_of(claimed), claimed.crashes, claimed.events[0].is_recorded) == ("a", 0, False)
+
+
+def test_event_counts_as_first_only_if_no_other_event_of_its_key_is_parked(process: Process) -> None:
+    """Only a first event gets a claim when it is parked."""
+    assert [process.park(event_ids).first for event_ids in ("a", "b", "cd")] == [{"a"}, set(), set()]
+    assert process.park("ef", key=OTHER_KEY).first == {"e"}
+
+
+def test_failure_of_an_event_that_is_no_longer_parked_is_not_reported_as_stored(connection: Connection) -> None:
+    assert not parking.record_failure(connection, "stock", KEY, "a", DEAD)
+
+
+def test_hashes_of_holds_never_change() -> None:
+    """They are stored. After an upgrade that changed them, new events would overtake the parked ones of their key."""
+    assert parking.hash_key("orders", "7") == 1130214052927916545
+    assert parking.hash_event_id("e-1") == 1987482866676312781

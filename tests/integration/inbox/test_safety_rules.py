@@ -87,3 +87,11 @@ def test_discarding_a_running_event_does_not_start_the_next_one_beside_it(databa
     assert key.run(key.claim("first"))
     key.run(key.discard("a"))
     assert not key.run(key.claim("second"))
+
+
+def test_discarded_event_is_not_parked_again_when_it_is_redelivered(database: Engine) -> None:
+    key = Key(database)
+    key.run(key.park("a"))
+    key.run(key.discard("a"))
+    key.run(key.park("a"))
+    assert key.read() == ([], [])

@@ -29,7 +29,7 @@ from pillarbox.relay.store import (
     PartitionState,
     ReadResult,
 )
-from pillarbox.relay.watermark import WatermarkTracker
+from pillarbox.relay.watermark import ON_OTHER_NODES, WatermarkTracker
 from tests.unit.relay.deliveries import MESSAGE
 
 # Partition assignment -----------------------------------------------------------------------------------------------
@@ -73,6 +73,20 @@ def test_watermark_advances_only_after_all_earlier_writers_have_finished() -> No
     writing = frozenset({"3", "4"})
     assert tracker.take_safe(2.0) == {0: 100}
     assert not tracker.has_candidates
+
+
+def test_watermark_does_not_trust_a_list_of_writers_that_may_be_older_than_its_candidate() -> None:
+    tracker = WatermarkTracker(frozenset)
+    tracker.propose({0: 7}, 100.0)
+    assert not tracker.take_safe(100.1)
+    tracker.propose({0: 8}, 100.2)  # Later candidates must not restart the wait, or it would never end under load.
+    assert tracker.take_safe(100.3) == {0: 7}
+
+
+def test_watermark_never_advances_in_a_multi_primary_cluster() -> None:
+    tracker = WatermarkTracker(lambda: ON_OTHER_NODES)
+    tracker.propose({0: 7}, 0.0)
+    assert not tracker.take_safe(90_000.0)
 
 
 def test_known_writer_is_waited_for_indefinitely_and_logged(caplog: pytest.LogCaptureFixture) -> None:

@@ -153,8 +153,8 @@ class LeaseConformance:
 
     def test_low_watermark_above_the_highest_id_is_reset_after_a_restore(self, harness: StoreHarness) -> None:
         (row_id,) = harness.add()
+        relay = harness.relay()  # The partition's row may not exist before a relay registers.
         harness.under_test.edit_partition(0, low_watermark=row_id + 1_000)
-        relay = harness.relay()
         (partition,) = relay.acquire([0])
         assert partition.low_watermark == 0
         harness.under_test.edit_partition(1, low_watermark=row_id)

@@ -1,0 +1,98 @@
+"""How the outcomes of a batch change the relay's low watermarks, holds and partitions."""
+
+import logging
+
+import pytest
+
+from pillarbox.brokers.publishing import Unavailable
+from pillarbox.db.outages import OutageTracker
+from pillarbox.process.clock import FakeClock
+from pillarbox.relay import RelaySettings, RelayStats
+from pillarbox.relay.batch import Batch
+from pillarbox.relay.leases import Heartbeat, Rebalancer
+from pillarbox.relay.partitions import OwnedPartitions
+from pillarbox.relay.retries import Decision
+from pillarbox.relay.settling import Settler
+from pillarbox.relay.store import Hold, OrderingKey, Sent
+from pillarbox_lab.conformance.store_harness import park
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.store import MemoryStore
+from tests.deadlines import FOREVER
+from tests.unit.relay.deliveries import delivery
+
+
+class RelayParts:
+    """The parts of a relay that owns all partitions. No thread runs. Each sample delivery is in `partition`."""
+
+    def __init__(self) -> None:
+        self.clock, self.stats, self.partitions = FakeClock(), RelayStats(), OwnedPartitions()
+        self.outbox, now = MemoryOutbox(self.clock), self.clock.monotonic
+        self.store = store = MemoryStore(self.outbox, relay_id="a")
+        store.register(FOREVER)
+        outage = OutageTracker(logging.getLogger("test"), "the relay", "the database", now)
+        self.heartbeat = Heartbeat(store, FOREVER, now, self.stats, outage, lambda _: None)
+        self.rebalancer = Rebalancer(store, self.partitions, self.heartbeat, RelaySettings(lease=FOREVER), self.stats)
+        self.rebalancer.rebalance_if_due(now())
+        self.settle = Settler(store, self.stats, self.rebalancer, 0.0, now, lambda *_: None, lambda: False).settle
+        self.partition = self.partitions.by_number[0]
+
+
+@pytest.fixture
+def relay() -> RelayParts:
+    return RelayParts()
+
+
+def sent(*row_ids: int) -> list[Sent]:
+    return [Sent(delivery(row_id).key, None, None) for row_id in row_ids]
+
+
+def test_low_watermark_stays_below_an_event_that_was_neither_sent_nor_parked(relay: RelayParts) -> None:
+    batch = Batch({0: relay.partition}, [], read_up_to={0: 30})
+    relay.settle(batch, Decision(sent=sent(10, 30), first_remaining_ids={0: 20}))
+    assert (relay.partition.low_watermark, relay.partition.settled_max_id) == (19, 19)
+
+
+def test_batch_that_was_read_before_a_restore_does_not_raise_the_low_watermark_again(relay: RelayParts) -> None:
+    batch = Batch({0: relay.partition}, [], read_up_to={0: 30})
+    batch.set_busy(True)
+    relay.partition.reset_watermark()
+    relay.settle(batch, Decision(sent=sent(30)))
+    assert relay.partition.low_watermark == 0
+    relay.settle(Batch({0: relay.partition}, [], read_up_to={0: 5}), Decision(sent=sent(5)))
+    assert relay.partition.low_watermark == 5
+
+
+@pytest.mark.parametrize(("outage", "mode"), [(None, "drain"), (Unavailable("no connection"), "backoff")])
+def test_held_events_follow_in_batches_only_after_the_retry_of_their_key_was_sent(
+    relay: RelayParts, outage: Unavailable | None, mode: str
+) -> None:
+    failing, retried = (Hold(OrderingKey(0, key_hash, 1), "backoff", 1, 5.0, "", "") for key_hash in (16, 32))
+    relay.partition.holds.put(retried, 0.0)
+    draining = {failing.ordering_key: True, retried.ordering_key: True}
+    decision = Decision(holds={failing.ordering_key: failing}, broker_outage=outage)
+    relay.settle(Batch({0: relay.partition}, [], draining=draining), decision)
+    assert [relay.partition.holds.blocking(key).mode for key in draining] == ["backoff", mode]
+
+
+def test_relay_drops_a_partition_whose_settlement_was_fenced_and_reports_no_dead_letter(relay: RelayParts) -> None:
+    relay.clock.advance(2 * FOREVER)
+    MemoryStore(relay.outbox, relay_id="b").acquire([0])
+    relay.settle(Batch({0: relay.partition}, []), Decision(sent=sent(1), parked=[park(delivery(2), "DEAD")]))
+    assert 0 not in relay.partitions.by_number
+    assert (relay.stats.lost, relay.stats.sent, relay.stats.dead) == (2, 0, 0)
+
+
+def test_partition_is_released_only_after_its_batch_is_settled(relay: RelayParts) -> None:
+    batch = Batch({0: relay.partition}, [])
+    batch.set_busy(True)
+    relay.rebalancer.release_all_gracefully()
+    assert [state.partition_no for state in relay.store.members().partitions if not state.free] == [0]
+    relay.settle(batch, Decision())
+    assert all(state.free for state in relay.store.members().partitions)
+
+
+def test_leases_are_too_old_for_a_new_batch_before_they_expire(relay: RelayParts) -> None:
+    relay.clock.advance(0.6 * FOREVER)
+    assert relay.heartbeat.leases_are_fresh
+    relay.clock.advance(0.1 * FOREVER)
+    assert not relay.heartbeat.leases_are_fresh
