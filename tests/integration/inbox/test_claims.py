@@ -165,3 +165,10 @@ def test_hashes_of_holds_never_change() -> None:
     """They are stored. After an upgrade that changed them, new events would overtake the parked ones of their key."""
     assert parking.hash_key("orders", "7") == 1130214052927916545
     assert parking.hash_event_id("e-1") == 1987482866676312781
+
+
+def test_holds_keep_their_events_if_more_are_advanced_than_one_statement_reads(connection: Connection) -> None:
+    keys = range(250)
+    parking.park(connection, "stock", [NewEvent(key, f"e-{key}", "orders", "", "k", {}, b"") for key in keys])
+    parking.advance_holds(connection, "stock", keys)
+    assert parking.find_holds(connection, "stock", keys) == set(keys)

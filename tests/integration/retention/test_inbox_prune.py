@@ -13,6 +13,7 @@ from pillarbox.errors import ConfigError
 from pillarbox.inbox import Effects
 from pillarbox.inbox.deduplication_sql import insert_record, insert_records
 from pillarbox.retention.inbox_pruner import DAY, InboxPruner, InboxPruneSettings, check_keep
+from pillarbox.retention.inbox_selection import Page, iter_consumers, read_page
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
@@ -119,3 +120,13 @@ def fail(key: str) -> None:
 def test_retention_must_be_longer_than_the_redelivery_window(keep: float, outbox_keep: float) -> None:
     with pytest.raises(ConfigError, match="may be delivered again"):
         check_keep(keep, outbox_keep)
+
+
+def test_scan_finds_every_consumer_and_does_not_select_a_record_that_was_just_written(engine: Engine) -> None:
+    insert_records_at(engine, "stock", ["old"], LONG_AGO)
+    with engine.begin() as connection:
+        for consumer in ("mail", "stock"):
+            insert_records(connection, consumer, ["new"])
+        assert [*iter_consumers(connection)] == ["mail", "stock"]
+        assert read_page(connection, "stock", "", DAY).expired == ["old"]
+        assert read_page(connection, "mail", "", DAY) == Page(size=1, last="new", expired=[])

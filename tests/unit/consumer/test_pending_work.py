@@ -3,7 +3,7 @@
 import pytest
 
 from pillarbox.consumer.jobs import Mode
-from pillarbox.consumer.outcomes import Crashed, Finished, Succeeded
+from pillarbox.consumer.outcomes import Crashed, Finished, Park, Postpone, Succeeded
 from pillarbox.consumer.scheduling.pending_work import TURN_SECONDS
 from pillarbox.consumer.scheduling.quick_handlers import CLAIM_AFTER_SECONDS, CheckRound
 from pillarbox.inbox.checks import CheckResult
@@ -101,6 +101,24 @@ def test_write_that_is_repeated_after_an_outage_still_parks_the_rest_of_its_key(
     harness.list_writes()
     harness.store_writes()
     assert harness.finished() == [0, 1, 2]
+
+
+def test_one_write_parks_no_more_of_a_held_key_than_the_backlog_limit() -> None:
+    harness = QueueHarness()
+    harness.work.capacity.max_backlog = 3
+    harness.put(*"aaaaaa")
+    harness.settle(Park())
+    harness.store_writes()
+    assert harness.finished() == [0, 1, 2]
+
+
+def test_postponed_event_runs_again_when_it_is_due() -> None:
+    harness = QueueHarness()
+    harness.put("a")
+    harness.settle(Postpone(60.0))
+    harness.clock.advance(60)
+    harness.settle(Finished())
+    assert harness.finished() == [0]
 
 
 def test_process_does_not_claim_the_hold_of_an_event_that_it_runs_without_a_claim(checked: QueueHarness) -> None:

@@ -50,6 +50,13 @@ def test_duplicate_with_fewer_partitions_exits(mine: set[int], finding: str) -> 
     assert detector.check(members(p0=55.0, p1=55.0), mine, 91.0) == finding
 
 
+def test_of_two_duplicates_with_equally_many_partitions_exactly_one_exits() -> None:
+    for mine, finding in (({1}, "waiting"), ({2}, "duplicate")):
+        detector = DuplicateIdDetector("a", LEASE)
+        detector.check(members(p1=55.0, p2=55.0), mine, 0.0)
+        assert detector.check(members(p1=55.0, p2=55.0), mine, 91.0) == finding
+
+
 def test_second_relay_with_the_same_id_exits_and_the_first_continues() -> None:
     outbox = MemoryOutbox()
     first, second = (make_relay(outbox, MemoryPublisher(), "a", lease=0.6, broker_timeout=0.2) for _ in range(2))

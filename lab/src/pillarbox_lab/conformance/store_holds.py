@@ -38,6 +38,16 @@ class HoldConformance:
         assert list(relay.store.holds(range(PARTITIONS), drain_only=False)) == []
         assert harness.states() == ["SENT"] * 3
 
+    def test_next_owner_receives_each_hold_with_its_partition(self, harness: StoreHarness) -> None:
+        harness.add()
+        relay = harness.relay("a").enter()
+        (dead,) = relay.read()
+        relay.settle(parked=[park(dead, "DEAD")], holds=[hold_on(dead, "dead")])
+        relay.leave()
+        acquired = harness.relay("b").acquire()
+        heads = [(partition.lease.partition_no, hold.head_id) for partition in acquired for hold in partition.holds]
+        assert heads == [(dead.key.partition_no, dead.key.id)]
+
     def test_dead_row_does_not_keep_a_hold_in_place(self, harness: StoreHarness) -> None:
         relay = relay_with_three_events(harness)
         head, second, third = relay.read()

@@ -1,4 +1,4 @@
-"""How the outcomes of a batch change the relay's low watermarks, holds and partitions."""
+"""How settling and rebalancing change the low watermarks, holds and leases of a relay."""
 
 import logging
 
@@ -6,6 +6,7 @@ import pytest
 
 from pillarbox.brokers.publishing import Unavailable
 from pillarbox.db.outages import OutageTracker
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.process.clock import FakeClock
 from pillarbox.relay import RelaySettings, RelayStats
 from pillarbox.relay.batch import Batch
@@ -13,16 +14,17 @@ from pillarbox.relay.leases import Heartbeat, Rebalancer
 from pillarbox.relay.partitions import OwnedPartitions
 from pillarbox.relay.retries import Decision
 from pillarbox.relay.settling import Settler
-from pillarbox.relay.store import Hold, OrderingKey, Sent
+from pillarbox.relay.store import Hold, Lease, OrderingKey, PendingWork, Sent
 from pillarbox_lab.conformance.store_harness import park
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.deadlines import FOREVER
 from tests.unit.relay.deliveries import delivery
+from tests.waiting import wait_until
 
 
 class RelayParts:
-    """The parts of a relay that owns all partitions. No thread runs. Each sample delivery is in `partition`."""
+    """The parts of a relay that owns all partitions. Each sample delivery is in `partition`."""
 
     def __init__(self) -> None:
         self.clock, self.stats, self.partitions = FakeClock(), RelayStats(), OwnedPartitions()
@@ -96,3 +98,51 @@ def test_leases_are_too_old_for_a_new_batch_before_they_expire(relay: RelayParts
     assert relay.heartbeat.leases_are_fresh
     relay.clock.advance(0.1 * FOREVER)
     assert not relay.heartbeat.leases_are_fresh
+
+
+@pytest.mark.parametrize("busy", [False, True])
+def test_shutdown_records_whether_events_were_still_in_flight(relay: RelayParts, busy: bool) -> None:
+    relay.partition.in_flight_max_id, relay.partition.busy = 30, busy
+    relay.rebalancer.release_all()
+    assert relay.outbox.tables.partitions[0].in_flight_max_id == (30 if busy else 0)
+
+
+def test_idle_relay_gives_a_new_relay_its_share_and_keeps_the_remainder(relay: RelayParts) -> None:
+    for relay_id in "bc":
+        MemoryStore(relay.outbox, relay_id=relay_id).register(FOREVER)
+    pending = PendingWork(ready=False, due=False, drain=False, relays=3)
+    relay.rebalancer.rebalance_while_idle(relay.clock.monotonic(), pending)
+    assert sorted(relay.partitions.by_number) == [*range(6)]
+
+
+def test_requested_rebalance_acquires_a_single_free_partition(relay: RelayParts) -> None:
+    relay.partition.releasing = True
+    relay.rebalancer.release_surplus()
+    relay.rebalancer.rebalance_if_due(relay.clock.monotonic())
+    assert len(relay.partitions) == 15
+    relay.rebalancer.request()
+    relay.rebalancer.rebalance_if_due(relay.clock.monotonic())
+    assert len(relay.partitions) == 16
+
+
+def test_leases_are_renewed_after_a_third_of_their_duration_and_sooner_after_an_error(
+    relay: RelayParts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started_at, renewals = relay.clock.monotonic(), list[float]()
+
+    def renew(*_: object) -> list[Lease]:
+        renewals.append(relay.clock.monotonic() - started_at)
+        if len(renewals) == 2:
+            raise DatabaseUnavailableError("The server is restarting.")
+        return []
+
+    # The thread advances the fake clock instead of waiting.
+    monkeypatch.setattr("pillarbox.relay.leases.time", relay.clock)
+    monkeypatch.setattr(relay.heartbeat._wakeup, "wait", relay.clock.advance)
+    monkeypatch.setattr(relay.store, "renew", renew)
+    relay.heartbeat.start()
+    try:
+        wait_until(lambda: len(renewals) >= 3)
+    finally:
+        relay.heartbeat.stop()
+    assert renewals[:3] == pytest.approx([FOREVER / 3, 2 * FOREVER / 3, 2 * FOREVER / 3 + 1])
