@@ -117,7 +117,7 @@ class TestConsume:
     ) -> None:
         for server in (database, broker):
             request.getfixturevalue(f"{server}_url")
-        sizes = ["--events", "100", "--batch", "30", "--rounds", "1", "--default-gc"]
+        sizes = ["--events", "100", "--batch", "30", "--rounds", "1"]
         assert main(["consume", "--database", database, "--brokers", broker, *sizes, "--json"]) == 0
 
         result = json.loads(capsys.readouterr().out)["brokers"][broker]

@@ -145,7 +145,7 @@ class Benchmark:
     def _running(self, module_and_arguments: str, *descriptors: int) -> Iterator[None]:
         command = [sys.executable, "-m", *module_and_arguments.split()]
         with subprocess.Popen(
-            command, env=os.environ | self.variables, cwd=CHECKOUT, pass_fds=descriptors, stdout=sys.stderr
+            command, env=os.environ | self.variables, cwd=CHECKOUT, pass_fds=descriptors, stdout=sys.__stderr__
         ) as process:
             try:
                 yield
