@@ -13,12 +13,14 @@ This module does no I/O. The history is kept in memory, so the first failure aft
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld, is_interrupted
 from pillarbox.events.message import Message
+from pillarbox.relay.batch import Batch
 from pillarbox.relay.outages import MAX_HELD_KEYS
 from pillarbox.relay.store import Delivery, DeliveryKey
 
@@ -28,6 +30,8 @@ EVENTS_PER_OUTAGE: Final = 3
 _RECOVERY_PENALTY: Final = 10  # An event that succeeds after a failure outweighs this many that succeed at once.
 _MAX_ROUTES: Final = 10_000
 _MAX_AGE: Final = 600.0  # Seconds without a failure, after which a route is forgotten.
+_MAX_INTERRUPTED_BATCHES: Final = 100
+_UNRELIABLE_SECONDS: Final = 60.0
 
 _RouteName = tuple[str, str | None]
 
@@ -114,6 +118,37 @@ class FailureHistory:
             del self._failures[next(iter(self._failures))]
         self._failures[key] = route, route.score
         return previous_route is route and route.score > previous_score and not route.is_down
+
+
+class ConnectionHistory:
+    """Detects a broker connection that breaks whichever events are sent, such as behind a faulty load balancer.
+
+    If all events of an interrupted batch are confirmed later, none of them was the cause. For the next minute, an
+    interruption is then no evidence against an event. `broker_outage` defines "interrupted" and "isolated".
+    """
+
+    def __init__(self) -> None:
+        self._unconfirmed: deque[set[DeliveryKey]] = deque(maxlen=_MAX_INTERRUPTED_BATCHES)  # one set for each batch
+        self._forget_at = self._unreliable_until = float("-inf")
+
+    def is_unreliable(self, now: float) -> bool:
+        return now < self._unreliable_until
+
+    def record(self, batch: Batch, outcomes: Sequence[Outcome], now: float) -> None:
+        if now >= self._forget_at:
+            self._unconfirmed.clear()
+        if not (self._unconfirmed or batch.is_isolated):
+            return
+        results = list(zip(batch.deliveries, outcomes, strict=True))
+        confirmed = {delivery.key for delivery, outcome in results if isinstance(outcome, Confirmed)}
+        for keys in filter(None, self._unconfirmed):
+            keys.difference_update(keys & confirmed)  # The intersection iterates over only the smaller set.
+            if not keys:
+                self._unreliable_until = now + _UNRELIABLE_SECONDS
+        # If the batch is not isolated, an event of another batch may have broken the connection.
+        if batch.is_isolated and (keys := {delivery.key for delivery, outcome in results if is_interrupted(outcome)}):
+            self._unconfirmed.append(keys)
+            self._forget_at = now + _UNRELIABLE_SECONDS
 
 
 def _looks_like_outage(outcome: Rejected | Unavailable | Unknown) -> bool:

@@ -21,6 +21,7 @@ from pillarbox.relay.store import EVERY_KEY, DanglingDelivery, Delivery, Hold, O
 DANGLING_REASON: Final = "the event row is missing (deleted by hand?), so there is nothing to publish"
 
 _MAX_HOLDS_PER_BATCH: Final = 200
+_PARKING_GROWTH_FACTOR: Final = 8
 
 _MAX_HELD_HASHES: Final = 100
 """A read omits the payloads of held keys, since their events must wait. This limits those keys per partition."""
@@ -130,6 +131,22 @@ class BatchReader:
                 batch.partitions[number].interrupted_rows += len(row_ids)
 
     # Ready events
+
+    def extend_if_all_held(self, batch: Batch, limit: int, max_limit: int, max_bytes: int) -> Batch:
+        """If a batch of up to ``limit`` rows only parks them, return a larger batch that does so too.
+
+        An outage limits a batch to one event. The backlog of a held key would otherwise take one transaction per row.
+        """
+        if batch.deliveries or batch.is_drain or any(partition.in_recovery for partition in batch.partitions.values()):
+            return batch
+        while len(batch.parked) == limit < max_limit:
+            limit = min(limit * _PARKING_GROWTH_FACTOR, max_limit)
+            _, larger = self._read_ready(list(batch.partitions.values()), limit, max_bytes)
+            if larger.deliveries or not larger.parked:
+                batch.read_up_to = {}  # The larger read may have reset the watermarks.
+                break
+            batch = larger
+        return batch
 
     def _next_interrupted_batch(self, limit: int, max_bytes: int) -> Batch | None:
         for partition in self.partitions.available(lambda owned: owned.interrupted_rows > 0 and not owned.in_recovery):

@@ -7,6 +7,7 @@ import itertools
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -261,3 +262,41 @@ def test_destination_is_probed_every_15_seconds_however_many_other_keys_are_held
             assert simulation.tries["orders"] > tries
 
     simulation.run(script())
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_connection_that_breaks_at_every_second_publish_creates_no_dead_letters(seed: int) -> None:
+    breaks = itertools.chain([True] * 3, itertools.cycle([False, True]))
+
+    class UnreliablePublisher(AtomicPublisher):
+        def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
+            return [RESET] * len(messages) if next(breaks) else super().publish(messages)
+
+    simulation = Simulation(seed, UnreliablePublisher, steps_per_second=16)
+
+    def script() -> Iterator[int]:
+        nonlocal breaks
+        simulation.add(300)
+        yield 10
+        breaks = itertools.repeat(False)
+        yield 3
+        assert set(simulation.outbox.states().values()) == {"SENT"}
+        simulation.clock.advance(60)
+        simulation.add(1, RESET)
+        for _ in range(5):
+            yield 2
+            simulation.add(1)
+        assert Counter(simulation.outbox.states().values())["DEAD"] == 1
+
+    simulation.run(script(), max_attempts=2)
+
+
+def test_backlog_behind_an_event_that_breaks_the_connection_is_parked_in_batches() -> None:
+    simulation = Simulation(0, AtomicPublisher, steps_per_second=16)
+    simulation.add(1, RESET, key="blocked")
+    simulation.add(300, key="blocked")
+    healthy = simulation.add(1, key="blocked", destination="other")  # in the same partition
+    with patch.object(MemoryStore, "settle", autospec=True, side_effect=MemoryStore.settle) as settle:
+        simulation.run(iter([1]))
+    assert healthy == set(simulation.accepted)
+    assert settle.call_count < 30
