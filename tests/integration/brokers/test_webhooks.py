@@ -518,3 +518,14 @@ def test_outcome_of_a_slow_request_is_reported_later_without_a_second_request(
     outcome = wait_until(lambda: [item for item in publisher.begin(sent)(0) if not isinstance(item, Withheld)])[0]
     assert classify(outcome) == ("confirmed" if status == 200 else "permanent")
     assert [request.data for request in server.requests["shop"]] in ([[0], [0, 1]] if status == 200 else [[0]])
+
+
+def test_retry_does_not_wait_for_all_later_events_that_get_no_response(
+    server: WebhookServer, make_publisher: MakePublisher
+) -> None:
+    publisher = make_publisher(concurrency=2)  # Likely failures get one connection.
+    retried, *later = messages(SHOP, 10, keys=10)
+    server.behaviors["shop"] = lambda request: b""
+    publisher.publish([retried])
+    publisher.publish([*later[:3], retried, *later[3:]])
+    assert 0 in [request.data for request in server.requests["shop"][1:4]]

@@ -6,7 +6,8 @@ reported as `Withheld` with ``retry_after``. The relay parks these events and pa
 It then gets the outcomes of the requests that have finished, without a second request.
 
 A request that is likely to fail gets only half of the connections, because it may occupy one until its timeout. Among
-those requests, the newest event goes first and retries go last, so that a new event does not wait for earlier failures.
+those requests, the newest event and the oldest retry take turns. A new event therefore does not wait for all earlier
+failures, and a retry does not wait for all later ones.
 
 Everything in this module runs on the publisher's event loop.
 """
@@ -16,11 +17,12 @@ from __future__ import annotations
 import asyncio
 import selectors
 import time
-from bisect import insort
+from bisect import insort_left
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import cycle
 from math import inf
 from typing import Final
 
@@ -85,7 +87,7 @@ class _Request:
     updated_at: float  # When the relay last passed the message, or when the request finished.
     outcome: Outcome | None = None
     waiter: _Waiter | None = None
-    rank: float = 0.0  # Among the requests that are likely to fail, the lowest rank is sent first.
+    rank: float = 0.0  # Sorts the likely failures: first attempts and then retries, each from newest to oldest.
 
 
 class EndpointQueue:
@@ -100,6 +102,7 @@ class EndpointQueue:
         self._unfinished_bytes = 0
         self._ready: deque[_Request] = deque()
         self._likely_failures: deque[_Request] = deque()  # These are ready too, but wait for their share.
+        self._pop_methods = cycle([self._likely_failures.popleft, self._likely_failures.pop])
         self._free_share = max(1, endpoint.concurrency // 2)  # How many more of them may be in flight.
         self._unanswered_types: deque[str] = deque(maxlen=100)  # Event types whose latest new event got no response.
         # Has an entry for each key with a ready or in-flight request. The value holds the key's later requests.
@@ -200,11 +203,11 @@ class EndpointQueue:
     async def _send_ready_requests(self, connection: Connection) -> None:
         while self._ready or (self._likely_failures and self._free_share):
             uses_share = bool(self._likely_failures and self._free_share)
-            request = (self._likely_failures if uses_share else self._ready).popleft()
+            request = next(self._pop_methods)() if uses_share else self._ready.popleft()
             is_retry, event_type = self._health.has_failed(request.message.event_id), request.message.event_type
             if not uses_share and (is_retry or event_type in self._unanswered_types):
                 request.rank = inf if is_retry else -request.message.occurred_at.timestamp()
-                insort(self._likely_failures, request, key=lambda queued: queued.rank)
+                insort_left(self._likely_failures, request, key=lambda queued: queued.rank)
                 continue
             if request.waiter is None and time.monotonic() - request.updated_at > _QUEUED_SECONDS:
                 self._finish(request, _EXPIRED)
