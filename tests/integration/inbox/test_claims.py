@@ -1,12 +1,15 @@
 """Which events a claim reads, how it counts crashes, and which holds it leaves unchanged."""
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection, Engine, NullPool, text
+from sqlalchemy.ext.asyncio import create_async_engine
 
+from pillarbox.db import clock
 from pillarbox.inbox import claims, parking
 from pillarbox.inbox.claims import Claimant, ClaimedHold, Release
 from pillarbox.inbox.deduplication_sql import insert_records
@@ -37,7 +40,7 @@ class Process:
         self.connection, self.consumer = connection, consumer
         self.claimant = Claimant(consumer, ["orders"], uuid4().hex[:16], lease=3600, skip_locked=False)
 
-    def park(self, event_ids: str, failure: Failure | None = None, key: int = KEY) -> parking.ParkResult:
+    def park(self, event_ids: Iterable[str], failure: Failure | None = None, key: int = KEY) -> parking.ParkResult:
         events = [NewEvent(key, event_id, "orders", "", "k", {}, b"x" * 100, failure) for event_id in event_ids]
         return parking.park(self.connection, self.consumer, events)
 
@@ -172,3 +175,66 @@ def test_holds_keep_their_events_if_more_are_advanced_than_one_statement_reads(c
     parking.park(connection, "stock", [NewEvent(key, f"e-{key}", "orders", "", "k", {}, b"") for key in keys])
     parking.advance_holds(connection, "stock", keys)
     assert parking.find_holds(connection, "stock", keys) == set(keys)
+
+
+def test_crash_after_a_full_page_of_finished_events_counts_against_the_next_event(
+    connection: Connection, process: Process
+) -> None:
+    finished = [f"e-{number}" for number in range(claims.PAGE_SIZE)]
+    process.park([*finished, "z"])
+    process.claim(claims.PAGE_SIZE)
+    insert_records(connection, process.consumer, finished)
+    claimed = Process(connection).claim()
+    assert (ids_of(claimed), claimed.crashes) == ("z", 1)
+
+
+@pytest.mark.parametrize("attempts", [0, 1])
+def test_hold_counts_as_a_retry_only_after_a_failed_attempt(
+    connection: Connection, process: Process, attempts: int
+) -> None:
+    process.park("a")
+    process.claim()
+    process.claimant.release(connection, [Release(KEY, failed=("a", RETRY._replace(attempts=attempts)))])
+    assert connection.exec_driver_sql("SELECT is_retry FROM inbox_hold").scalar_one() == bool(attempts)
+
+
+def test_only_a_failed_event_is_parked_with_the_values_for_an_early_retry(
+    connection: Connection, process: Process
+) -> None:
+    process.park("a", RETRY._replace(fingerprint=42, min_delay=5))
+    process.park("b")
+    sql = "SELECT fingerprint, min_delay, failed_at IS NOT NULL FROM inbox_parked ORDER BY key_position"
+    assert connection.exec_driver_sql(sql).all() == [(42, 5, True), (None, None, False)]
+
+
+@pytest.mark.parametrize("seconds", [-3600, 3600])
+def test_claim_is_early_only_before_the_regular_retry(connection: Connection, process: Process, seconds: int) -> None:
+    process.park("a", RETRY)
+    connection.execute(text(f"UPDATE inbox_parked SET regular_retry_at = {clock.after(connection, str(seconds))}"))
+    assert (process.claim().events[0].seconds_early > 0) == (seconds > 0)
+
+
+@pytest.mark.parametrize(
+    ("origin", "ascii_only", "stored"), [("a\0", False, r"a\0"), ("☃", False, "☃"), ("☃", True, r"\u2603")]
+)
+def test_characters_that_the_database_cannot_store_are_escaped(
+    connection: Connection, process: Process, origin: str, ascii_only: bool, stored: str
+) -> None:
+    parking.park(connection, "stock", [NewEvent(KEY, "a", "orders", origin, "k", {}, b"")], ascii_only=ascii_only)
+    assert process.claim().events[0].origin == stored
+
+
+@pytest.mark.parametrize("database", [pytest.param("mysql", marks=pytest.mark.services)], indirect=True)
+def test_binary_payload_is_parked_unchanged_through_aiomysql(database: Engine) -> None:
+    body = bytes(range(256))
+
+    def park_and_claim(connection: Connection) -> ClaimedHold:
+        parking.park(connection, "stock", [NewEvent(KEY, "a", "orders", "", "k", {}, body)])
+        return Process(connection).claim()
+
+    async def run() -> ClaimedHold:
+        engine = create_async_engine(database.url.set(drivername="mysql+aiomysql"), poolclass=NullPool)
+        async with engine.connect() as connection:
+            return await connection.run_sync(park_and_claim)
+
+    assert asyncio.run(run()).events[0].body == body

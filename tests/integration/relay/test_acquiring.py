@@ -1,11 +1,12 @@
-"""Acquiring partitions after a lost reply, and beside a relay that hangs."""
+"""Acquiring partitions after a lost reply, a crash or a restore, and beside a relay that hangs."""
 
 import pytest
 
 from pillarbox.relay.sql import leases
 from pillarbox.relay.sql.statements import LeaseTerms
 from pillarbox.relay.sql.store import statements_for
-from pillarbox.relay.store import Partition
+from pillarbox.relay.store import ISOLATION_THRESHOLD, Partition
+from pillarbox_lab.conformance.store_harness import LONGER_THAN_A_LEASE
 from tests.integration.outbox_fixtures import outbox, shared_outbox
 from tests.sql_outbox import SqlOutbox
 
@@ -43,3 +44,19 @@ def test_without_skip_locked_a_claim_ends_after_two_locked_rows_and_the_next_one
         assert (acquire(outbox, claim(0, 1, 2), timed_out), timed_out) == ([], {0, 1})
         assert len(acquire(outbox, claim(0, 1, 2), timed_out)) == 1
     assert len(acquire(outbox, claim(0, 1), timed_out)) == 2
+
+
+@pytest.mark.parametrize("shared_outbox", ["sqlite"], indirect=True)
+def test_crash_with_nothing_in_flight_ends_the_isolation_of_events(outbox: SqlOutbox) -> None:
+    outbox.relay("crashed")
+    outbox.edit_partition(0, crashes=ISOLATION_THRESHOLD, recovery_max_id=30)
+    outbox.advance_time(LONGER_THAN_A_LEASE)
+    (partition,) = acquire(outbox, claim(0), set())
+    assert (partition.crashes, partition.recovery_max_id) == (0, 0)
+
+
+@pytest.mark.parametrize("shared_outbox", ["sqlite"], indirect=True)
+def test_low_watermark_is_reset_if_the_outbox_has_no_events(outbox: SqlOutbox) -> None:
+    outbox.edit_partition(0, low_watermark=1)
+    (partition,) = acquire(outbox, claim(0), set())
+    assert partition.low_watermark == 0

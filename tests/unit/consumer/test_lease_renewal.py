@@ -41,3 +41,26 @@ def test_renewal_continues_after_a_database_error_and_finds_the_claim_that_was_t
             wait_until(lambda: lost.is_lost)
     assert not kept.is_lost
     assert lost.renewed_at < kept.renewed_at == harness.clock.monotonic()
+
+
+def test_claim_that_follows_an_idle_period_is_renewed_long_before_it_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness, ages = QueueHarness(), list[float]()
+    idle_until = harness.clock.monotonic() + LEASE
+
+    def advance_clock(seconds: float) -> bool:
+        """Replace the wait, and end the loop after the first renewal."""
+        if harness.clock.monotonic() > idle_until and not harness.work.claims:
+            harness.add_retries(1)
+        harness.clock.advance(seconds)
+        return bool(ages)
+
+    def record_renewal(_: object) -> tuple[set[int], set[int]]:
+        ages.extend(harness.clock.monotonic() - claim.renewed_at for claim in harness.work.claims.values())
+        return set(harness.work.claims), set()
+
+    claimant = Claimant("stock", ["orders"], "ours", LEASE, skip_locked=False)
+    renewer = LeaseRenewer(claimant, harness.queue, harness.clock.monotonic, record_renewal)
+    monkeypatch.setattr(renewer._stopped, "wait", advance_clock)
+    renewer._main()
+    (age,) = ages
+    assert age < LEASE / 3

@@ -1,10 +1,13 @@
 """How claimed and checked events run, and what the parking worker has to store for them."""
 
+from math import inf
+
 import pytest
 
-from pillarbox.consumer.jobs import Mode
+from pillarbox.consumer.jobs import Mode, Step
 from pillarbox.consumer.outcomes import Crashed, Finished, Park, Postpone, Succeeded
-from pillarbox.consumer.scheduling.pending_work import TURN_SECONDS
+from pillarbox.consumer.scheduling.busy_keys import BACKLOG_SECONDS
+from pillarbox.consumer.scheduling.pending_work import REFUSED_DELAY_SECONDS, TURN_SECONDS
 from pillarbox.consumer.scheduling.quick_handlers import CLAIM_AFTER_SECONDS, CheckRound
 from pillarbox.inbox.checks import CheckResult
 from pillarbox.inbox.claims import ClaimedHold, ParkedEvent
@@ -151,3 +154,95 @@ def test_failed_check_is_repeated_after_an_outage_and_otherwise_replaced_by_a_cl
     harness.put("a")
     harness.work.abandon_checks(begin_checks(harness), harness.clock.monotonic(), is_outage=is_outage)
     assert (len(harness.list_writes()), len(begin_checks(harness).to_check)) == (claims, checks)
+
+
+@pytest.mark.parametrize(
+    ("atomic", "attempts", "step"),
+    [
+        (True, 0, Step.APPLY_CLAIMED),
+        (True, 1, Step.APPLY_RETRY),
+        (False, 0, Step.RUN_CLAIMED),
+        (False, 1, Step.RUN_RETRY),
+    ],
+)
+def test_parked_event_is_redelivered_in_the_transaction_mode_of_its_handler(
+    atomic: bool, attempts: int, step: Step
+) -> None:
+    harness = QueueHarness(atomic=atomic)
+    claim(harness, "a", attempts=attempts)
+    (job,) = harness.take()
+    assert (job.step, job.incoming.redelivered) == (step, True)
+
+
+def test_second_copy_of_an_event_is_not_checked_while_the_first_is_unrecorded() -> None:
+    harness = QueueHarness(atomic=False)
+    harness.work.quick_handlers.is_leased = lambda _: True
+    harness.put(None, None)  # Messages with the same content get the same ID.
+    assert [job.incoming.position for _, job in begin_checks(harness).to_check] == [0]
+
+
+def park_backlogs(harness: QueueHarness) -> None:
+    harness.work.park_waiting_events(harness.clock.monotonic(), buffer_is_full=True)
+
+
+def test_backlog_is_parked_only_after_the_slow_event_in_front_of_it() -> None:
+    harness = QueueHarness()
+    harness.put(*"aaa")
+    harness.take()
+    harness.clock.advance(2 * BACKLOG_SECONDS)
+    park_backlogs(harness)
+    (write,) = harness.list_writes()
+    park_backlogs(harness)
+    (pending_write,) = harness.list_writes()
+    assert pending_write is write
+    harness.store_writes()
+    assert harness.finished() == [0]
+    park_backlogs(harness)
+    harness.store_writes()
+    assert harness.finished() == [1, 2]
+
+
+@pytest.mark.parametrize(("batch", "run_time"), [(1, 0.0), (2, 2 * BACKLOG_SECONDS)])
+def test_backlog_behind_a_quick_event_or_a_batch_is_parked_when_that_has_finished(batch: int, run_time: float) -> None:
+    harness = QueueHarness(batch=batch)
+    harness.put(*"aaaa")
+    harness.clock.advance(2 * BACKLOG_SECONDS)
+    jobs = harness.take()
+    harness.clock.advance(run_time)
+    park_backlogs(harness)
+    assert harness.list_writes() == []
+    harness.queue.settle([(job, Finished()) for job in jobs])
+    harness.store_writes()
+    assert harness.finished() == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_claim_that_finds_a_hold_parks_the_rest_of_its_key_without_running_it(count: int) -> None:
+    harness = QueueHarness(atomic=False)
+    harness.put(*"a" * count)
+    (write,) = harness.list_writes()
+    write.found_hold = True
+    harness.work.complete(write, claim=None, now=harness.clock.monotonic())
+    harness.store_writes()
+    assert (harness.finished(), harness.take()) == ([*range(count)], [])
+
+
+def test_event_whose_claim_is_refused_stays_unacknowledged_and_is_claimed_later() -> None:
+    harness = QueueHarness(atomic=False)
+    harness.put("a")
+    (write,) = harness.list_writes()
+    harness.work.refuse(write, harness.clock.monotonic())
+    assert (harness.finished(), harness.list_writes()) == ([], [])
+    harness.clock.advance(REFUSED_DELAY_SECONDS)
+    assert [retry.job for retry in harness.list_writes()] == [write.job]
+
+
+@pytest.mark.parametrize("outcome", [Succeeded(), DEAD_LETTER])
+def test_outcome_is_stored_without_waiting_for_the_next_search_for_holds(
+    checked: QueueHarness, monkeypatch: pytest.MonkeyPatch, outcome: Succeeded | Park
+) -> None:
+    monkeypatch.setattr(checked.work.budget, "next_search_at", lambda *_, **__: inf)
+    now = checked.clock.monotonic()
+    assert checked.work.due_at(now, may_start=True) == inf
+    checked.settle(outcome)
+    assert checked.work.due_at(now, may_start=True) == now

@@ -7,9 +7,9 @@ from typing import Any
 from pillarbox import FailurePolicy, Received
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.database_outage import DatabaseOutage
-from pillarbox.consumer.handling.handlers import HandlerRegistry, make_handler
+from pillarbox.consumer.handling.handlers import HandlerRegistry, UnknownTaskError, make_handler
 from pillarbox.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Failed
-from pillarbox.consumer.outcomes import Finished, NotAttempted, Park, WaitForDatabase
+from pillarbox.consumer.outcomes import Finished, NotAttempted, Park, Postpone, WaitForDatabase
 from pillarbox.consumer.processor import Processor
 from pillarbox.consumer.scheduling.key_order import Scheduler
 from pillarbox.consumer.stats import ConsumerStats
@@ -35,7 +35,7 @@ def process(*transaction_results: object, bodies: Sequence[bytes] = (b"{}", b"{}
         FailurePolicy(),
         ConsumerStats(),
         instruments=SimpleNamespace(apply_events=lambda *_: next(results)),
-        unknown_types=None,
+        unknown_types=SimpleNamespace(choose_step=lambda *_: Postpone(1.0)),
         outage=DatabaseOutage("stock", now),
         monotonic=now,
         lease=FOREVER,
@@ -62,3 +62,7 @@ def test_event_that_its_transaction_left_out_is_not_finished() -> None:
 
 def test_steps_stay_in_order_if_a_later_event_cannot_be_decoded() -> None:
     assert process({0: Applied()}, bodies=[b"{}", b"not JSON"]) == [Finished, Park]
+
+
+def test_unknown_task_follows_the_rule_for_unknown_types_instead_of_failing() -> None:
+    assert process(Failed(UnknownTaskError("send_mail", fix="Import it.")), bodies=[b"{}"]) == [Postpone]

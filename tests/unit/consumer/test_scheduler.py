@@ -254,3 +254,31 @@ def test_every_event_is_taken_once_and_in_key_order(keys: list[str], limit: int)
         sequences = [job.sequence for job in seen if job.incoming.key == key]
         assert sequences == sorted(sequences)
     assert (len(scheduler), scheduler.count_free_slots()) == (0, MAX_MESSAGES)
+
+
+def test_size_limit_applies_to_the_sum_of_the_buffered_messages() -> None:
+    scheduler, free_slots = Scheduler(max_messages=10, max_bytes=25_000), []
+    for key in "abc":
+        scheduler.add(IncomingMessage("orders", {}, bytes(10_000), key, None, False))
+        free_slots.append(scheduler.count_free_slots())
+    assert free_slots == [9, 8, 0]
+
+
+def test_postponed_jobs_keep_their_due_times_when_another_message_is_revoked() -> None:
+    scheduler = Scheduler(10, 1 << 20)
+    late, early, _ = (scheduler.add(IncomingMessage("orders", {}, b"", key, None, False)) for key in "abc")
+    scheduler.take(0.0, 2)
+    scheduler.requeue(late, 20.0)
+    scheduler.requeue(early, 10.0)
+    assert scheduler.remove_revoked(lambda incoming: incoming.key != "c") == 1
+    assert [scheduler.take(now, 10) for now in (0.0, 10.0, 20.0)] == [[], [early], [late]]
+
+
+def test_postponed_job_that_has_become_due_can_be_parked_instead_of_run() -> None:
+    scheduler = Scheduler(10, 1 << 20)
+    job = scheduler.add(IncomingMessage("orders", {}, b"", "a", None, False))
+    scheduler.take_job(job)
+    scheduler.requeue(job, 10.0)
+    scheduler.release_due(10.0)
+    scheduler.change_step(job, Step.PARK)
+    assert (scheduler.take(10.0, 1), scheduler.take(10.0, 1, Step.PARK)) == ([], [job])

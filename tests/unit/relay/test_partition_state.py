@@ -10,11 +10,21 @@ from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.process.clock import FakeClock
 from pillarbox.relay import RelaySettings, RelayStats
 from pillarbox.relay.batch import Batch
+from pillarbox.relay.crash_recovery import IN_FLIGHT_MARGIN, warmup_seconds
 from pillarbox.relay.leases import Heartbeat, Rebalancer
 from pillarbox.relay.partitions import OwnedPartitions
 from pillarbox.relay.retries import Decision
 from pillarbox.relay.settling import Settler
-from pillarbox.relay.store import Hold, Lease, OrderingKey, PendingWork, Sent
+from pillarbox.relay.store import (
+    ISOLATION_THRESHOLD,
+    Hold,
+    Lease,
+    OrderingKey,
+    PendingWork,
+    Sent,
+    Settlement,
+    SettleResult,
+)
 from pillarbox_lab.conformance.store_harness import park
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
@@ -28,6 +38,7 @@ class RelayParts:
 
     def __init__(self) -> None:
         self.clock, self.stats, self.partitions = FakeClock(), RelayStats(), OwnedPartitions()
+        self.clock.advance(100)  # A real monotonic clock does not start at 0.
         self.outbox, now = MemoryOutbox(self.clock), self.clock.monotonic
         self.store = store = MemoryStore(self.outbox, relay_id="a")
         store.register(FOREVER)
@@ -35,7 +46,7 @@ class RelayParts:
         self.heartbeat = Heartbeat(store, FOREVER, now, self.stats, outage, lambda _: None)
         self.rebalancer = Rebalancer(store, self.partitions, self.heartbeat, RelaySettings(lease=FOREVER), self.stats)
         self.rebalancer.rebalance_if_due(now())
-        self.settle = Settler(store, self.stats, self.rebalancer, 0.0, now, lambda *_: None, lambda: False).settle
+        self.settle = Settler(store, self.stats, self.rebalancer, 10.0, now, lambda *_: None, lambda: False).settle
         self.partition = self.partitions.by_number[0]
 
 
@@ -146,3 +157,82 @@ def test_leases_are_renewed_after_a_third_of_their_duration_and_sooner_after_an_
     finally:
         relay.heartbeat.stop()
     assert renewals[:3] == pytest.approx([FOREVER / 3, 2 * FOREVER / 3, 2 * FOREVER / 3 + 1])
+
+
+def test_heartbeat_makes_a_final_tick_when_it_stops(relay: RelayParts) -> None:
+    ticks: list[bool] = []
+    relay.heartbeat.on_tick = ticks.append
+    relay.heartbeat.start()
+    relay.heartbeat.stop()
+    assert ticks[-1:] == [True]
+
+
+def test_rebalance_that_sees_another_owner_makes_the_heartbeat_report_the_lost_lease(relay: RelayParts) -> None:
+    relay.store.release([relay.partition.progress()])
+    MemoryStore(relay.outbox, relay_id="b").acquire([0])
+    relay.rebalancer.request()
+    relay.rebalancer.rebalance_if_due(relay.clock.monotonic())
+    relay.heartbeat.start()
+    try:
+        wait_until(lambda: relay.heartbeat.take_lost() == [relay.partition.lease])
+    finally:
+        relay.heartbeat.stop()
+
+
+def test_settlement_is_repeated_after_a_short_outage_so_that_the_batch_is_not_published_again(
+    relay: RelayParts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [DatabaseUnavailableError("The server is restarting.")]
+
+    def settle(settlement: Settlement) -> SettleResult:
+        if errors:
+            raise errors.pop()
+        return SettleResult(len(settlement.sent), 0)
+
+    monkeypatch.setattr(relay.store, "settle", settle)
+    relay.settle(Batch({0: relay.partition}, []), Decision(sent=sent(1)))
+    assert (relay.stats.sent, relay.stats.unrecorded) == (1, 0)
+
+
+@pytest.mark.parametrize(("crashes", "bound"), [(0, 30 + IN_FLIGHT_MARGIN), (1, 0)])
+def test_settlement_raises_the_in_flight_bound_but_clears_it_during_crash_recovery(
+    relay: RelayParts, crashes: int, bound: int
+) -> None:
+    relay.partition.in_flight_max_id, relay.partition.crashes = 30, crashes
+    relay.settle(Batch({0: relay.partition}, []), Decision(sent=sent(20), parked=[park(delivery(30), "DEAD")]))
+    assert relay.outbox.tables.partitions[0].in_flight_max_id == bound
+
+
+def test_reset_of_one_partition_does_not_affect_the_others_of_its_batch(relay: RelayParts) -> None:
+    other = relay.partitions.by_number[1]
+    batch = Batch({0: relay.partition, 1: other}, [], read_up_to={0: 30, 1: 30})
+    batch.set_busy(True)
+    relay.partition.reset_watermark()
+    relay.settle(batch, Decision())
+    assert (relay.partition.low_watermark, other.low_watermark) == (0, 30)
+
+
+def test_graceful_release_records_that_nothing_is_in_flight(relay: RelayParts) -> None:
+    relay.partition.in_flight_max_id = 30
+    relay.rebalancer.release_all_gracefully()
+    assert relay.outbox.tables.partitions[0].in_flight_max_id == 0
+
+
+def test_warmup_after_repeated_crashes_counts_from_the_start_of_the_relay(relay: RelayParts) -> None:
+    started_at = relay.clock.monotonic()
+    relay.partition.crashes, relay.partition.recovery_max_id = ISOLATION_THRESHOLD, 30
+    relay.rebalancer.release_all_gracefully()
+    relay.clock.advance(1)
+    relay.rebalancer.rebalance_if_due(relay.clock.monotonic())
+    assert relay.partitions.by_number[0].warmup_until == started_at + warmup_seconds(ISOLATION_THRESHOLD, FOREVER)
+
+
+def test_idle_relay_with_its_fair_share_rebalances_when_the_store_asks_for_it(relay: RelayParts) -> None:
+    relay.rebalancer.request()
+    relay.rebalancer.rebalance_if_due(relay.clock.monotonic())
+    relay.partition.releasing = True
+    relay.rebalancer.release_surplus()
+    for needs_rebalance in (False, True):
+        pending = PendingWork(ready=False, due=False, drain=False, relays=1, needs_rebalance=needs_rebalance)
+        relay.rebalancer.rebalance_while_idle(relay.clock.monotonic(), pending)
+        assert (0 in relay.partitions.by_number) == needs_rebalance
