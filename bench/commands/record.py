@@ -58,7 +58,10 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             for benchmark in group:
                 outcomes[benchmark.name] = record_result(benchmark)
                 log_progress(f"== {benchmark.name}: {outcomes[benchmark.name]}")
-    return {"bench": "record", "outcomes": outcomes}
+    summary = {"bench": "record", "outcomes": outcomes}
+    if any(outcome.startswith("FAILED") for outcome in outcomes.values()):
+        raise SystemExit(format_table(summary))
+    return summary
 
 
 def record_result(benchmark: Run) -> str:
