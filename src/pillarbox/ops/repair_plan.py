@@ -92,20 +92,27 @@ class Plan:
                     return Applied(changed, canary)
             remaining = [(owner, snapshot[1:]) for owner, snapshot in self.snapshots]
         for owner, snapshot in remaining:
+            if owner.consumer is None:
+                # This comes first, because discarding a failure lets the relay publish the events behind it.
+                changed += self._discard_waiting(owner.transactions, by, reason)
             for count in actions.apply(owner.transactions, snapshot, self.action, by=by, reason=reason, rate=rate):
                 changed += count
                 on_progress(changed, len(self))
             if owner.consumer is None:
-                changed += self._apply_to_other_events(owner.transactions, by, reason)
+                changed += self._apply_to_orphans(owner.transactions, by, reason)
         return Applied(changed)
 
-    def _apply_to_other_events(self, outbox: Transactions, by: str, reason: str) -> int:
+    def _apply_to_orphans(self, outbox: Transactions, by: str, reason: str) -> int:
         if self.action == "replay":
             orphans = requeue.find_orphans_by_id(outbox, self.orphans)
             return requeue.requeue(outbox, orphans, by=by, reason=reason).requeued
         count = 0
         for batch in chunked(self.orphans, actions.BATCH_SIZE):
             count += outbox.write(partial(repair.discard, names=batch, by=by, reason=reason))
+        return count
+
+    def _discard_waiting(self, outbox: Transactions, by: str, reason: str) -> int:
+        count = 0
         for batch in chunked(self.waiting, actions.BATCH_SIZE):
             count += len(outbox.write(partial(unsent.discard_waiting, event_ids=batch, by=by, reason=reason)))
         return count

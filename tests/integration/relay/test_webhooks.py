@@ -18,10 +18,12 @@ from pillarbox import Event, Outbox, Relay, RelaySettings, RetryPolicy, install,
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.cdc.switching import use_log
+from pillarbox.cli import main
 from pillarbox.config import Config
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.doctor import Options, examine
 from pillarbox.errors import BrokerUnavailableError
+from pillarbox.ops.failures import actions
 from pillarbox.relay import outages
 from pillarbox.relay.sender import Sender
 from pillarbox.wiring.monitoring import open_monitor
@@ -327,6 +329,26 @@ def test_waiting_events_can_be_discarded(database_url: str, server: WebhookServe
     shop.engine.dispose()
 
 
+def test_event_is_not_published_while_it_is_discarded_together_with_the_failure_that_holds_it(
+    shop: Shop, server: WebhookServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    apply = actions.apply
+
+    def apply_and_wait_for_the_relay(*arguments: Any, **options: Any) -> Iterator[int]:
+        yield from apply(*arguments, **options)
+        wait_until(lambda: server.accepted["shop"])
+
+    monkeypatch.setattr(actions, "apply", apply_and_wait_for_the_relay)
+    server.behaviors["shop"] = lambda request: 503 if request.data == 0 else 200
+    with shop.relay(server.endpoints("shop"), probe_interval=0.05).started():
+        shop.add("webhook:shop", [0, 10, 20])
+        shop.wait_for("webhook:shop", RETRY=1, HELD=2)
+        retried, held, _ = shop.rows("SELECT event_id FROM outbox_event ORDER BY id")
+        with pytest.raises(SystemExit, match="0"):
+            main(["failures", "discard", retried, held, "--reason", "obsolete", "--database", shop.url])
+    assert [request.data for request in server.accepted["shop"]] == [20]
+
+
 @pytest.mark.long
 @pytest.mark.services
 def test_waiting_events_can_be_discarded_with_cdc(server: WebhookServer) -> None:
@@ -358,7 +380,7 @@ def test_thousand_failing_events_do_not_block_other_keys(
         wait_until(lambda: relay.stats.retried > 3)
         with shop.engine.begin() as connection:
             Outbox().add_all(connection, [Event(-1, type=event_type, key=key) for key in "abcde"], to="webhook:shop")
-        wait_until(lambda: relay.stats.sent == 5, 40)
+        wait_until(lambda: relay.stats.sent == 5, 40, lambda: f"five sent events: {relay.stats}")
 
 
 def test_doctor_reports_unknown_and_unreachable_endpoints(shop: Shop, server: WebhookServer) -> None:
