@@ -84,7 +84,7 @@ def test_a_transaction_that_stays_open_on_another_node_keeps_its_place_in_the_or
     def arrived() -> list[int]:
         return [int(message.payload) for message in first.broker.arrived if message.destination == "orders"]
 
-    with first.relay(late_commit=0.1).started():
+    with running(first.relay(late_commit=0.1), "first"):
         with second.app.begin() as slow:
             second.add(on=slow)
             wait_until(publish_more)
