@@ -1,10 +1,17 @@
 """Publishing large messages uses bounded memory, because the clients' queues apply backpressure."""
 
+import gc
 import subprocess
 import sys
+from contextlib import closing
 
 import pika
 import pytest
+
+from pillarbox.brokers import Confirmed
+from pillarbox.brokers.registry import open_publisher
+from pillarbox.events.destination import Topic
+from pillarbox_lab.conformance.publisher_harness import messages
 
 SCRIPT = """
 import resource, sys
@@ -37,6 +44,19 @@ def test_publishing_300_mib_uses_less_than_100_mib(
     done = subprocess.run([sys.executable, "-c", SCRIPT, broker_url, name], capture_output=True, text=True, timeout=90)
     assert done.returncode == 0, done.stderr
     assert int(done.stdout) < 100
+
+
+def test_rabbitmq_publisher_does_not_keep_the_last_batch_of_every_exchange(rabbitmq_url: str) -> None:
+    payload = bytes(1_000)
+    references_before = sys.getrefcount(payload)
+    with closing(open_publisher(f"{rabbitmq_url}?declare=quorum", timeout=60)) as publisher:
+        for name in ("orders", "payments", "invoices"):
+            (outcome,) = publisher.publish([messages(Topic(name), 1)[0]._replace(payload=payload)])
+            assert isinstance(outcome, Confirmed)
+        publisher.publish(messages(Topic("orders"), 1))
+        gc.collect()
+        references_after = sys.getrefcount(payload)
+    assert references_after == references_before
 
 
 def small_queue(url: str) -> str:

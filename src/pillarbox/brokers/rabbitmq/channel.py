@@ -115,6 +115,11 @@ class ExchangeChannel:
         self._by_address.clear()
         self.send_pending()
 
+    def release_batch(self) -> None:
+        """Free the payloads of a finished batch. The channel may not get another batch for a long time."""
+        if self._batch.messages and not (self._tags or self._waiting or self._suspects):
+            self._batch = ChainedBatch([])
+
     def send_pending(self) -> None:
         """Send waiting messages, as far as the in-flight limits and the broker allow."""
         if not (self._waiting or self._suspects) or not self._may_send():

@@ -88,6 +88,8 @@ class PublisherSession:
         if self._batch.pending:
             self._on_batch_timeout()
         self._clear_timers()
+        for channel in self._channels.values():
+            channel.release_batch()
         self._batch = batch
         self._node_responded = False
         self._call_later(self._timeout, self._on_batch_timeout)
