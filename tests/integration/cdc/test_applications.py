@@ -109,7 +109,7 @@ def test_dashboard_shows_events_published_from_the_log_and_replays_dead_letters(
     dashboard.open(f"event?id={sent}").assert_text("The broker confirmed it")
     dashboard.open(f"event?id={waiting}").assert_text("waiting for a relay")
     with dashboard.relay().started():
-        dashboard.open("dead").click("Replay").send()
+        dashboard.open("failures").click("Replay").send()
         wait_until(lambda: dashboard.states() == {"SENT": 5})
 
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from pika.exceptions import (
     ChannelClosedByBroker,
+    FrameTooLargeError,
     IncompatibleProtocolError,
     ProbableAccessDeniedError,
     ProbableAuthenticationError,
@@ -97,7 +98,9 @@ def translate_connect_error(error: BaseException, redacted_url: str) -> Pillarbo
             f"RabbitMQ at {redacted_url}: the TLS handshake failed: {describe_error(error)}.",
             fix=UNTRUSTED_FIX if untrusted else _HANDSHAKE_FIX,
         )
-    if isinstance(cause, (StreamLostError, IncompatibleProtocolError)) and not redacted_url.startswith("amqps:"):
+    # pika reads a TLS alert as the header of a very large frame.
+    may_be_tls_port = isinstance(cause, (StreamLostError, IncompatibleProtocolError, FrameTooLargeError))
+    if may_be_tls_port and not redacted_url.startswith("amqps:"):
         return BrokerUnavailableError(
             f"RabbitMQ at {redacted_url} closed the connection immediately: {describe_error(error)}.",
             fix="If this is a TLS port (usually 5671), use amqps:// instead of amqp://.",
