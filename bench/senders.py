@@ -75,9 +75,11 @@ def debezium(connect: str, url: str, broker: Broker, *, side: str) -> Iterator[S
 
 
 def wait_for_count(count: Callable[[], int], expected: int, seconds: float = 120.0) -> None:
-    """Wait until ``count()`` reaches ``expected``. Raise RuntimeError on timeout."""
-    deadline = time.monotonic() + seconds
+    """Wait until ``count()`` reaches ``expected``. Raise RuntimeError if it does not increase for ``seconds``."""
+    highest, deadline = 0, time.monotonic() + seconds
     while (current := count()) < expected:
-        if time.monotonic() > deadline:
-            raise RuntimeError(f"{expected - current} events are missing after {seconds:g} s")
+        if current > highest:
+            highest, deadline = current, time.monotonic() + seconds
+        elif time.monotonic() > deadline:
+            raise RuntimeError(f"{expected - current} events are missing, and none has arrived for {seconds:g} s")
         time.sleep(0.1)
