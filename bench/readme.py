@@ -15,8 +15,8 @@ from bench.tables import Figure, Results, Row, markdown_table, name_processor
 Language = Literal["en", "zh"]
 
 _NOTE = (
-    "The range of the rounds is in parentheses, and “similar” means that the ranges overlap."
-    " Each row is a separate run, so compare only within a row. Recorded at {}."
+    "The range of the rounds is in parentheses. “Similar” means that the ranges overlap, or that the difference is"
+    " below 10%. Each row is a separate run, so compare only within a row. Recorded on {}."
 )
 _CHINESE = {
     "Compared with": "对比对象",
@@ -27,10 +27,11 @@ _CHINESE = {
     "not measured yet": "尚未测量",
     "Flask without a relay": "没有中继的 Flask",
     "FastAPI without a relay": "没有中继的 FastAPI",
-    "commit {} ({}, {} cores)": "提交 {}（{}，{} 核）",
+    "{} with {} cores": "{}（{} 核）",
     " and ": "和",
     _NOTE: (
-        "括号内是各轮结果的范围，“相当”表示两者的范围有重叠。每一行都是单独测量的，请只在同一行内比较。测量环境：{}。"
+        "括号内是各轮结果的范围，“相当”表示两者的范围有重叠，或差距小于 10%。"
+        "每一行都是单独测量的，请只在同一行内比较。测量环境：{}。"
     ),
 }
 
@@ -105,7 +106,7 @@ _ROWS: list[tuple[str, Callable[[Summary], Comparison], str, str]] = [
 
 
 def render_overview(results: Results, language: Language) -> str:
-    """Return the table, and a note that names the commits and processors of its results."""
+    """Return the table, and a note that names the processors of its results."""
 
     def translate(text: str) -> str:
         return _CHINESE.get(text, text) if language == "zh" else text
@@ -122,8 +123,7 @@ def render_overview(results: Results, language: Language) -> str:
         spec = ",.0f" if comparison.is_rate else ",.1f"
         other = f"{translate(comparison.other_name)}: {comparison.other:{spec}}"
         rows.append((label, format(comparison.pillarbox, spec), other, translate(_choose_verdict(comparison))))
-        facts = (summary.get("commit", "unknown"), name_processor(summary), summary["machine"]["cores"])
-        recordings.add(translate("commit {} ({}, {} cores)").format(*facts))
+        recordings.add(translate("{} with {} cores").format(name_processor(summary), summary["machine"]["cores"]))
     table = markdown_table(("", "Pillarbox", translate("Compared with"), translate("Pillarbox is")), rows)
     note = translate(_NOTE).format(translate(" and ").join(sorted(recordings)))
     return f"{table}\n\n{note}" if recordings else table

@@ -10,6 +10,8 @@ from bench.machine import MAX_IDLE_UTILIZATION
 from bench.runs import Summary
 
 NOT_RECORDED = "This benchmark has no published result yet."
+MIN_LEAD = 1.1
+"""A smaller ratio is not reported as a win, because repeated recordings of one comparison differ by more than that."""
 
 Row = Sequence[str]
 Results = Mapping[str, Summary]
@@ -38,8 +40,9 @@ class Figure(NamedTuple):
         return max(self.rounds, default=self.value)
 
     def is_better_than(self, other: Figure, *, highest_wins: bool) -> bool:
-        """Return whether every round is better than every round of ``other``."""
-        return self.lowest > other.highest if highest_wins else self.highest < other.lowest
+        """Return whether every round is better than every round of ``other``, and the value by ``MIN_LEAD``."""
+        higher, lower = (self, other) if highest_wins else (other, self)
+        return higher.lowest > lower.highest and higher.value >= MIN_LEAD * lower.value
 
     def __format__(self, spec: str) -> str:
         if len(self.rounds) < 2:

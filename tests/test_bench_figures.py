@@ -60,6 +60,13 @@ def test_a_library_wins_only_if_the_ranges_do_not_overlap(
     assert f"| {verdict} |" in render_overview(results, "en")
 
 
+@pytest.mark.parametrize(("pgqueuer", "verdict"), [(85, "faster"), (95, "similar"), (105, "similar"), (115, "slower")])
+def test_a_small_difference_is_not_a_win_for_either_library(pgqueuer: float, verdict: str) -> None:
+    results = {"handlers-session": handlers_result("session", [100, 100], [pgqueuer, pgqueuer])}
+
+    assert f"| {verdict} |" in render_overview(results, "en")
+
+
 def test_each_row_names_its_own_recording_and_duration() -> None:
     old = handlers_result("empty", [1], [1]) | {"target_seconds": 1.5}
     new = handlers_result("wait", [1], [1]) | {"shortest_seconds": 10.9, "commit": "bbb"}

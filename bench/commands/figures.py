@@ -151,7 +151,7 @@ def render_charts(results: Results) -> dict[str, str]:
         ),
         "benchmark-latency.svg": bar_chart(
             "Milliseconds from commit to consumer",
-            "Median at 1,000 events per second. Lower is better.",
+            "Median under a steady load. Lower is better.",
             groups("p50_ms"),
         ),
     }
@@ -166,10 +166,11 @@ def render_sections(results: Results) -> dict[str, str]:
     comparison = ("Events per second", "Pillarbox", "Hand-written loop", "Ratio")
     writes = ("Without Pillarbox, ms", "With an event, ms", "Increase", "CPU increase without an event")
     history = ("Published events", "Read a batch, ms", "Record a batch, ms", "Rows examined per event")
+    senders = ("Backlog, events/s", "Steady load, events/s", "Median, ms", "p99, ms")
     charts = _link_charts(SENDER_CHARTS) if _of_kind(results, "sources") else ""
     return {
         "peers": _peers(results["peers"]) if "peers" in results else NOT_RECORDED,
-        "senders": charts + table("sources", _senders, "Route", "Sender", "Events/s", "Median, ms", "p99, ms"),
+        "senders": charts + table("sources", _senders, "Route", "Sender", *senders),
         "web": _web(results["web"]) if "web" in results else NOT_RECORDED,
         "idle": table("idle", _idle, "Database", "Relay, share of a core", "Database server, share of a core"),
         "wake-cost": table("wake-cost", _wake_cost, "Commits per second", "With waking", "Without", "Ratio"),
@@ -237,7 +238,7 @@ def _requests(summary: Summary) -> Iterator[Row]:
 
 
 def _senders(summary: Summary) -> Iterator[Row]:
-    route, metrics = _route(summary), ("events_per_second", "p50_ms", "p99_ms")
+    route, metrics = _route(summary), ("events_per_second", "written_per_second", "p50_ms", "p99_ms")
     for sender, label in SENDERS.items():
         if medians := summary["median"].get(sender):
             cells = (f"{sources.read_figure(summary, sender, key):,.0f}" if key in medians else "-" for key in metrics)
