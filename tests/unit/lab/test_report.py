@@ -276,6 +276,12 @@ def test_markdown_contains_the_matrix_and_escapes_text_from_servers() -> None:
     text.encode("utf-8")
 
 
+def test_markdown_says_why_a_setting_could_not_be_read() -> None:
+    text = render_markdown(sample_run())
+    assert "linger not visible: the client does not expose it" in text
+    assert "NotVisible" not in text
+
+
 def test_terminal_output_contains_the_matrix_and_one_line_per_problem() -> None:
     console = Console(width=160, record=True, file=StringIO())
     console.print(render_terminal(sample_run()))

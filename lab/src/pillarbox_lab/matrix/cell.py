@@ -218,7 +218,7 @@ def _describe_settings(cell: RunningCell, server_info: ServerInfo, *, consuming:
     settings: dict[str, Any] = {
         "fault": type(fault).__name__,
         "fault_point": fault.point,
-        "struck_events": len(cell.affected_events),  # the events that the fault affected
+        "affected_events": len(cell.affected_events),
         "opening_events": len(cell.helper_events),  # extra events that were only sent to open a connection
         "exits": [f"{process_exit.role}: {process_exit.cause}" for process_exit in cell.timeline.exits],
     }

@@ -212,6 +212,8 @@ def format_timestamp(timestamp: float) -> str:
 
 def format_value(value: Any) -> str:
     """Format the value of a server or client setting on one line."""
+    if isinstance(value, NotVisible):
+        return f"not visible: {value.why}"
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, Mapping):
