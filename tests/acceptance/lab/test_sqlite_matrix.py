@@ -57,6 +57,10 @@ def test_fault_affects_every_event(run: Run, window: str, strategy: str, outcome
     assert find_cell(run, window, strategy).count(outcome) == ROUNDS
 
 
+def test_every_cell_reports_that_its_fault_affected_an_event(run: Run) -> None:
+    assert [str(cell.key) for cell in planned_cells(run) if not cell.settings["affected_events"]] == []
+
+
 def test_outbox_has_no_losses_or_ghost_messages_and_each_event_is_applied_once(run: Run) -> None:
     for cell in planned_cells(run):
         if cell.key.strategy == "S5":

@@ -138,18 +138,18 @@ def _pause_at_last_event(
         consumer.resume(consumer.wait_for(point))
     reached = consumer.wait_for(point)
     time.sleep(wave[-1].pause_seconds)
-    cell.affected_events.update(_find_unacknowledged(consumer, point))
+    cell.affected_events.update(_find_unacknowledged(consumer, reached))
     return consumer, reached
 
 
-def _find_unacknowledged(consumer: Process, point: str) -> set[EventId]:
-    """Return the events that reached ``point`` since the last acknowledgment, which may not be the whole wave."""
+def _find_unacknowledged(consumer: Process, paused: Reached) -> set[EventId]:
+    """Return the paused event, and the others that reached its point since the last acknowledgment."""
     acknowledgment_points = ("c0.acknowledged", "c1.acknowledged", "c3.committed", "consumer.after-ack")
     event_ids: set[EventId] = set()
-    for report in consumer.reached:
+    for report in [*consumer.reached, paused]:  # Another thread can acknowledge earlier events during the pause.
         if report.point in acknowledgment_points:
             event_ids.clear()
-        elif report.point == point and report.event_id is not None:
+        elif report.point == paused.point and report.event_id is not None:
             event_ids.add(report.event_id)
     return event_ids
 

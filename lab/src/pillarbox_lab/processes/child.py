@@ -20,7 +20,6 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
 from itertools import count
 from multiprocessing.connection import Client
 from queue import SimpleQueue
@@ -40,22 +39,32 @@ STDIN, STDOUT, STDERR = 0, 1, 2  # file descriptors
 MAX_LOG_BYTES: Final = 2_000_000
 """A child empties its log on start if the log exceeds this size, so that many restarts cannot fill the disk."""
 
-_current_event_id: ContextVar[str | None] = ContextVar("event", default=None)
+
+class _CurrentEvent(threading.local):
+    """The event that a thread is working on.
+
+    A context variable would lose its value before the commit, because a consumer runs each handler in its own context.
+    """
+
+    id: str | None = None
+
+
+_current_event = _CurrentEvent()
 
 
 @contextmanager
 def event_context(event_id: str) -> Iterator[None]:
     """Attribute the points that this thread reaches inside the block to ``event_id``."""
-    token = _current_event_id.set(event_id)
+    previous_id, _current_event.id = _current_event.id, event_id
     try:
         yield
     finally:
-        _current_event_id.reset(token)
+        _current_event.id = previous_id
 
 
 def set_current_event(event_id: str) -> None:
     """Attribute the points that this thread reaches from now on to ``event_id``."""
-    _current_event_id.set(event_id)
+    _current_event.id = event_id
 
 
 class InjectedError(Exception):
@@ -107,7 +116,7 @@ class LabConnection:
 
     def report(self, point: str, **fields: Any) -> None:
         """Report that the process has reached ``point``."""
-        self._send({"point": point, "event": _current_event_id.get(), "at": time.time(), **fields})
+        self._send({"point": point, "event": _current_event.id, "at": time.time(), **fields})
 
     def pause(self, point: str) -> dict[str, Any]:
         """Report ``point``, wait for the lab's reply and return it."""
