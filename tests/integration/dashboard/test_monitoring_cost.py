@@ -5,12 +5,13 @@ from functools import partial
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, event
+from sqlalchemy import Connection, Engine, event
 
 from pillarbox.config import Config
 from pillarbox.ops.status import Monitor
 from pillarbox.wiring.monitoring import collect_backlog
 from tests.integration.dashboard.harness import DashboardHarness
+from tests.waiting import wait_until
 
 EVENTS = 95_000
 MAX_PAGES = 15_000
@@ -34,7 +35,17 @@ def park_events(engine: Engine, keys: int) -> None:
             " now(), 1000, 'orders', '', 1, 'KeyError', '', '\"key\"', '{}', CAST(repeat('x', 1000) AS bytea)"
             f" FROM generate_series(1, {EVENTS}) n"
         )
-        connection.exec_driver_sql("VACUUM ANALYZE inbox_hold, inbox_parked")
+        wait_until(partial(vacuum_tables, connection), what="VACUUM to mark all pages as visible")
+
+
+def vacuum_tables(connection: Connection) -> bool:
+    """Return whether VACUUM could mark all pages of the parked events as visible, which index-only scans need.
+
+    An older snapshot prevents that, and a background worker of the server can hold one at any time.
+    """
+    connection.exec_driver_sql("VACUUM ANALYZE inbox_hold, inbox_parked")
+    query = "SELECT relallvisible = relpages FROM pg_class WHERE oid = 'inbox_parked'::regclass"
+    return bool(connection.exec_driver_sql(query).scalar_one())
 
 
 def count_pages(engine: Engine, read: Callable[[], object]) -> int:
