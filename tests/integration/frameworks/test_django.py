@@ -77,6 +77,9 @@ class Project:
             "DJANGO_SETTINGS_MODULE": "case_settings",
             "CASE": json.dumps({"driver": self.driver, "settings": self.settings}),
         }
+        if self.driver == "pymysql":
+            # PyMySQL loads all CA certificates for each connection, which would take half of these tests' time.
+            env["SSL_CERT_FILE"] = os.devnull
         if self.driver == "mysqldb":
             path.append(mysqldb_path := read_settings()[f"{PREFIX}MYSQLDB_PATH"])
             env |= {"LD_LIBRARY_PATH": mysqldb_path, "MARIADB_PLUGIN_DIR": f"{mysqldb_path}/plugin"}
