@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from pillarbox.brokers.kafka.client import ProducerKind
@@ -106,6 +107,24 @@ def test_messages_larger_than_a_rejected_one_are_sent_individually() -> None:
     outcomes = publish(sent, gapless=[first, second], isolated=[isolated])
     assert Counter(kinds(outcomes)) == {Confirmed: 4, Rejected: 2}
     assert isolated.sent == [b"x" * 11]
+
+
+@pytest.mark.parametrize(
+    ("code", "size", "producers"),
+    [
+        (KafkaError.MSG_SIZE_TOO_LARGE, 1_000_000, 1),
+        (KafkaError.MSG_SIZE_TOO_LARGE, 999_999, 2),
+        (KafkaError.MSG_SIZE_TOO_LARGE, 6_000, 4),
+        (KafkaError.MSG_SIZE_TOO_LARGE, 0, 8),  # The headers are too large.
+        (KafkaError.INVALID_RECORD, 10, 2),
+    ],
+)
+def test_record_batches_shrink_only_until_each_rejected_message_is_alone(code: int, size: int, producers: int) -> None:
+    """A broker can reject two requests before the producer stops. The reports look like those of one record batch."""
+    sent = [message._replace(payload=bytes(size)) for message in messages(TOPIC, 2, keys=2)]
+    available = [ScriptedProducer(fails(code)) for _ in range(20)]
+    assert kinds(publish(sent, gapless=available.copy())) == [Rejected, Rejected]
+    assert sum(bool(producer.sent) for producer in available) == producers
 
 
 def test_nothing_is_retried_after_a_failure_that_identifies_no_message() -> None:
