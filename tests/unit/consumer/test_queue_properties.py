@@ -276,7 +276,7 @@ class QueueStateMachine(RuleBasedStateMachine):
         self.clock.advance(60)
         self.park(100)
         with self.queue.pending_work() as work:
-            known = ", ".join(map(str, work.list_busy_hashes()))
+            known = ", ".join(map(str, work.claims))  # The consumer renews only these.
         self.execute(f"UPDATE inbox_hold SET claim = '', due_at = since WHERE key_hash NOT IN ({known})")
 
     def teardown(self) -> None:
@@ -293,6 +293,15 @@ def key_of(message: IncomingMessage) -> str:
 def test_keys_stay_in_order_with_one_running_copy_and_fair_turns(examples: int) -> None:
     options = settings(max_examples=examples, stateful_step_count=60, deadline=None, derandomize=True)
     run_state_machine_as_test(QueueStateMachine, settings=options)
+
+
+def test_key_continues_after_the_response_to_its_claim_is_lost_during_a_burst() -> None:
+    machine = QueueStateMachine()
+    machine.start(has_leases=False, max_parked=1_000)
+    machine.stall_while_a_failed_key_gets_a_burst(atomic=True, steps=4)
+    machine.fail_write(ConnectionResetError)
+    assert machine.execute("SELECT claim FROM inbox_hold") == ["token"]
+    machine.every_event_finishes()
 
 
 @pytest.mark.parametrize("seconds", [1.25, 3.0])
