@@ -97,9 +97,9 @@ def counted_failures(harness: RelayHarness) -> int:
 
 
 @contextmanager
-def relay_through_proxy(harness: RelayHarness, proxied: ProxiedBroker) -> Iterator[Relay]:
+def relay_through_proxy(harness: RelayHarness, proxied: ProxiedBroker, lease: float = LEASE) -> Iterator[Relay]:
     with running_relay(
-        harness.url, make_publisher(proxied.url, timeout=LEASE / 3), lease=LEASE, batch=500
+        harness.url, make_publisher(proxied.url, timeout=lease / 3), lease=lease, batch=500
     ) as active_relay:
         yield active_relay
 
@@ -125,9 +125,7 @@ def test_broker_that_responds_late_or_never_loses_no_events_and_keeps_their_orde
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize(
-    ("count", "seconds"), [(6_000, 4.0), pytest.param(20_000, 10.0, marks=pytest.mark.long)], ids=["small", "large"]
-)
+@pytest.mark.parametrize(("count", "seconds"), [(6_000, 12.0), (20_000, 30.0)], ids=["small", "large"])
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 @pytest.mark.long
 def test_backlog_is_published_in_full_batches_after_an_outage_and_no_attempt_is_counted(
@@ -142,7 +140,9 @@ def test_backlog_is_published_in_full_batches_after_an_outage_and_no_attempt_is_
 
     monkeypatch.setattr(Sender, "submit", record_size)
     add_backlog(harness, proxied, count // 2)
-    with relay_through_proxy(harness, proxied):
+    # A publish that times out on a working broker does count as an attempt. A new Kafka producer can need a second
+    # for its first batch, so the timeout must be well above that.
+    with relay_through_proxy(harness, proxied, lease=3 * LEASE) as active_relay:
         wait_until(lambda: harness.sent() > count // 4, 60, "sending")
         proxied.proxy.refuse()
         add_backlog(harness, proxied, count - harness.waiting())
@@ -150,6 +150,7 @@ def test_backlog_is_published_in_full_batches_after_an_outage_and_no_attempt_is_
         while time.monotonic() < deadline:
             assert counted_failures(harness) == 0
             time.sleep(0.2)
+        assert active_relay.stats.outages > 0
         batch_sizes.clear()
         proxied.proxy.heal()
         wait_until(lambda: harness.waiting() == 0, 60, "all events to be published")
