@@ -169,7 +169,7 @@ tests:
   - name: a queue can discard events
     interval: 15s
     input_series:
-      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="queue-discards"}', values: _x20 2x100}
     promql_expr_test:
       - expr: *rang
