@@ -54,6 +54,8 @@ def sns(sns_url: str) -> Iterator[Sns]:
 
 
 class TestFifoTopic(SqsBroker, PublisherConformance):
+    outage_timeout = 8.0  # moto can need two seconds for one message of each key, so every resend would time out.
+
     @pytest.fixture
     def under_test(self, sns: Sns) -> Sns:
         return sns
