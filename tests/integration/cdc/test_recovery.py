@@ -4,13 +4,16 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import psycopg
 import pytest
 
 from pillarbox import faultpoints
 from pillarbox.cdc import switching, verification
 from pillarbox.cdc.mysql.source import MysqlSource
+from pillarbox.cdc.postgres import source
 from pillarbox.cdc.postgres.source import PostgresSource
-from pillarbox.cdc.switching import use_polling
+from pillarbox.cdc.switching import use_log, use_polling
+from pillarbox.db.connections.engines import relay_engine
 from tests.integration.cdc.harness import CdcHarness, findings
 from tests.integration.cdc.test_mysql import add_with_session_setting
 from tests.integration.relay.helpers import running
@@ -117,3 +120,38 @@ def test_a_recovery_leaves_no_slot_behind_after_a_switch_to_polling(
     with harness.relay().started():
         wait_until(lambda: switched.is_set() and harness.arrived == [1, 2])
         wait_until(lambda: not harness.sql(f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{slot}'"))
+
+
+@on_postgres
+@pytest.mark.parametrize(
+    ("owner", "next_step", "seconds"),
+    [(PostgresSource, "drop_slot", 1), (source, "_has_usable_publication", 1), (source, "_has_usable_publication", 0)],
+    ids=["unfinished-before-the-drop", "unfinished-after-the-drop", "finished-after-the-drop"],
+)
+def test_init_recovers_while_a_relay_is_creating_the_same_slot(
+    harness: CdcHarness, monkeypatch: pytest.MonkeyPatch, owner: object, next_step: str, seconds: int
+) -> None:
+    slot, run_step = harness.slot, getattr(owner, next_step)
+    harness.add(2)
+    harness.sql(f"SELECT pg_drop_replication_slot('{slot}')")
+
+    def create_slot_first(*arguments: object) -> object:
+        writer.execute("SELECT pg_current_xact_id()")  # The slot is not finished until this transaction ends.
+        creation = pool.submit(harness.sql, f"SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")
+        wait_until(lambda: writer.execute("SELECT 1 FROM pg_replication_slots WHERE slot_name = %s", [slot]).rowcount)
+        pool.submit(writer.execute, f"SELECT pg_sleep({seconds}); COMMIT")
+        if not seconds:
+            creation.result()
+        return run_step(*arguments)
+
+    with (
+        psycopg.connect(harness.url.replace("+psycopg", "")) as writer,
+        ThreadPoolExecutor(2) as pool,
+        monkeypatch.context() as patch,
+    ):
+        patch.setattr(owner, next_step, create_slot_first)
+        use_log(relay_engine(harness.url))
+
+    harness.add(2)
+    assert harness.drain() == [1, 2, 3, 4]
+    assert "log-recovered" not in findings(harness), "the position was wrong, so the relay had to recover again"

@@ -27,6 +27,8 @@ _REPORT_AFTER: Final = 2.0  # Seconds to wait for open transactions before loggi
 _MAX_DESCRIBED: Final = 5
 _TIMEOUT_CODES: Final = ("55P03", "57014")  # lock_timeout, statement_timeout
 _NO_SLOT_LEFT_CODE: Final = "53400"
+_SLOT_EXISTS_CODE: Final = "42710"
+_OWN_SLOT: Final = "FROM pg_replication_slots WHERE slot_name = %s AND database = current_database()"
 _WAL_LEVEL_AND_USER: Final = (
     "SELECT current_setting('wal_level'), quote_ident(rolname), rolsuper OR rolreplication OR EXISTS"
     " (SELECT 1 FROM pg_roles g WHERE g.rolname = 'rds_replication' AND pg_has_role(g.oid, 'member'))"
@@ -113,7 +115,7 @@ class PostgresSource:
             # the slot is created, so commit now and start a new transaction with the same settings.
             if setup := transaction_setup_sql(connection):
                 connection.exec_driver_sql(f"COMMIT; BEGIN; {setup}")
-        if fetch(connection, _SLOT_STATUS, (slot,)):
+        if any(not is_own_database for _, is_own_database, *_ in fetch(connection, _SLOT_STATUS, (slot,))):
             raise LogMisconfiguredError(
                 f"The slot {slot} belongs to another database.",
                 fix=f"If it is not in use, run: SELECT pg_drop_replication_slot('{slot}');",
@@ -126,9 +128,12 @@ class PostgresSource:
             return str(fetch(connection, sql, (slot, f"{max(timeout, 0.001) * 1000:.0f}"))[0][0])
         except exc.DBAPIError as error:
             code = sqlstate_of(error.orig)
-            if code in _TIMEOUT_CODES:
+            if code in (_SLOT_EXISTS_CODE, *_TIMEOUT_CODES):
                 if setup := transaction_setup_sql(connection):
                     connection.exec_driver_sql(f"ROLLBACK; BEGIN; {setup}")
+                # A relay's recovery and `init` can run at the same time. Any slot that is newer than the drop will do.
+                if code == _SLOT_EXISTS_CODE and (position := _wait_for_slot_creation(connection, slot, timeout)):
+                    return position
                 raise _timeout_error(
                     connection, set(fetch(connection, _ALL_WRITERS)), timeout, _SLOT_BLOCKED_MESSAGE
                 ) from error
@@ -146,9 +151,9 @@ class PostgresSource:
 
     def drop_slot(self, connection: Connection, slot: str) -> None:
         """Drop the slot, unless it belongs to another database, such as the one that this database was copied from."""
+        _wait_for_slot_creation(connection, slot, _WAIT_TIMEOUT)
         _terminate_old_reader(connection, slot)
-        own_slot = "FROM pg_replication_slots WHERE slot_name = %s AND database = current_database()"
-        fetch(connection, f"SELECT pg_drop_replication_slot(slot_name) {own_slot}", (slot,))
+        fetch(connection, f"SELECT pg_drop_replication_slot(slot_name) {_OWN_SLOT}", (slot,))
 
     def inspect(self, connection: Connection, slot: str, position: str) -> LogRetention:
         """Report whether the slot and the publication are still usable, and how much WAL the slot retains."""
@@ -208,6 +213,13 @@ class PostgresSource:
     def wait_for_writers(self, connection: Connection, timeout: float) -> None:
         """Wait for the transactions that have locked the event table or its sequence for writing."""
         _wait_for_transactions(connection, _EVENT_WRITERS, timeout, "A transaction that has added events is still open")
+
+
+def _wait_for_slot_creation(connection: Connection, slot: str, timeout: float) -> str | None:
+    """Wait while another session is creating the slot. Return its position, or None if it is missing or unfinished."""
+    query = f"SELECT CAST(confirmed_flush_lsn AS text) {_OWN_SLOT}"
+    _wait_until(lambda: not fetch(connection, f"{query} AND active AND confirmed_flush_lsn IS NULL", (slot,)), timeout)
+    return next((position for (position,) in fetch(connection, query, (slot,))), None)
 
 
 def _wait_for_transactions(connection: Connection, query: str, timeout: float, reason: str) -> None:
