@@ -131,8 +131,8 @@ class LogSource(Protocol):
         """
         ...
 
-    def remove(self, connection: Connection, slot: str) -> None:
-        """Drop the objects that `prepare` has created on the server."""
+    def remove(self, connection: Connection, slot: str, timeout: float = 5.0) -> None:
+        """Drop the objects that `prepare` has created. Wait up to ``timeout`` seconds while they are in use."""
         ...
 
     def inspect(self, connection: Connection, slot: str, position: str) -> LogRetention:

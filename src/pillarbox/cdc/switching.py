@@ -326,7 +326,7 @@ class _Switch:
         return self._run_directly(lambda connection: self._source.prepare(connection, slot, self._timeout))
 
     def _remove_slot(self, slot: str) -> None:
-        self._run_directly(lambda connection: self._source.remove(connection, slot))
+        self._run_directly(lambda connection: self._source.remove(connection, slot, self._timeout))
 
     def _wait_for_writers(self) -> None:
         self._run_directly(lambda connection: self._source.wait_for_writers(connection, self._timeout))

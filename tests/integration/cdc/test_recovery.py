@@ -1,7 +1,10 @@
 """The relay recovers from a lost log position on its own, and keeps the order of each key."""
 
 import threading
-from concurrent.futures import ThreadPoolExecutor
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -14,6 +17,7 @@ from pillarbox.cdc.postgres import source
 from pillarbox.cdc.postgres.source import PostgresSource
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db.connections.engines import relay_engine
+from pillarbox.errors import MigrationLockedError
 from tests.integration.cdc.harness import CdcHarness, findings
 from tests.integration.cdc.test_mysql import add_with_session_setting
 from tests.integration.relay.helpers import running
@@ -122,36 +126,99 @@ def test_a_recovery_leaves_no_slot_behind_after_a_switch_to_polling(
         wait_until(lambda: not harness.sql(f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{slot}'"))
 
 
+class SlotCreation:
+    """Creates the outbox's slot, as a relay's recovery does. An open transaction delays it until `finish` is called."""
+
+    def __init__(self, harness: CdcHarness, writer: psycopg.Connection[Any], pool: ThreadPoolExecutor) -> None:
+        self._harness, self._slot, self._writer, self._pool = harness, harness.slot, writer, pool
+        self._result: Future[Any] | None = None
+
+    def start(self) -> None:
+        self._writer.execute("SELECT pg_current_xact_id()")
+        create = f"SELECT pg_create_logical_replication_slot('{self._slot}', 'pgoutput')"
+        self._result = self._pool.submit(self._harness.sql, create)
+        wait_until(self.slot_exists)
+
+    def finish(self) -> None:
+        if self._result:
+            self._writer.commit()
+            self._result.result()
+
+    def slot_exists(self) -> bool:
+        query = "SELECT 1 FROM pg_replication_slots WHERE slot_name = %s"
+        return bool(self._writer.execute(query, [self._slot]).rowcount)
+
+
+@pytest.fixture
+def creation(harness: CdcHarness) -> Iterator[SlotCreation]:
+    harness.add(2)
+    harness.sql(f"SELECT pg_drop_replication_slot('{harness.slot}')")
+    with ThreadPoolExecutor(1) as pool, psycopg.connect(harness.url.replace("+psycopg", "")) as writer:
+        yield SlotCreation(harness, writer, pool)
+
+
+def finish_after_waiting(creation: SlotCreation, patch: pytest.MonkeyPatch, seconds: float) -> None:
+    """Finish the slot once the source has waited this long. Each of its pauses counts as one second."""
+    skipped = 0
+
+    def sleep(pause: float) -> None:
+        nonlocal skipped
+        if skipped >= seconds:
+            creation.finish()
+        elif creation.slot_exists():
+            skipped += 1
+        time.sleep(pause)
+
+    patch.setattr(source, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: time.monotonic() + skipped))
+
+
 @on_postgres
 @pytest.mark.parametrize(
     ("owner", "next_step", "seconds"),
-    [(PostgresSource, "drop_slot", 1), (source, "_has_usable_publication", 1), (source, "_has_usable_publication", 0)],
+    [(PostgresSource, "drop_slot", 9), (source, "_has_usable_publication", 9), (source, "_has_usable_publication", 0)],
     ids=["unfinished-before-the-drop", "unfinished-after-the-drop", "finished-after-the-drop"],
 )
 def test_init_recovers_while_a_relay_is_creating_the_same_slot(
-    harness: CdcHarness, monkeypatch: pytest.MonkeyPatch, owner: object, next_step: str, seconds: int
+    harness: CdcHarness, creation: SlotCreation, owner: object, next_step: str, seconds: int
 ) -> None:
-    slot, run_step = harness.slot, getattr(owner, next_step)
-    harness.add(2)
-    harness.sql(f"SELECT pg_drop_replication_slot('{slot}')")
+    run_step = getattr(owner, next_step)
 
     def create_slot_first(*arguments: object) -> object:
-        writer.execute("SELECT pg_current_xact_id()")  # The slot is not finished until this transaction ends.
-        creation = pool.submit(harness.sql, f"SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")
-        wait_until(lambda: writer.execute("SELECT 1 FROM pg_replication_slots WHERE slot_name = %s", [slot]).rowcount)
-        pool.submit(writer.execute, f"SELECT pg_sleep({seconds}); COMMIT")
+        creation.start()
         if not seconds:
-            creation.result()
+            creation.finish()
         return run_step(*arguments)
 
-    with (
-        psycopg.connect(harness.url.replace("+psycopg", "")) as writer,
-        ThreadPoolExecutor(2) as pool,
-        monkeypatch.context() as patch,
-    ):
+    with pytest.MonkeyPatch.context() as patch:
+        finish_after_waiting(creation, patch, seconds)
         patch.setattr(owner, next_step, create_slot_first)
         use_log(relay_engine(harness.url))
 
     harness.add(2)
     assert harness.drain() == [1, 2, 3, 4]
     assert "log-recovered" not in findings(harness), "the position was wrong, so the relay had to recover again"
+
+
+@on_postgres
+def test_switch_to_polling_drops_the_slot_that_a_relay_is_creating(harness: CdcHarness, creation: SlotCreation) -> None:
+    creation.start()
+    with pytest.MonkeyPatch.context() as patch:
+        finish_after_waiting(creation, patch, 9)
+        use_polling(relay_engine(harness.url))
+
+    assert not creation.slot_exists()
+    assert harness.drain() == [1, 2]
+
+
+@on_postgres
+def test_init_that_cannot_drop_an_unfinished_slot_reports_the_open_transaction(
+    harness: CdcHarness, creation: SlotCreation
+) -> None:
+    creation.start()
+    with pytest.raises(MigrationLockedError, match=r"still creating or using the slot .* for: .*open for"):
+        use_polling(relay_engine(harness.url), timeout=0.2)
+
+    creation.finish()
+    use_polling(relay_engine(harness.url))
+    assert not creation.slot_exists()
+    assert harness.drain() == [1, 2]

@@ -90,7 +90,7 @@ class MysqlSource:
         with closing(self.open(connection, slot, str(end))) as stream:
             return str(end._replace(file_created_at=stream.file_created_at))
 
-    def remove(self, connection: Connection, slot: str) -> None:
+    def remove(self, connection: Connection, slot: str, timeout: float = 5.0) -> None:
         """Do nothing, because the server stores nothing for a reader."""
 
     def inspect(self, connection: Connection, slot: str, position: str) -> LogRetention:

@@ -29,6 +29,7 @@ _TIMEOUT_CODES: Final = ("55P03", "57014")  # lock_timeout, statement_timeout
 _NO_SLOT_LEFT_CODE: Final = "53400"
 _SLOT_EXISTS_CODE: Final = "42710"
 _OWN_SLOT: Final = "FROM pg_replication_slots WHERE slot_name = %s AND database = current_database()"
+_HAS_READER: Final = "active_pid IN (SELECT pid FROM pg_stat_replication)"
 _WAL_LEVEL_AND_USER: Final = (
     "SELECT current_setting('wal_level'), quote_ident(rolname), rolsuper OR rolreplication OR EXISTS"
     " (SELECT 1 FROM pg_roles g WHERE g.rolname = 'rds_replication' AND pg_has_role(g.oid, 'member'))"
@@ -107,7 +108,7 @@ class PostgresSource:
 
     def prepare(self, connection: Connection, slot: str, timeout: float) -> str:
         """Create the publication and then the slot. A slot cannot decode changes older than its publication."""
-        self.drop_slot(connection, slot)
+        self.drop_slot(connection, slot, timeout)
         _wait_for_transactions(connection, _ALL_WRITERS, timeout, _SLOT_BLOCKED_MESSAGE)
         if not _has_usable_publication(connection, slot):
             _create_publication(connection, slot)
@@ -142,18 +143,28 @@ class PostgresSource:
             fix = "drop an unused slot, or raise max_replication_slots and restart the server."
             raise LogMisconfiguredError.from_problems({"all replication slots are in use": fix}) from error
 
-    def remove(self, connection: Connection, slot: str) -> None:
+    def remove(self, connection: Connection, slot: str, timeout: float = 5.0) -> None:
         """Drop the slot and the publication. A publication that another role owns is kept; it is harmless."""
-        self.drop_slot(connection, slot)
+        self.drop_slot(connection, slot, timeout)
         own_publication = "SELECT 1 FROM pg_publication WHERE pubname = %s AND pg_has_role(pubowner, 'usage')"
         if fetch(connection, own_publication, (slot,)):
             connection.exec_driver_sql(f"DROP PUBLICATION {slot}")
 
-    def drop_slot(self, connection: Connection, slot: str) -> None:
-        """Drop the slot, unless it belongs to another database, such as the one that this database was copied from."""
-        _wait_for_slot_creation(connection, slot, _WAIT_TIMEOUT)
-        _terminate_old_reader(connection, slot)
-        fetch(connection, f"SELECT pg_drop_replication_slot(slot_name) {_OWN_SLOT}", (slot,))
+    def drop_slot(self, connection: Connection, slot: str, timeout: float) -> None:
+        """Drop the slot, unless it belongs to another database, such as the one that this database was copied from.
+
+        A relay's recovery can start to create or drop the same slot at any moment, so retry for ``timeout`` seconds.
+        """
+
+        def try_to_drop() -> bool:
+            if fetch(connection, f"SELECT 1 {_OWN_SLOT} AND {_HAS_READER}", (slot,)):
+                _terminate_old_reader(connection, slot)
+            fetch(connection, f"SELECT pg_drop_replication_slot(slot_name) {_OWN_SLOT} AND NOT active", (slot,))
+            return not fetch(connection, f"SELECT 1 {_OWN_SLOT}", (slot,))
+
+        if not _wait_until(try_to_drop, timeout):
+            reason = f"Another session is still creating or using the slot {slot}"
+            raise _timeout_error(connection, set(fetch(connection, _ALL_WRITERS)), timeout, reason)
 
     def inspect(self, connection: Connection, slot: str, position: str) -> LogRetention:
         """Report whether the slot and the publication are still usable, and how much WAL the slot retains."""
