@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from typing import Any
 
@@ -110,18 +111,21 @@ def test_messages_larger_than_a_rejected_one_are_sent_individually() -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "size", "producers"),
+    ("code", "fields", "producers"),
     [
-        (KafkaError.MSG_SIZE_TOO_LARGE, 1_000_000, 1),
-        (KafkaError.MSG_SIZE_TOO_LARGE, 999_999, 2),
-        (KafkaError.MSG_SIZE_TOO_LARGE, 6_000, 4),
-        (KafkaError.MSG_SIZE_TOO_LARGE, 0, 8),  # The headers are too large.
-        (KafkaError.INVALID_RECORD, 10, 2),
+        (KafkaError.MSG_SIZE_TOO_LARGE, {"payload": bytes(1_000_000)}, 1),
+        (KafkaError.MSG_SIZE_TOO_LARGE, {"payload": bytes(999_000)}, 2),
+        (KafkaError.MSG_SIZE_TOO_LARGE, {"payload": bytes(6_000)}, 4),
+        (KafkaError.MSG_SIZE_TOO_LARGE, {"headers": json.dumps({"note": "x" * 6_000})}, 4),
+        (KafkaError.MSG_SIZE_TOO_LARGE, {"headers": json.dumps({"note": "€" * 6_000, "empty": None})}, 3),
+        (KafkaError.INVALID_RECORD, {}, 2),
     ],
 )
-def test_record_batches_shrink_only_until_each_rejected_message_is_alone(code: int, size: int, producers: int) -> None:
+def test_record_batches_shrink_only_until_each_rejected_message_is_alone(
+    code: int, fields: dict[str, Any], producers: int
+) -> None:
     """A broker can reject two requests before the producer stops. The reports look like those of one record batch."""
-    sent = [message._replace(payload=bytes(size)) for message in messages(TOPIC, 2, keys=2)]
+    sent = [message._replace(**fields) for message in messages(TOPIC, 2, keys=2)]
     available = [ScriptedProducer(fails(code)) for _ in range(20)]
     assert kinds(publish(sent, gapless=available.copy())) == [Rejected, Rejected]
     assert sum(bool(producer.sent) for producer in available) == producers
