@@ -276,6 +276,12 @@ def test_markdown_contains_the_matrix_and_escapes_text_from_servers() -> None:
     text.encode("utf-8")
 
 
+def test_markdown_lists_the_outcomes_that_depend_on_timing() -> None:
+    cell = outbox_cell()
+    cell = replace(cell, plan=replace(cell.plan, possible=frozenset({Outcome.DUPLICATE})))
+    assert "Also possible, depending on timing: duplicate." in render_markdown(replace(sample_run(), cells=(cell,)))
+
+
 def test_markdown_says_why_a_setting_could_not_be_read() -> None:
     text = render_markdown(sample_run())
     assert "linger not visible: the client does not expose it" in text
