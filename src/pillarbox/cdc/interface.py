@@ -104,6 +104,13 @@ class LogStream(Protocol):
         ...
 
 
+class SqlCondition(NamedTuple):
+    """A Boolean SQL expression and the values for its ``%s`` placeholders."""
+
+    sql: str
+    parameters: tuple[object, ...] = ()
+
+
 class LogSource(Protocol):
     """Access to the transaction log of one kind of database.
 
@@ -123,8 +130,10 @@ class LogSource(Protocol):
         """Return a slot name that is stable for this outbox and unique on the server."""
         ...
 
-    def prepare(self, connection: Connection, slot: str, timeout: float) -> str:
+    def prepare(self, connection: Connection, slot: str, timeout: float, only_if: SqlCondition) -> str | None:
         """Make the log readable from its current end, and return that position.
+
+        A replication slot is created only if ``only_if`` is true in the same statement. Otherwise the result is None.
 
         Raises:
             MigrationLockedError: Open transactions prevented this for ``timeout`` seconds (PB-009).

@@ -22,7 +22,7 @@ from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
 from pillarbox.cdc import state
-from pillarbox.cdc.interface import Checkpoint
+from pillarbox.cdc.interface import Checkpoint, SqlCondition
 from pillarbox.cdc.sources import get_log_source, inspect_checkpoint
 from pillarbox.cdc.state import Fence, LogState, StepDownError
 from pillarbox.db import clock, modes
@@ -177,6 +177,7 @@ class _Switch:
 
     def to_log(self) -> list[str]:
         self._run_directly(self._source.check)
+        may_have_slot = self._run_directly(state.read_log_state) is not None
         old_mode, log_state = self._write(self._take_over)
         if old_mode == modes.DEBEZIUM:
             raise SourceMismatchError("Debezium publishes this outbox.", fix="Run `pillarbox debezium remove` first.")
@@ -184,7 +185,8 @@ class _Switch:
             try:
                 position = self._prepare_log_position(log_state)
             except (LogMisconfiguredError, MigrationLockedError):  # No slot was created, so polling just continues.
-                self._run_step(_delete_log_state)
+                if not may_have_slot:  # Otherwise the state has the name of a slot that an earlier switch left behind.
+                    self._run_step(_delete_log_state)
                 raise
             self._run_step(lambda connection: _start_log(connection, Checkpoint(position, read_highest_id(connection))))
             return ["Relays read the log from now on; running applications follow within a minute."]
@@ -258,7 +260,7 @@ class _Switch:
             queued, highest_id = self._enqueue_unpublished()
             self._run_step(finish)
         except StepDownError:
-            # A concurrent switch to polling may have dropped the slot before this recovery created it again.
+            # A concurrent switch to polling may have dropped the publication before this recovery created it again.
             if self._run_directly(state.read_mode) not in modes.RELAY_READS_LOG:
                 self._remove_slot(log_state.slot)
             raise
@@ -323,7 +325,15 @@ class _Switch:
         if slot != log_state.slot:  # The database was renamed or copied.
             self._remove_slot(log_state.slot)
             self._run_step(lambda connection: connection.exec_driver_sql("UPDATE outbox_cdc SET slot = %s", (slot,)))
-        return self._run_directly(lambda connection: self._source.prepare(connection, slot, self._timeout))
+        # A slot that is created after a later switch to polling would retain WAL forever.
+        if self._fence is None:
+            only_if = SqlCondition(f"EXISTS (SELECT 1 FROM outbox_cdc WHERE epoch = {self._epoch:d})")
+        else:
+            only_if = SqlCondition(self._fence.condition, (self._fence.owner,))
+        position = self._run_directly(lambda connection: self._source.prepare(connection, slot, self._timeout, only_if))
+        if position is None:
+            raise MigrationLockedError(_TAKEN_OVER_MESSAGE) if self._fence is None else StepDownError
+        return position
 
     def _remove_slot(self, slot: str) -> None:
         self._run_directly(lambda connection: self._source.remove(connection, slot, self._timeout))

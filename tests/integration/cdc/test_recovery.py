@@ -4,6 +4,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
 
@@ -109,21 +110,59 @@ def test_a_recovery_leaves_no_slot_behind_after_a_switch_to_polling(
 ) -> None:
     prepare, switched = PostgresSource.prepare, threading.Event()
 
-    def switch_first(*arguments: object, **options: object) -> str:
+    def switch_first(*arguments: object, **options: object) -> str | None:
         with ThreadPoolExecutor(1) as pool:
             pool.submit(use_polling, harness.engine).result()
         position = prepare(*arguments, **options)
+        slots.extend(harness.sql(f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{slot}'"))
         switched.set()
         return position
 
-    slot = harness.slot
+    slot, slots = harness.slot, list[object]()
     harness.add(2)
     harness.sql(f"SELECT pg_drop_replication_slot('{slot}')")
     monkeypatch.setattr(PostgresSource, "prepare", switch_first)
 
     with harness.relay().started():
         wait_until(lambda: switched.is_set() and harness.arrived == [1, 2])
-        wait_until(lambda: not harness.sql(f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{slot}'"))
+    assert not slots, "the slot would remain if the relay stopped before it could clean up"
+
+
+@on_postgres
+def test_init_creates_no_slot_after_a_later_switch_to_polling(
+    harness: CdcHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slot, prepare = harness.slot, PostgresSource.prepare
+
+    def switch_first(*arguments: Any) -> str | None:
+        use_polling(relay_engine(harness.url))
+        return prepare(*arguments)
+
+    use_polling(relay_engine(harness.url))
+    monkeypatch.setattr(PostgresSource, "prepare", switch_first)
+    with pytest.raises(MigrationLockedError, match="has taken over"):
+        use_log(relay_engine(harness.url))
+    assert not harness.sql(f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{slot}'")
+
+
+@on_postgres
+def test_order_is_kept_if_the_slot_is_replaced_just_before_the_relay_opens_it(
+    harness: CdcHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slot, open_stream = harness.slot, PostgresSource.open
+
+    def replace_slot_once(*arguments: Any) -> object:
+        if harness.added == 3:
+            harness.sql(f"SELECT pg_drop_replication_slot('{slot}')")
+            harness.sql(f"SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")
+            harness.add(2)
+        return open_stream(*arguments)
+
+    harness.add(3)
+    monkeypatch.setattr(PostgresSource, "open", replace_slot_once)
+    with harness.relay().started():
+        wait_until(lambda: 5 in harness.arrived)
+    assert harness.arrived == [1, 2, 3, 4, 5]
 
 
 class SlotCreation:
@@ -143,6 +182,12 @@ class SlotCreation:
         if self._result:
             self._writer.commit()
             self._result.result()
+
+    def cancel(self) -> None:
+        query = "SELECT pg_cancel_backend(active_pid) FROM pg_replication_slots WHERE slot_name = %s"
+        self._writer.execute(query, [self._slot])
+        wait_until(lambda: not self.slot_exists())
+        self._writer.commit()
 
     def slot_exists(self) -> bool:
         query = "SELECT 1 FROM pg_replication_slots WHERE slot_name = %s"
@@ -217,8 +262,36 @@ def test_init_that_cannot_drop_an_unfinished_slot_reports_the_open_transaction(
     creation.start()
     with pytest.raises(MigrationLockedError, match=r"still creating or using the slot .* for: .*open for"):
         use_polling(relay_engine(harness.url), timeout=0.2)
+    with pytest.raises(MigrationLockedError):  # This failure must not delete the stored name of the slot.
+        use_log(relay_engine(harness.url), timeout=0.2)
 
     creation.finish()
     use_polling(relay_engine(harness.url))
     assert not creation.slot_exists()
     assert harness.drain() == [1, 2]
+
+
+@on_postgres
+def test_init_creates_the_slot_if_the_relay_fails_to(harness: CdcHarness, creation: SlotCreation) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+
+        def create_slot_first(*_: object) -> bool:
+            creation.start()
+            patch.setattr(source, "time", SimpleNamespace(sleep=lambda _: creation.cancel(), monotonic=time.monotonic))
+            return True
+
+        patch.setattr(source, "_has_usable_publication", create_slot_first)
+        use_log(relay_engine(harness.url))
+
+    assert harness.drain() == [1, 2]
+    assert "log-recovered" not in findings(harness)
+
+
+@on_postgres
+def test_slot_is_dropped_although_its_reader_connected_during_the_transaction(harness: CdcHarness) -> None:
+    ((slot, position),) = harness.sql("SELECT slot, log_position FROM outbox_cdc")
+    with harness.engine.begin() as connection:
+        connection.exec_driver_sql("SELECT 1 FROM pg_stat_activity")
+        with closing(PostgresSource().open(connection, slot, position)):
+            PostgresSource().remove(connection, slot)
+    assert not harness.sql(f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{slot}'")

@@ -11,7 +11,7 @@ from pymysql import err
 from sqlalchemy import Connection, Engine, event, exc
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from pillarbox.cdc.interface import COLUMNS, LoggedEvent, LogRetention
+from pillarbox.cdc.interface import COLUMNS, LoggedEvent, LogRetention, SqlCondition
 from pillarbox.cdc.mysql.binlog import Decoder
 from pillarbox.cdc.mysql.position import (
     Position,
@@ -79,7 +79,7 @@ class MysqlSource:
     def slot_name(self, connection: Connection) -> str:
         return ""
 
-    def prepare(self, connection: Connection, slot: str, timeout: float) -> str:
+    def prepare(self, connection: Connection, slot: str, timeout: float, only_if: SqlCondition) -> str:
         """Return the position of the end of the log.
 
         The position includes the creation time of the current log file, so a stream is opened briefly to read it.

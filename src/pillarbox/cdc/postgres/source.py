@@ -5,19 +5,20 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
 from hashlib import sha256
 from typing import Any, Final
 
 from sqlalchemy import Connection, exc
 
-from pillarbox.cdc.interface import COLUMNS, LoggedEvent, LogRetention
+from pillarbox.cdc.interface import COLUMNS, LoggedEvent, LogRetention, SqlCondition
 from pillarbox.cdc.postgres.pgoutput import Decoder
 from pillarbox.cdc.postgres.stream import APPLICATION_NAME, PostgresStream, parse_lsn
 from pillarbox.db.connections.pooler import transaction_setup_sql
 from pillarbox.db.errors import ErrorKind, classify_error, sqlstate_of
 from pillarbox.db.naming import naming_of
 from pillarbox.db.raw_sql import array_literal, fetch
-from pillarbox.errors import DatabaseBusyError, LogMisconfiguredError, MigrationLockedError
+from pillarbox.errors import DatabaseBusyError, LogMisconfiguredError, LogPositionLostError, MigrationLockedError
 from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.cdc")
@@ -106,7 +107,7 @@ class PostgresSource:
         qualified_name = fetch(connection, f"{sql} WHERE oid = 'outbox_event'::regclass")[0]
         return f"pillarbox_{sha256('.'.join(qualified_name).encode()).hexdigest()[:16]}"
 
-    def prepare(self, connection: Connection, slot: str, timeout: float) -> str:
+    def prepare(self, connection: Connection, slot: str, timeout: float, only_if: SqlCondition) -> str | None:
         """Create the publication and then the slot. A slot cannot decode changes older than its publication."""
         self.drop_slot(connection, slot, timeout)
         _wait_for_transactions(connection, _ALL_WRITERS, timeout, _SLOT_BLOCKED_MESSAGE)
@@ -121,27 +122,7 @@ class PostgresSource:
                 f"The slot {slot} belongs to another database.",
                 fix=f"If it is not in use, run: SELECT pg_drop_replication_slot('{slot}');",
             )
-        failover = ", failover => true" if _major_version(connection) >= 17 else ""
-        create = f"pg_create_logical_replication_slot(%s, 'pgoutput'{failover})"
-        try:
-            # Creating the slot may still have to wait for newer transactions, but it does not block them.
-            sql = f"SELECT CAST(({create}).lsn AS text) FROM set_config('lock_timeout', %s, true)"
-            return str(fetch(connection, sql, (slot, f"{max(timeout, 0.001) * 1000:.0f}"))[0][0])
-        except exc.DBAPIError as error:
-            code = sqlstate_of(error.orig)
-            if code in (_SLOT_EXISTS_CODE, *_TIMEOUT_CODES):
-                if setup := transaction_setup_sql(connection):
-                    connection.exec_driver_sql(f"ROLLBACK; BEGIN; {setup}")
-                # A relay's recovery and `init` can run at the same time. Any slot that is newer than the drop will do.
-                if code == _SLOT_EXISTS_CODE and (position := _wait_for_slot_creation(connection, slot, timeout)):
-                    return position
-                raise _timeout_error(
-                    connection, set(fetch(connection, _ALL_WRITERS)), timeout, _SLOT_BLOCKED_MESSAGE
-                ) from error
-            if code != _NO_SLOT_LEFT_CODE:
-                raise
-            fix = "drop an unused slot, or raise max_replication_slots and restart the server."
-            raise LogMisconfiguredError.from_problems({"all replication slots are in use": fix}) from error
+        return _create_slot(connection, slot, timeout, only_if)
 
     def remove(self, connection: Connection, slot: str, timeout: float = 5.0) -> None:
         """Drop the slot and the publication. A publication that another role owns is kept; it is harmless."""
@@ -157,6 +138,7 @@ class PostgresSource:
         """
 
         def try_to_drop() -> bool:
+            fetch(connection, "SELECT pg_stat_clear_snapshot()")  # A transaction caches the list of sessions.
             if fetch(connection, f"SELECT 1 {_OWN_SLOT} AND {_HAS_READER}", (slot,)):
                 _terminate_old_reader(connection, slot)
             fetch(connection, f"SELECT pg_drop_replication_slot(slot_name) {_OWN_SLOT} AND NOT active", (slot,))
@@ -189,7 +171,15 @@ class PostgresSource:
         """Open a stream, with the same credentials as ``connection``."""
         _terminate_old_reader(connection, slot)
         ((table_oid,),) = fetch(connection, "SELECT 'outbox_event'::regclass::oid")
-        return PostgresStream(_connection_parameters(connection), slot, position, Decoder(table_oid))
+        stream = PostgresStream(_connection_parameters(connection), slot, position, Decoder(table_oid))
+        with ExitStack() as on_error:
+            on_error.enter_context(closing(stream))
+            # Another session may have replaced the slot before the stream acquired it. PostgreSQL would then start at
+            # the new slot's position, without an error.
+            if reason := self.inspect(connection, slot, position).lost:
+                raise LogPositionLostError(reason)
+            on_error.pop_all()
+        return stream
 
     def end_offset(self, connection: Connection) -> int:
         """Return a log sequence number (LSN) after all commits so far, by writing a logical message to the WAL.
@@ -224,6 +214,37 @@ class PostgresSource:
     def wait_for_writers(self, connection: Connection, timeout: float) -> None:
         """Wait for the transactions that have locked the event table or its sequence for writing."""
         _wait_for_transactions(connection, _EVENT_WRITERS, timeout, "A transaction that has added events is still open")
+
+
+def _create_slot(connection: Connection, slot: str, timeout: float, only_if: SqlCondition) -> str | None:
+    """Create the slot and return its position. Return None if the condition is false."""
+    failover = ", failover => true" if _major_version(connection) >= 17 else ""
+    # Creating the slot may have to wait for open transactions, but it does not block them.
+    sql = (
+        f"SELECT CAST((pg_create_logical_replication_slot(%s, 'pgoutput'{failover})).lsn AS text)"
+        f" FROM set_config('lock_timeout', %s, true) WHERE {only_if.sql}"
+    )
+    deadline = time.monotonic() + timeout
+    while True:
+        lock_timeout = f"{max(deadline - time.monotonic(), 0.001) * 1000:.0f}"
+        try:
+            rows = fetch(connection, sql, (slot, lock_timeout, *only_if.parameters))
+            return str(rows[0][0]) if rows else None
+        except exc.DBAPIError as error:
+            code = sqlstate_of(error.orig)
+            if code == _NO_SLOT_LEFT_CODE:
+                fix = "drop an unused slot, or raise max_replication_slots and restart the server."
+                raise LogMisconfiguredError.from_problems({"all replication slots are in use": fix}) from error
+            if code not in (_SLOT_EXISTS_CODE, *_TIMEOUT_CODES):
+                raise
+            if setup := transaction_setup_sql(connection):
+                connection.exec_driver_sql(f"ROLLBACK; BEGIN; {setup}")
+            if code != _SLOT_EXISTS_CODE or time.monotonic() > deadline:
+                writers = set(fetch(connection, _ALL_WRITERS))
+                raise _timeout_error(connection, writers, timeout, _SLOT_BLOCKED_MESSAGE) from error
+        # A relay's recovery and `init` can run at the same time. Use the other one's slot, unless its creation fails.
+        if position := _wait_for_slot_creation(connection, slot, deadline - time.monotonic()):
+            return position
 
 
 def _wait_for_slot_creation(connection: Connection, slot: str, timeout: float) -> str | None:
