@@ -118,6 +118,7 @@ def test_messages_larger_than_a_rejected_one_are_sent_individually() -> None:
         (KafkaError.MSG_SIZE_TOO_LARGE, {"payload": bytes(6_000)}, 4),
         (KafkaError.MSG_SIZE_TOO_LARGE, {"headers": json.dumps({"note": "x" * 6_000})}, 4),
         (KafkaError.MSG_SIZE_TOO_LARGE, {"headers": json.dumps({"note": "€" * 6_000, "empty": None})}, 3),
+        (KafkaError.MSG_SIZE_TOO_LARGE, {"headers": json.dumps(dict.fromkeys(range(3_000), ""))}, 3),
         (KafkaError.INVALID_RECORD, {}, 2),
     ],
 )
