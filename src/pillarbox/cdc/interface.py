@@ -111,6 +111,9 @@ class SqlCondition(NamedTuple):
     parameters: tuple[object, ...] = ()
 
 
+ALWAYS: Final = SqlCondition("TRUE")
+
+
 class LogSource(Protocol):
     """Access to the transaction log of one kind of database.
 
@@ -133,15 +136,18 @@ class LogSource(Protocol):
     def prepare(self, connection: Connection, slot: str, timeout: float, only_if: SqlCondition) -> str | None:
         """Make the log readable from its current end, and return that position.
 
-        A replication slot is created only if ``only_if`` is true in the same statement. Otherwise the result is None.
+        A slot is dropped or created only if ``only_if`` is true in the same statement. Otherwise the result is None.
 
         Raises:
             MigrationLockedError: Open transactions prevented this for ``timeout`` seconds (PB-009).
         """
         ...
 
-    def remove(self, connection: Connection, slot: str, timeout: float = 5.0) -> None:
-        """Drop the objects that `prepare` has created. Wait up to ``timeout`` seconds while they are in use."""
+    def remove(self, connection: Connection, slot: str, timeout: float = 5.0, only_if: SqlCondition = ALWAYS) -> None:
+        """Drop the objects that `prepare` has created, unless ``only_if`` is false.
+
+        Wait up to ``timeout`` seconds while they are in use.
+        """
         ...
 
     def inspect(self, connection: Connection, slot: str, position: str) -> LogRetention:

@@ -92,6 +92,7 @@ class LogReader:
         self._slot = log_state.slot
         self._partitions = len(fence.leases)
         self._memory_scale = cap_to_memory_limit(MAX_BUFFERED_BYTES) / MAX_BUFFERED_BYTES
+        self._must_recheck_slot = False
         self._stream: _OpenStream | None = None
         self._pool_at_connect = engine.pool
         self._auditor = Auditor(self._source, self._partitions, log_state.first_id, log_state.seen_id)
@@ -221,8 +222,8 @@ class LogReader:
 
     def _open_stream(self, connection: Connection) -> _OpenStream:
         position = self._stored_checkpoint.position
-        if reason := self._source.inspect(connection, self._slot, position).lost:
-            raise LogPositionLostError(reason)
+        self._check_position(connection)
+        self._must_recheck_slot = bool(self._slot)
         commit_filter = CommitFilter(connection, self._source, self.fence, self.buffer.unrecorded_ids())
         try:
             stream = self._source.open(connection, self._slot, position)
@@ -231,6 +232,10 @@ class LogReader:
         except Exception as error:  # The stream may use a different driver than the engine.
             raise translate_error(error, self._engine.url) from error
         return _OpenStream(Prefetcher(stream, position, self._wake, self._memory_scale), commit_filter)
+
+    def _check_position(self, connection: Connection) -> None:
+        if reason := self._source.inspect(connection, self._slot, self._stored_checkpoint.position).lost:
+            raise LogPositionLostError(reason)
 
     def _take_chunk(self, prefetcher: Prefetcher, timeout: float) -> Chunk:
         try:
@@ -242,6 +247,11 @@ class LogReader:
             raise translate_error(error, self._engine.url) from error
 
     def _buffer_chunk(self, chunk: Chunk, commit_filter: CommitFilter) -> None:
+        if self._must_recheck_slot and (chunk.events or chunk.position != self._stored_checkpoint.position):
+            # Another session may have replaced the slot before the stream acquired it. PostgreSQL then starts at the
+            # new slot's position, without an error.
+            self._database.read(self._check_position)
+            self._must_recheck_slot = False
         events: list[LoggedEvent] = []
         if chunk.events:
             events = self._database.read(lambda connection: commit_filter.select(connection, chunk.events))

@@ -174,10 +174,16 @@ class _Switch:
         self._timeout = timeout
         self._fence = fence
         self._epoch = secrets.randbits(62)
+        # The same check as a step's, for the statements that create or drop a slot. Otherwise a superseded switch could
+        # drop its successor's slot, or create one that retains WAL forever.
+        self._is_current = (
+            SqlCondition(f"EXISTS (SELECT 1 FROM outbox_cdc WHERE epoch = {self._epoch:d})")
+            if fence is None
+            else SqlCondition(fence.condition, (fence.owner,))
+        )
 
     def to_log(self) -> list[str]:
         self._run_directly(self._source.check)
-        may_have_slot = self._run_directly(state.read_log_state) is not None
         old_mode, log_state = self._write(self._take_over)
         if old_mode == modes.DEBEZIUM:
             raise SourceMismatchError("Debezium publishes this outbox.", fix="Run `pillarbox debezium remove` first.")
@@ -185,8 +191,7 @@ class _Switch:
             try:
                 position = self._prepare_log_position(log_state)
             except (LogMisconfiguredError, MigrationLockedError):  # No slot was created, so polling just continues.
-                if not may_have_slot:  # Otherwise the state has the name of a slot that an earlier switch left behind.
-                    self._run_step(_delete_log_state)
+                self._run_step(_delete_log_state_unless_slot_exists)
                 raise
             self._run_step(lambda connection: _start_log(connection, Checkpoint(position, read_highest_id(connection))))
             return ["Relays read the log from now on; running applications follow within a minute."]
@@ -262,7 +267,7 @@ class _Switch:
         except StepDownError:
             # A concurrent switch to polling may have dropped the publication before this recovery created it again.
             if self._run_directly(state.read_mode) not in modes.RELAY_READS_LOG:
-                self._remove_slot(log_state.slot)
+                self._run_directly(lambda connection: self._source.remove(connection, log_state.slot))
             raise
         log.warning("recovered the log position, and queued %d unpublished events from the table", queued)
 
@@ -325,18 +330,15 @@ class _Switch:
         if slot != log_state.slot:  # The database was renamed or copied.
             self._remove_slot(log_state.slot)
             self._run_step(lambda connection: connection.exec_driver_sql("UPDATE outbox_cdc SET slot = %s", (slot,)))
-        # A slot that is created after a later switch to polling would retain WAL forever.
-        if self._fence is None:
-            only_if = SqlCondition(f"EXISTS (SELECT 1 FROM outbox_cdc WHERE epoch = {self._epoch:d})")
-        else:
-            only_if = SqlCondition(self._fence.condition, (self._fence.owner,))
-        position = self._run_directly(lambda connection: self._source.prepare(connection, slot, self._timeout, only_if))
+        position = self._run_directly(
+            lambda connection: self._source.prepare(connection, slot, self._timeout, self._is_current)
+        )
         if position is None:
             raise MigrationLockedError(_TAKEN_OVER_MESSAGE) if self._fence is None else StepDownError
         return position
 
     def _remove_slot(self, slot: str) -> None:
-        self._run_directly(lambda connection: self._source.remove(connection, slot, self._timeout))
+        self._run_directly(lambda connection: self._source.remove(connection, slot, self._timeout, self._is_current))
 
     def _wait_for_writers(self) -> None:
         self._run_directly(lambda connection: self._source.wait_for_writers(connection, self._timeout))
@@ -437,3 +439,11 @@ def _lock_partitions(connection: Connection) -> None:
 
 def _delete_log_state(connection: Connection) -> None:
     connection.exec_driver_sql("DELETE FROM outbox_cdc")
+
+
+def _delete_log_state_unless_slot_exists(connection: Connection) -> None:
+    """Keep the state if an earlier switch has left a slot behind, so that the next switch drops that slot."""
+    log_state = state.read_log_state(connection)
+    query = "SELECT 1 FROM pg_replication_slots WHERE slot_name = %s AND database = current_database()"
+    if not (log_state and log_state.slot and fetch(connection, query, (log_state.slot,))):
+        _delete_log_state(connection)

@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from types import SimpleNamespace
@@ -10,11 +10,12 @@ from typing import Any
 
 import psycopg
 import pytest
+from sqlalchemy import Engine
 
 from pillarbox import faultpoints
-from pillarbox.cdc import switching, verification
+from pillarbox.cdc import reader, switching, verification
 from pillarbox.cdc.mysql.source import MysqlSource
-from pillarbox.cdc.postgres import source
+from pillarbox.cdc.postgres import source, stream
 from pillarbox.cdc.postgres.source import PostgresSource
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db.connections.engines import relay_engine
@@ -146,20 +147,43 @@ def test_init_creates_no_slot_after_a_later_switch_to_polling(
 
 
 @on_postgres
-def test_order_is_kept_if_the_slot_is_replaced_just_before_the_relay_opens_it(
-    harness: CdcHarness, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("superseded", [use_log, use_polling])
+def test_superseded_switch_keeps_the_slot_and_the_publication_of_the_later_one(
+    harness: CdcHarness, superseded: Callable[[Engine], object]
 ) -> None:
-    slot, open_stream = harness.slot, PostgresSource.open
+    harness.sql(f"SELECT pg_drop_replication_slot('{harness.slot}')")
+    with pytest.MonkeyPatch.context() as patch:
 
-    def replace_slot_once(*arguments: Any) -> object:
+        def switch_first(*arguments: Any) -> None:
+            patch.undo()
+            use_log(relay_engine(harness.url))
+            PostgresSource.drop_slot(*arguments)
+
+        patch.setattr(PostgresSource, "drop_slot", switch_first)
+        with pytest.raises(MigrationLockedError, match="has taken over"):
+            superseded(relay_engine(harness.url))
+
+    assert "log-lost" not in findings(harness)
+
+
+@on_postgres
+@pytest.mark.parametrize("advances_slot_first", [False, True])
+def test_order_is_kept_if_the_slot_is_replaced_just_before_streaming_starts(
+    harness: CdcHarness, monkeypatch: pytest.MonkeyPatch, advances_slot_first: bool
+) -> None:
+    slot, start_streaming = harness.slot, stream.PostgresStream._start_streaming
+
+    def replace_slot_once(self: stream.PostgresStream) -> None:
         if harness.added == 3:
             harness.sql(f"SELECT pg_drop_replication_slot('{slot}')")
             harness.sql(f"SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")
             harness.add(2)
-        return open_stream(*arguments)
+        start_streaming(self)
 
     harness.add(3)
-    monkeypatch.setattr(PostgresSource, "open", replace_slot_once)
+    monkeypatch.setattr(stream, "can_be_synchronous", lambda *_: advances_slot_first)
+    monkeypatch.setattr(stream.PostgresStream, "_start_streaming", replace_slot_once)
+    monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 60)  # A heartbeat could find the new slot first.
     with harness.relay().started():
         wait_until(lambda: 5 in harness.arrived)
     assert harness.arrived == [1, 2, 3, 4, 5]
@@ -295,3 +319,19 @@ def test_slot_is_dropped_although_its_reader_connected_during_the_transaction(ha
         with closing(PostgresSource().open(connection, slot, position)):
             PostgresSource().remove(connection, slot)
     assert not harness.sql(f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{slot}'")
+
+
+@on_postgres
+def test_failed_init_cleans_up_after_an_earlier_unfinished_switch(harness: CdcHarness, creation: SlotCreation) -> None:
+    creation.start()
+    with pytest.raises(MigrationLockedError):
+        use_polling(relay_engine(harness.url), timeout=0.2)
+    creation.finish()
+
+    with harness.engine.begin() as writer:
+        writer.exec_driver_sql("SELECT pg_current_xact_id()")
+        with pytest.raises(MigrationLockedError):
+            use_log(relay_engine(harness.url), timeout=0.2)
+
+    assert not creation.slot_exists()
+    assert "log-lost" not in findings(harness)

@@ -11,7 +11,7 @@ from pymysql import err
 from sqlalchemy import Connection, Engine, event, exc
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from pillarbox.cdc.interface import COLUMNS, LoggedEvent, LogRetention, SqlCondition
+from pillarbox.cdc.interface import ALWAYS, COLUMNS, LoggedEvent, LogRetention, SqlCondition
 from pillarbox.cdc.mysql.binlog import Decoder
 from pillarbox.cdc.mysql.position import (
     Position,
@@ -90,7 +90,7 @@ class MysqlSource:
         with closing(self.open(connection, slot, str(end))) as stream:
             return str(end._replace(file_created_at=stream.file_created_at))
 
-    def remove(self, connection: Connection, slot: str, timeout: float = 5.0) -> None:
+    def remove(self, connection: Connection, slot: str, timeout: float = 5.0, only_if: SqlCondition = ALWAYS) -> None:
         """Do nothing, because the server stores nothing for a reader."""
 
     def inspect(self, connection: Connection, slot: str, position: str) -> LogRetention:

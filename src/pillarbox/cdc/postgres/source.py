@@ -5,20 +5,19 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
 from hashlib import sha256
 from typing import Any, Final
 
 from sqlalchemy import Connection, exc
 
-from pillarbox.cdc.interface import COLUMNS, LoggedEvent, LogRetention, SqlCondition
+from pillarbox.cdc.interface import ALWAYS, COLUMNS, LoggedEvent, LogRetention, SqlCondition
 from pillarbox.cdc.postgres.pgoutput import Decoder
-from pillarbox.cdc.postgres.stream import APPLICATION_NAME, PostgresStream, parse_lsn
+from pillarbox.cdc.postgres.stream import APPLICATION_NAME, PostgresStream, format_lsn, parse_lsn
 from pillarbox.db.connections.pooler import transaction_setup_sql
 from pillarbox.db.errors import ErrorKind, classify_error, sqlstate_of
 from pillarbox.db.naming import naming_of
 from pillarbox.db.raw_sql import array_literal, fetch
-from pillarbox.errors import DatabaseBusyError, LogMisconfiguredError, LogPositionLostError, MigrationLockedError
+from pillarbox.errors import DatabaseBusyError, LogMisconfiguredError, MigrationLockedError
 from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.cdc")
@@ -109,7 +108,7 @@ class PostgresSource:
 
     def prepare(self, connection: Connection, slot: str, timeout: float, only_if: SqlCondition) -> str | None:
         """Create the publication and then the slot. A slot cannot decode changes older than its publication."""
-        self.drop_slot(connection, slot, timeout)
+        self.drop_slot(connection, slot, timeout, only_if)
         _wait_for_transactions(connection, _ALL_WRITERS, timeout, _SLOT_BLOCKED_MESSAGE)
         if not _has_usable_publication(connection, slot):
             _create_publication(connection, slot)
@@ -122,27 +121,29 @@ class PostgresSource:
                 f"The slot {slot} belongs to another database.",
                 fix=f"If it is not in use, run: SELECT pg_drop_replication_slot('{slot}');",
             )
-        return _create_slot(connection, slot, timeout, only_if)
+        position = _create_slot(connection, slot, timeout, only_if)
+        return position and format_lsn(parse_lsn(position))  # The reader compares it with the stream's text.
 
-    def remove(self, connection: Connection, slot: str, timeout: float = 5.0) -> None:
+    def remove(self, connection: Connection, slot: str, timeout: float = 5.0, only_if: SqlCondition = ALWAYS) -> None:
         """Drop the slot and the publication. A publication that another role owns is kept; it is harmless."""
-        self.drop_slot(connection, slot, timeout)
+        self.drop_slot(connection, slot, timeout, only_if)
         own_publication = "SELECT 1 FROM pg_publication WHERE pubname = %s AND pg_has_role(pubowner, 'usage')"
-        if fetch(connection, own_publication, (slot,)):
+        if fetch(connection, f"{own_publication} AND {only_if.sql}", (slot, *only_if.parameters)):
             connection.exec_driver_sql(f"DROP PUBLICATION {slot}")
 
-    def drop_slot(self, connection: Connection, slot: str, timeout: float) -> None:
+    def drop_slot(self, connection: Connection, slot: str, timeout: float, only_if: SqlCondition) -> None:
         """Drop the slot, unless it belongs to another database, such as the one that this database was copied from.
 
         A relay's recovery can start to create or drop the same slot at any moment, so retry for ``timeout`` seconds.
         """
+        own_slot, parameters = f"{_OWN_SLOT} AND {only_if.sql}", (slot, *only_if.parameters)
 
         def try_to_drop() -> bool:
             fetch(connection, "SELECT pg_stat_clear_snapshot()")  # A transaction caches the list of sessions.
-            if fetch(connection, f"SELECT 1 {_OWN_SLOT} AND {_HAS_READER}", (slot,)):
+            if fetch(connection, f"SELECT 1 {own_slot} AND {_HAS_READER}", parameters):
                 _terminate_old_reader(connection, slot)
-            fetch(connection, f"SELECT pg_drop_replication_slot(slot_name) {_OWN_SLOT} AND NOT active", (slot,))
-            return not fetch(connection, f"SELECT 1 {_OWN_SLOT}", (slot,))
+            fetch(connection, f"SELECT pg_drop_replication_slot(slot_name) {own_slot} AND NOT active", parameters)
+            return not fetch(connection, f"SELECT 1 {own_slot}", parameters)
 
         if not _wait_until(try_to_drop, timeout):
             reason = f"Another session is still creating or using the slot {slot}"
@@ -171,15 +172,7 @@ class PostgresSource:
         """Open a stream, with the same credentials as ``connection``."""
         _terminate_old_reader(connection, slot)
         ((table_oid,),) = fetch(connection, "SELECT 'outbox_event'::regclass::oid")
-        stream = PostgresStream(_connection_parameters(connection), slot, position, Decoder(table_oid))
-        with ExitStack() as on_error:
-            on_error.enter_context(closing(stream))
-            # Another session may have replaced the slot before the stream acquired it. PostgreSQL would then start at
-            # the new slot's position, without an error.
-            if reason := self.inspect(connection, slot, position).lost:
-                raise LogPositionLostError(reason)
-            on_error.pop_all()
-        return stream
+        return PostgresStream(_connection_parameters(connection), slot, position, Decoder(table_oid))
 
     def end_offset(self, connection: Connection) -> int:
         """Return a log sequence number (LSN) after all commits so far, by writing a logical message to the WAL.
