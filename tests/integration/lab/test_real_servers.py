@@ -2,9 +2,11 @@
 
 import pytest
 
+from pillarbox_lab.kafka.proxies import KafkaProxies
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import CellKey, CellResult, Outcome, Planned, Run
+from pillarbox_lab.proxy import FaultProxy
 from services.connect import Connect
 from services.layout import Layout
 from tests.kafka_broker import kafka_broker
@@ -97,6 +99,30 @@ def test_kafka_responses_are_dropped_on_the_network(mysql_url: str) -> None:
     assert set(cells) == {"S1", "S2", "S3", "S4", "S5", "S6"}
     assert cells["S1"].settings["fault"] == "LoseResponse"
     assert cells["S1"].count(Outcome.GHOST) == 3
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("window", "strategy", "outcome"),
+    [("W3", "S1", Outcome.GHOST), ("W3", "S4", Outcome.NOTHING), ("B2", "S2", Outcome.LOSS)],
+)
+def test_slow_request_reaches_the_server_although_another_response_is_dropped_first(
+    mysql_url: str, kafka_url: str, monkeypatch: pytest.MonkeyPatch, window: str, strategy: str, outcome: Outcome
+) -> None:
+    drop_responses = FaultProxy.drop_responses
+
+    def drop_and_delay(link: FaultProxy | KafkaProxies) -> None:
+        for proxy in link.proxies if isinstance(link, KafkaProxies) else [link]:
+            drop_responses(proxy)
+            proxy.delay(0.3)
+            proxy.lost += 1  # as if the server had answered a background request, such as one for metadata
+
+    monkeypatch.setattr(FaultProxy, "drop_responses", drop_and_delay)
+    monkeypatch.setattr(KafkaProxies, "drop_responses", drop_and_delay)
+    via = read_settings()["PILLARBOX_TEST_KAFKA_VIA"]
+    run = run_lab(LabOptions(mysql_url, kafka_url, windows=(window,), strategies=(strategy,), rounds=2, kafka_via=via))
+    assert_expected_outcomes(run)
+    assert [cell.count(outcome) for cell in run.cells] == [2]
 
 
 @pytest.mark.long

@@ -21,7 +21,7 @@ from pillarbox_lab.model import ACTOR_NAMES, Actor, CommitFails, EventId, Fail, 
 from pillarbox_lab.processes import Process, Reached
 
 RESPONSE_TIMEOUT: Final = 3.0
-"""Seconds to wait until the proxy has dropped a response, which proves that the server received the request."""
+"""Seconds to wait until the proxy has dropped a response."""
 
 READY_POINT: Final = "application.ready"
 """The point at which the application waits for its next request. If resumed without an alarm, it exits."""
@@ -79,7 +79,7 @@ def _send_with_fault(cell: RunningCell, process: Process, scheduled: ScheduledAl
             return False
         case LoseResponse(_, server):
             assert link is not None
-            _drop_response(cell, process, reached, link, server)
+            _drop_response(cell, process, reached, link, server, event_id)
         case CommitFails():
             from pillarbox_lab.clients.kafka import fence_producer
 
@@ -96,23 +96,22 @@ def _send_with_fault(cell: RunningCell, process: Process, scheduled: ScheduledAl
     return True
 
 
-def _drop_response(cell: RunningCell, process: Process, reached: Reached, link: Link, server: str) -> None:
+def _drop_response(
+    cell: RunningCell, process: Process, reached: Reached, link: Link, server: str, event_id: EventId
+) -> None:
     """Drop the server's response and cut the link. Restore it once the request has failed or succeeded."""
-    actor, event_id = Actor(server), reached.event_id
+    actor = Actor(server)
     dropped_bytes_before = link.lost
     link.drop_responses()
     cell.timeline.record_fault(
         actor, gettext("start dropping the responses of the {server}", server=ACTOR_NAMES[actor]), event_id
     )
     process.resume(reached)
+    # A dropped response does not prove that this request has arrived, because clients also send background requests.
+    # Cutting the link too early would lose the request instead of its response.
+    cell.wait_or_fail(lambda: _is_stored(cell, actor, event_id), f"the {server} to store {event_id}", interval=0.1)
     if not cell.wait_until(lambda: link.lost > dropped_bytes_before or process.has_exited, RESPONSE_TIMEOUT):
         raise LabError(f"{cell.key}: the {server} sent no response that could be dropped.")
-    if cell.broker.name == "rocketmq" and event_id is not None:
-        # The application also queries the database when RocketMQ asks about a transaction. The dropped response may
-        # belong to such a query, so wait until the database has committed the alarm.
-        cell.wait_or_fail(
-            lambda: cell.database.facts([event_id], ())[0].business is not None, "the commit", interval=0.1
-        )
     link.refuse()
     cell.timeline.record_fault(actor, gettext("the link to the {server} is cut", server=ACTOR_NAMES[actor]), event_id)
     # Strategy S3 retries a failed send instead of failing the request, so also stop at the end of its first attempt.
@@ -123,6 +122,13 @@ def _drop_response(cell: RunningCell, process: Process, reached: Reached, link: 
     )
     if next_report is not None and next_report.point == READY_POINT:
         process.resume(next_report, alarm=None)  # The process is waiting for a request. Tell it to exit.
+
+
+def _is_stored(cell: RunningCell, server: Actor, event_id: EventId) -> bool:
+    """Return whether the database has committed the alarm's row, or the broker its message."""
+    if server is Actor.DATABASE:
+        return cell.database.facts([event_id], ())[0].business is not None
+    return any(record.event_id == event_id for record in cell.broker.records())
 
 
 def stop_application(process: Process) -> None:
