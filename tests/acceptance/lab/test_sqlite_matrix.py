@@ -12,6 +12,7 @@ import pytest
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import CellKey, CellResult, Kill, Outcome, Planned, Run
+from pillarbox_lab.processes import Process
 
 ROUNDS = 3
 
@@ -148,3 +149,10 @@ def test_interrupted_run_keeps_finished_cells_and_cleans_up(
     assert "W3r-S5" not in keys
     assert list(folder.iterdir()) == []
     assert [path for path in (tmp_path / "state").rglob("*") if path.is_file()] == []
+
+
+def test_unplanned_crash_of_the_application_gives_an_error_instead_of_verdicts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Process, "fail", lambda process, _reached: process.kill())
+    (cell,) = run_lab(LabOptions(windows=("W1",), strategies=("S1",), rounds=1)).cells
+    assert "did not reach application.ready before it exited" in str(cell.error)
+    assert cell.verdicts == ()

@@ -54,6 +54,13 @@ def test_lost_responses_on_postgresql_and_rabbitmq(postgres_url: str, rabbitmq_u
 
 
 @pytest.mark.long
+def test_only_events_that_the_broker_stored_count_as_affected(postgres_url: str, rabbitmq_url: str) -> None:
+    """Without confirmations from RabbitMQ, the relay sends only the first event of each key."""
+    cell = run_cells(postgres_url, rabbitmq_url, "W3-S5", rounds=40)["W3-S5"]
+    assert cell.settings["affected_events"] == cell.count(Outcome.DUPLICATE) < 40
+
+
+@pytest.mark.long
 def test_racing_rabbitmq_consumers_apply_twice_without_an_inbox(postgres_url: str, rabbitmq_url: str) -> None:
     cells = run_cells(postgres_url, rabbitmq_url, "W4r-C1", "W4r-C2")
     assert cells["W4r-C1"].count(Outcome.APPLIED_TWICE) == 2

@@ -88,18 +88,18 @@ def _send_with_fault(cell: RunningCell, process: Process, scheduled: ScheduledAl
                 Actor.BROKER, gettext("another producer takes over the transactional ID"), event_id
             )
             process.resume(reached)
+            stop_application(process)
         case Freeze():
             raise LabError("The Freeze fault applies only to relays and consumers.")
         case _:
             assert_never(fault)
-    stop_application(process)  # The fault may have broken a client, so the next alarm gets a new process.
-    return True
+    return True  # The fault may have broken a client, so the next alarm gets a new process.
 
 
 def _drop_response(
     cell: RunningCell, process: Process, reached: Reached, link: Link, server: str, event_id: EventId
 ) -> None:
-    """Drop the server's response and cut the link. Restore it once the request has failed or succeeded."""
+    """Drop the server's response and cut the link. Once the request has ended, restore it and stop the process."""
     actor = Actor(server)
     dropped_bytes_before = link.lost
     link.drop_responses()
@@ -120,18 +120,23 @@ def _drop_response(
     cell.timeline.record_fault(
         actor, gettext("the link to the {server} is restored", server=ACTOR_NAMES[actor]), event_id
     )
-    if next_report is not None and next_report.point == READY_POINT:
-        process.resume(next_report, alarm=None)  # The process is waiting for a request. Tell it to exit.
+    stop_application(process, ready=next_report if next_report and next_report.point == READY_POINT else None)
 
 
 def _is_stored(cell: RunningCell, server: Actor, event_id: EventId) -> bool:
     """Return whether the database has committed the alarm's row, or the broker its message."""
     if server is Actor.DATABASE:
         return cell.database.facts([event_id], ())[0].business is not None
-    return any(record.event_id == event_id for record in cell.broker.records())
+    return event_id in cell.read_published_ids()
 
 
-def stop_application(process: Process) -> None:
-    """Tell the application that there are no more requests, and wait for it to exit."""
-    while (ready := process.run_to(READY_POINT)) is not None:
-        process.resume(ready, alarm=None)
+def stop_application(process: Process, ready: Reached | None = None) -> None:
+    """Tell the application that there are no more requests, and wait for it to exit.
+
+    ``ready`` is the process's report of `READY_POINT`, if the caller has already read it.
+
+    Raises:
+        LabError: The application crashed while it was starting or handling a request.
+    """
+    process.resume(ready or process.wait_for(READY_POINT), alarm=None)
+    process.wait()

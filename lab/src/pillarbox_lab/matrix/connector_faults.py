@@ -162,12 +162,13 @@ class _Workers:
 
     def drop_responses(self, link: Link) -> None:
         """Drop the broker's responses until it has stored some events, then reset the proxy's connections."""
-        cell, before = self._cell, self._published_ids()
+        cell = self._cell
+        before = cell.read_published_ids()
         link.drop_responses()
         cell.timeline.record_fault(Actor.BROKER, gettext("start dropping the responses of the broker"))
         send_alarms(cell, cell.key.strategy, cell.alarms)
-        self._wait_until(lambda: self._published_ids() > before, "a record whose acknowledgment is dropped")
-        cell.affected_events.update(self._published_ids() - before)
+        self._wait_until(lambda: cell.read_published_ids() > before, "a record whose acknowledgment is dropped")
+        cell.affected_events.update(cell.read_published_ids() - before)
         link.cut()
         link.heal()
         cell.timeline.record_fault(Actor.BROKER, gettext("the link to the broker is restored"))
@@ -186,12 +187,9 @@ class _Workers:
     def _mark_affected(self, alarms: Sequence[ScheduledAlarm]) -> None:
         self._cell.affected_events.update(EventId(scheduled.alarm.event_id) for scheduled in alarms)
 
-    def _published_ids(self) -> set[EventId]:
-        return {record.event_id for record in self._cell.broker.records()}
-
     def _wait_for_records(self, alarms: Sequence[ScheduledAlarm]) -> None:
         self._wait_until(
-            lambda: self._published_ids() >= {scheduled.alarm.event_id for scheduled in alarms},
+            lambda: self._cell.read_published_ids() >= {scheduled.alarm.event_id for scheduled in alarms},
             "the connector's records",
         )
 

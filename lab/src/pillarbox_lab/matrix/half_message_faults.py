@@ -67,7 +67,7 @@ def _freeze_application(cell: RunningCell) -> None:
     process.thaw()
     cell.timeline.record_process_fault(process, gettext("SIGCONT"))
     _finish_requests(cell, process)
-    stop_application(process)
+    process.run_until(lambda: process.has_exited)
 
 
 def _cut_link_before_message_commits(cell: RunningCell) -> None:
@@ -80,7 +80,7 @@ def _cut_link_before_message_commits(cell: RunningCell) -> None:
         if process.count("s7.committed"):
             raise _proxy_bypassed_error(cell)
         link.heal()
-        stop_application(process)
+        process.run_until(lambda: process.has_exited)
 
 
 def _drop_response(cell: RunningCell, scheduled: ScheduledAlarm) -> None:
@@ -123,7 +123,13 @@ def _pause_all_requests(cell: RunningCell, broker_url: str | None = None) -> Pro
 
 def _finish_requests(cell: RunningCell, process: Process) -> None:
     """Run the process until each of its requests has succeeded or failed."""
-    process.run_until(lambda: process.count("s7.committed") + process.count("application.failed") == len(cell.alarms))
+
+    def all_finished() -> bool:
+        return process.count("s7.committed") + process.count("application.failed") == len(cell.alarms)
+
+    process.run_until(all_finished)
+    if not all_finished():
+        raise LabError(f"{cell.key}: the application did not finish its requests ({process.exit_reason}).")
 
 
 def _run_check_back_responder(cell: RunningCell, meanwhile: Callable[[RunningCell], None] = lambda _: None) -> None:

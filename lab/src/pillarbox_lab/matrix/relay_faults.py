@@ -101,12 +101,16 @@ def _drop_responses(cell: RunningCell, strategy: str) -> None:
         dropped_bytes_before = link.lost
         link.drop_responses()
         cell.timeline.record_fault(Actor.BROKER, gettext("start dropping the responses of the broker"))
-        cell.affected_events.update(EventId(scheduled.alarm.event_id) for scheduled in cell.alarms)
         claimed_batches = relay.count("relay.after-claim")
         relay.resume(reached)
         if not cell.wait_until(lambda: link.lost > dropped_bytes_before, RESPONSE_TIMEOUT):
             raise LabError(f"{cell.key}: the broker sent no response that could be dropped.")
         _run_relay_until(cell, relay, lambda: relay.count("relay.after-confirm") >= claimed_batches)
+        # The dropped bytes could belong to a background request, so ask the broker which events have arrived.
+        cell.wait_or_fail(
+            lambda: cell.read_published_ids() > cell.helper_events, "a record whose acknowledgment is dropped"
+        )
+        cell.affected_events.update(cell.read_published_ids() - cell.helper_events)
         link.heal()
         cell.timeline.record_fault(Actor.BROKER, gettext("the link to the broker is restored"))
         drain_outbox(cell, relay)

@@ -88,6 +88,10 @@ class RunningCell:
         """The broker timeout of a relay that gets a fault, in seconds."""
         return FAULTY_RELAY_BROKER_TIMEOUT * (KAFKA_TIMEOUT_FACTOR if self.broker.name == "kafka" else 1)
 
+    def read_published_ids(self) -> set[EventId]:
+        """Return the IDs of the events that the broker has stored."""
+        return {record.event_id for record in self.broker.records()}
+
     def check_cancelled(self) -> None:
         if self.cancelled.is_set():
             raise Cancelled
