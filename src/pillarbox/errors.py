@@ -495,11 +495,11 @@ class HandlerEndedTransactionError(ConsumerError, code="PB-043"):
 
 
 class UnknownEventTypeError(ConsumerError, code="PB-048"):
-    """The consumer has no handler for the event's type and is not configured to drop such events."""
+    """The consumer has no handler for the event's type or task, and does not ignore it."""
 
     fix = (
-        "Deploy a handler for this type. If the consumer does not need it, import the type's @event_type class in the"
-        " consumer's process, or set FailurePolicy(on_unknown_type='drop')."
+        "Deploy the handler, or import its module in the consumer's process. If the consumer does not need these"
+        " events, call consumer.ignore() with the name of the type. That also discards its waiting events."
     )
 
 

@@ -150,6 +150,7 @@ class _Sampler:
             competing=runtime.settings.competing,
             dropped_types=runtime.unknown_types.count_dropped(),
             event_types=[*runtime.handlers],
+            ignored=runtime.handlers.ignored,
             all_atomic=runtime.handlers.all_atomic,
             any_atomic=runtime.handlers.any_atomic,
             may_drop=_may_drop(runtime.failures),

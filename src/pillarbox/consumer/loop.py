@@ -155,7 +155,7 @@ class ConsumerLoop:
         self._poison_detector = PoisonDetector(
             name, processor.process, monotonic, crash_loop=crash_loop, holds_key=policy.on_failure == "hold"
         )
-        parked = ParkedCapacity(name, policy, runtime.unknown_types.awaited)
+        parked = ParkedCapacity(name, policy)
         self._queue = queue = WorkQueue(
             Scheduler(capacity, cap_to_memory_limit(settings.prefetch_bytes)),
             limits,
@@ -168,7 +168,9 @@ class ConsumerLoop:
             batch_without_transaction=batch if handlers.any_batch_without_transaction else 1,
             mode_of=handlers.mode_of,
         )
-        self._claimer = HoldClaimer(claimant, monotonic, parked, handlers, queue, outage, runtime.hold_watch)
+        self._claimer = HoldClaimer(
+            claimant, monotonic, parked, handlers, runtime.unknown_types, queue, outage, runtime.hold_watch
+        )
         self._parking_worker = ParkingWorker(
             claimant,
             self._claimer,

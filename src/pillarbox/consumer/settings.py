@@ -16,8 +16,8 @@ ErrorAction = Literal["retry", "dead_letter", "drop"]
 MessageAction = Literal["dead_letter", "drop", "raise"]
 """The action to take for a message that cannot be passed to a handler."""
 
-UnknownTypeAction = Literal["auto", "dead_letter", "drop", "raise"]
-"""The action to take for an event whose type has no handler."""
+UnknownTypeAction = Literal["auto", "dead_letter"]
+"""The action to take for an event whose type has no handler and is not ignored."""
 
 KeyAction = Literal["hold", "skip"]
 """Whether a failed event blocks the later events of its key."""
@@ -132,10 +132,9 @@ class FailurePolicy:
     A failed event is *parked*: the consumer stores it in its database, acknowledges it to the broker, and retries it
     from there. After its last attempt, it stays in the database as a dead letter until you replay or discard it.
 
-    ``on_malformed``, ``on_unknown_type`` and ``on_newer_version`` accept three actions. With ``"dead_letter"``,
+    ``on_malformed`` and ``on_newer_version`` accept three actions. With ``"dead_letter"``, their default,
     the message ends as a dead letter. ``"drop"`` acknowledges the message without handling or storing it.
     ``"raise"`` stops the consumer with an error and does not acknowledge the message.
-    ``on_malformed`` and ``on_newer_version`` default to ``"dead_letter"``.
 
     Args:
         retry: The backoff and the number of attempts before an event is dead-lettered. Defaults to 90 attempts, with
@@ -148,9 +147,9 @@ class FailurePolicy:
             (acknowledge and log). The most specific class wins. By default, exceptions are retried.
         on_malformed: The action for a message that cannot be parsed: it has no ID or type, an unexpected
             content type, or invalid JSON. Such a dead letter is created immediately, and holds no key.
-        on_unknown_type: The action for an event whose type has no handler. The default, ``"auto"``, drops other
-            services' types that the consumer has never handled, and types that the imported code declares. It treats
-            all others like ``"dead_letter"``, because a rolling deployment may add their handler.
+        on_unknown_type: The action for an event whose type has no handler and is not passed to `Consumer.ignore`.
+            With ``"dead_letter"``, it waits for a handler and then becomes a dead letter. The default, ``"auto"``,
+            does the same, except that it drops other services' types that the consumer has never handled.
         unknown_type_wait: The number of seconds that events of an unknown type or task wait for a process that has a
             handler, as in a rolling deployment. They then become dead letters that hold no key. Defaults to 900.
         on_newer_version: The action for an event with a higher schema version than the handler's payload class has.

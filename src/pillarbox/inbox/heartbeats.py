@@ -47,6 +47,7 @@ class Report(msgspec.Struct, frozen=True):
         queues: What the process found out about its queues when it connected.
         competing: Whether the consumer has given up the order of each key.
         event_types: The types that have a handler.
+        ignored: The names and patterns that the process ignores.
         dropped_types: The number of events of each other type that the process has dropped.
         all_atomic: Whether all handlers run in a transaction. `any_atomic` says whether at least one does.
         may_drop: Whether the failure policy can acknowledge such an event without an inbox record or a dead letter.
@@ -93,6 +94,7 @@ class Report(msgspec.Struct, frozen=True):
     queues: Mapping[str, QueueTraits] = {}
     competing: bool = False
     dropped_types: Mapping[str, int] = {}
+    ignored: Sequence[str] = ()
 
 
 class Heartbeat(msgspec.Struct, frozen=True):

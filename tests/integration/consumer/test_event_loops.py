@@ -138,9 +138,8 @@ def test_the_loop_runs_other_tasks_between_events_that_reach_no_handler(
         tasks.append(asyncio.create_task(watch()))
 
     with open_harness(request, database_url, "database", is_async=False) as harness:
-        consumer = harness.consumer(
-            database=make_engine(database_url, is_async=True), workers=1, on_unknown_type="drop"
-        )
+        consumer = harness.consumer(database=make_engine(database_url, is_async=True), workers=1)
+        consumer.ignore("other")
         consumer.on("thing.happened")(handle)
         harness.send(harness.message(), *[harness.message(event_type="other") for _ in range(20)])
         with consumer.start() as running:

@@ -1,9 +1,9 @@
-"""A consumer drops the event types that it does not need, and waits for those that a deployment may add."""
+"""A consumer drops the event types that it ignores, and waits for those that a deployment may add."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import make_dataclass
 from datetime import UTC, datetime, timedelta
@@ -14,18 +14,18 @@ import pytest
 from sqlalchemy import update
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Event, Outbox, Pillarbox, Received, event_type
+from pillarbox import Consumer, Event, Outbox, Pillarbox, Received, RetryPolicy, event_type
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.consumer.heartbeat import send_heartbeats
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.db.schema import inbox_consumer, inbox_event_type
+from pillarbox.db.schema import inbox_consumer, inbox_event_type, inbox_hold
 from pillarbox.errors import UnknownEventTypeError
 from pillarbox.events.message import Message
-from pillarbox.events.types import DECLARED_NAMES
 from pillarbox.inbox import heartbeats
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from tests.conformance.test_database_broker import DatabaseUnderTest
+from tests.deadlines import FOREVER
 from tests.integration.consumer.commands import run_command
 from tests.servers import unique
 from tests.waiting import wait_until
@@ -44,7 +44,6 @@ def harness(database_url: str, tmp_path: Path) -> Iterator[ConsumerHarness]:
 
 @pytest.fixture
 def paid() -> str:
-    """A type that no other test has declared."""
     return unique("paid")
 
 
@@ -63,17 +62,24 @@ def record(event: Received[Thing], session: Session) -> None:
 def make_release_that_handles(harness: ConsumerHarness, name: str) -> Consumer:
     consumer = harness.recording_consumer("stock")
     consumer.on(name)(record)
-    DECLARED_NAMES.discard(name)  # In production, another release runs in another process.
     return consumer
 
 
-def consume(harness: ConsumerHarness, *messages: Message) -> list[str]:
+def consume(harness: ConsumerHarness, *messages: Message, ignore: Sequence[type | str] = ()) -> list[str]:
     """Run a release without the handler until it has acknowledged the messages. Return the parked events' states."""
     consumer = harness.recording_consumer("stock")
+    if ignore:
+        consumer.ignore(*ignore)
     harness.send(*messages)
     with consumer.start():
         wait_until(lambda: consumer.stats.acknowledged == len(messages), 30, lambda: str(consumer.health()))
     return sorted(row.state for row in harness.parked(consumer))
+
+
+def age_heartbeats(harness: ConsumerHarness) -> None:
+    """Make the stopped processes too old to count."""
+    with harness.database.begin() as connection:
+        connection.execute(update(inbox_consumer).values(seen_at=YESTERDAY))
 
 
 @pytest.mark.matrix("each_case_and_database")
@@ -99,22 +105,78 @@ def test_another_services_type_is_counted_logged_once_and_shown(
     assert not harness.parked(consumer)
 
 
-@pytest.mark.parametrize("declared_by", ["class", "route", "another consumer"])
-def test_a_type_that_this_release_declares_is_dropped(harness: ConsumerHarness, paid: str, declared_by: str) -> None:
-    if declared_by == "class":
-        event_type(paid)(make_dataclass("Paid", ["n"]))
-    elif declared_by == "route":
-        Pillarbox(harness.database, broker="database", routes={paid: "orders"})
-    else:
-        harness.consumer("billing").on(paid)(record)
-    assert consume(harness, add_to_outbox(harness, 1, paid), harness.message(2)) == []
-
-
 @pytest.mark.matrix("each_case_and_database")
-def test_an_event_from_a_newer_release_waits_in_order(harness: ConsumerHarness, paid: str) -> None:
+def test_an_event_from_a_newer_release_waits_in_order_whatever_the_old_release_imports(
+    harness: ConsumerHarness, paid: str
+) -> None:
+    event_type(paid)(make_dataclass("Paid", ["n"]))
+    Pillarbox(harness.database, broker="database", routes={paid: "orders"})
+    harness.consumer("billing").on(paid)(record)
     assert consume(harness, add_to_outbox(harness, 1, paid), harness.message(2)) == ["HELD", "RETRY"]
     with make_release_that_handles(harness, paid).start():
         wait_until(lambda: harness.notes() == ["1", "2"])
+
+
+def test_a_release_that_does_not_import_a_handler_keeps_its_new_events_and_its_retries(
+    harness: ConsumerHarness, paid: str
+) -> None:
+    event_type(paid)(make_dataclass("Paid", ["n"]))
+    first = harness.consumer("stock", retry=RetryPolicy(base=FOREVER, cap=FOREVER))
+
+    @first.on(paid)
+    def fail(event: Received[Thing], session: Session) -> None:
+        raise ConnectionError
+
+    harness.send(harness.message(1, event_type=paid, key="retry"))
+    with first.start():
+        wait_until(lambda: first.stats.acknowledged == 1)
+    age_heartbeats(harness)
+    with harness.database.begin() as connection:
+        connection.execute(update(inbox_hold).values(due_at=YESTERDAY))
+    broken = harness.recording_consumer("stock")
+    harness.send(harness.message(2, event_type=paid))
+    with broken.start():
+        wait_until(lambda: broken.stats.acknowledged == 1)
+        wait_until(lambda: all(row.cause == "no-handler" for row in harness.parked(broken)))
+    assert len(harness.parked(broken)) == 2
+    with make_release_that_handles(harness, paid).start():
+        wait_until(lambda: sorted(harness.notes()) == ["1", "2"])
+
+
+@pytest.mark.parametrize("listed_by", ["class", "name", "pattern"])
+def test_a_restart_with_ignore_discards_the_waiting_events_and_releases_their_keys(
+    harness: ConsumerHarness, paid: str, listed_by: str
+) -> None:
+    assert consume(harness, add_to_outbox(harness, 1, paid), harness.message(2)) == ["HELD", "RETRY"]
+    listed: dict[str, Any] = {"class": event_type(paid)(make_dataclass("Paid", ["n"])), "name": paid, "pattern": "*"}
+    consumer = harness.recording_consumer("stock")
+    consumer.ignore(listed[listed_by])
+    with consumer.start():
+        wait_until(lambda: harness.notes() == ["2"] and not harness.parked(consumer))
+    assert consumer.stats.unhandled == 1
+
+
+def test_an_own_type_waits_if_only_other_types_are_ignored(harness: ConsumerHarness, paid: str) -> None:
+    assert consume(harness, add_to_outbox(harness, 1, paid), ignore=["invoice.*", paid[:-1]]) == ["RETRY"]
+
+
+@pytest.mark.parametrize(
+    ("is_listed_exactly", "is_recent", "states"),
+    [(True, True, ["HELD", "RETRY"]), (False, False, ["HELD", "RETRY"]), (True, False, [])],
+    ids=["another process has the handler", "a pattern does not match", "the handler was removed"],
+)
+def test_a_type_that_was_handled_is_dropped_only_if_it_is_listed_exactly_and_no_process_handles_it(
+    harness: ConsumerHarness, paid: str, is_listed_exactly: bool, is_recent: bool, states: list[str]
+) -> None:
+    make_release_that_handles(harness, paid).start().stop()
+    if not is_recent:
+        age_heartbeats(harness)
+    ignored = [paid if is_listed_exactly else "*"]
+    assert consume(harness, harness.message(1, event_type=paid), harness.message(2), ignore=ignored) == states
+    consumer = harness.recording_consumer("stock")
+    consumer.ignore(*ignored)
+    with harness.database.connect() as connection:  # A process must not claim an event that it would park again.
+        assert runtime_of(consumer).unknown_types.can_finish(connection, paid, [harness.source]) == (not states)
 
 
 def test_an_event_waits_if_the_outbox_may_have_pruned_it(
@@ -135,25 +197,24 @@ def test_a_restart_does_not_begin_the_wait_again(harness: ConsumerHarness, paid:
     assert harness.notes() == ["3"]
 
 
-@pytest.mark.parametrize(
-    ("is_declared", "is_recent", "states"),
-    [(True, True, ["HELD", "RETRY"]), (False, False, ["HELD", "RETRY"]), (True, False, [])],
-    ids=["the other process restarts", "rollback", "the handler was removed"],
-)
-def test_a_type_that_another_process_has_handled_waits_unless_its_handler_was_removed(
-    harness: ConsumerHarness, paid: str, is_declared: bool, is_recent: bool, states: list[str]
-) -> None:
-    make_release_that_handles(harness, paid).start().stop()
-    if is_declared:
-        event_type(paid)(make_dataclass("Paid", ["n"]))
-    if not is_recent:
-        with harness.database.begin() as connection:
-            connection.execute(update(inbox_consumer).values(seen_at=YESTERDAY))
-    assert consume(harness, harness.message(1, event_type=paid), harness.message(2)) == states
+def test_an_ignored_task_waits_while_a_process_runs_that_may_still_have_it(harness: ConsumerHarness) -> None:
+    old, new = (runtime_of(harness.recording_consumer("tasks")) for _ in range(2))
+    new.handlers.has_task, new.handlers.ignored = lambda _: False, ("shop.tasks.old",)
+
+    def would_drop() -> bool:
+        with harness.database.connect() as connection:
+            return new.unknown_types.can_finish(connection, "shop.tasks.old", [harness.source])
+
+    with send_heartbeats(new):
+        with send_heartbeats(old):
+            assert not would_drop()
+            old.stop_flag.set()
+        wait_until(would_drop)
 
 
-def test_a_running_process_stops_dropping_once_a_handler_is_deployed(harness: ConsumerHarness, paid: str) -> None:
+def test_a_running_process_stops_ignoring_once_a_handler_is_deployed(harness: ConsumerHarness, paid: str) -> None:
     old = harness.recording_consumer("stock")
+    old.ignore("*")
     with old.start():
         harness.send(harness.message(1, event_type=paid))
         wait_until(lambda: old.stats.acknowledged == 1)
@@ -171,9 +232,9 @@ def test_deliver_to_raises_for_an_event_that_would_wait(sqlite_url: str, paid: s
     stock.on("thing.happened")(record)
     with engine.begin() as connection:
         pillarbox.add(connection, Event({}, type=paid), to="orders")
-    with pytest.raises(UnknownEventTypeError, match="@event_type"):
+    with pytest.raises(UnknownEventTypeError, match=rf"Deploy the handler.*consumer\.ignore\('{paid}'\).*discards"):
         pillarbox_outbox.deliver_to(stock)
-    event_type(paid)(make_dataclass("Paid", []))
+    stock.ignore(paid)
     assert pillarbox_outbox.deliver_to(stock).unhandled == 1
     engine.dispose()
 
@@ -233,14 +294,13 @@ def test_an_event_waits_if_the_consumer_cannot_see_the_configured_outbox(
     assert [row.state for row in harness.parked(stock)] == ["RETRY"]
 
 
-def test_a_declared_type_waits_for_the_next_run_of_a_scheduled_process(harness: ConsumerHarness, paid: str) -> None:
+def test_an_ignored_type_waits_for_the_next_run_of_a_scheduled_process(harness: ConsumerHarness, paid: str) -> None:
     scheduled = make_release_that_handles(harness, paid)
     runtime_of(scheduled).interval = 600
     scheduled.start().stop()
-    event_type(paid)(make_dataclass("Paid", ["n"]))
     with harness.database.begin() as connection:
         connection.execute(update(inbox_consumer).values(seen_at=datetime.now(UTC) - timedelta(minutes=5)))
-    assert consume(harness, harness.message(1, event_type=paid)) == ["RETRY"]
+    assert consume(harness, harness.message(1, event_type=paid), ignore=[paid]) == ["RETRY"]
 
 
 def test_a_crashed_consumer_stops_reporting_its_handlers(harness: ConsumerHarness) -> None:
@@ -248,7 +308,6 @@ def test_a_crashed_consumer_stops_reporting_its_handlers(harness: ConsumerHarnes
     with send_heartbeats(mail):  # This keeps the shared thread running.
         with send_heartbeats(stock):
             pass  # A run that ends without a stop request has crashed.
-        with harness.database.begin() as connection:
-            connection.execute(update(inbox_consumer).values(seen_at=YESTERDAY))
+        age_heartbeats(harness)
         with send_heartbeats(audit), harness.database.connect() as connection:
             assert heartbeats.read(connection, consumer=stock.name)[0].age > 3_600

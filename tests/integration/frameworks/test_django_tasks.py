@@ -13,7 +13,7 @@ from tests.integration.frameworks.test_django_packages import run_script
 
 @pytest.mark.skipif(django.VERSION < (6, 0), reason="test_django.py runs the cases with the backport")
 def test_the_cases_pass(sqlite_url: str, tmp_path: Path) -> None:
-    assert "Ran 11 tests" in Project(tmp_path, sqlite_url).manage("test", "cases.case_task_backend")
+    assert "Ran 12 tests" in Project(tmp_path, sqlite_url).manage("test", "cases.case_task_backend")
 
 
 @pytest.mark.parametrize("kill_at", [None, "consumer.after-handler", "consumer.after-commit"])

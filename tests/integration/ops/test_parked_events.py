@@ -171,7 +171,7 @@ def test_half_of_a_limit_warns_and_names_the_unknown_type_and_the_limit_is_criti
     finding = stock.findings()["consumer-parked-limit"]
     assert finding.severity == "warning"
     assert "'order.paid'" in finding.advice
-    assert 'on_unknown_type="drop"' in finding.advice
+    assert "consumer.ignore('order.paid')" in finding.advice
     for limit in ({"max_parked": 2}, {"max_parked_bytes": 20}):
         stock.send_heartbeat(**limit)
         assert stock.severities()["consumer-parked-limit"] == "critical"

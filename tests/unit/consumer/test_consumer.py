@@ -1,6 +1,7 @@
 """Starting and stopping a consumer, its counters and its log lines, with the in-memory broker and SQLite."""
 
 import logging
+import re
 import sys
 import threading
 from collections.abc import Iterator
@@ -12,7 +13,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Received, RetryPolicy
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, MissingDependencyError, UnknownEventTypeError
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, MissingDependencyError
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER
@@ -138,9 +139,16 @@ def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: 
     harness.send(*[harness.message(event_type="something.else") for _ in range(5)])
     with caplog.at_level(logging.INFO, "pillarbox.consumer"), consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 5, WAIT)
-    (warning,) = [record for record in caplog.records if "wait up to" in record.getMessage()]
-    assert warning.levelno == logging.WARNING
-    assert "on_unknown_type='drop'" in warning.getMessage()
+    (error,) = [record for record in caplog.records if "wait up to" in record.getMessage()]
+    assert error.levelno == logging.ERROR
+    assert re.search(
+        r"Deploy the handler, or import.*consumer\.ignore\('something.else'\).*discards", error.getMessage()
+    )
+
+
+def test_ignore_rejects_a_list(harness: ConsumerHarness) -> None:
+    with pytest.raises(InvalidConsumerError, match="its own argument"):
+        harness.consumer().ignore(["order.paid"])  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("on_malformed", ["dead_letter", "drop"])
@@ -230,16 +238,6 @@ def test_missing_client_library_is_reported_with_its_install_command(
     with pytest.raises((MissingDependencyError, ModuleNotFoundError)) as caught:
         consumer.run()
     assert f"pip install 'pillarbox[{extra}]'" in str(caught.value)
-
-
-def test_unknown_type_log_line_matches_the_raise_policy(
-    harness: ConsumerHarness, caplog: pytest.LogCaptureFixture
-) -> None:
-    harness.send(harness.message(event_type="order.moved"))
-    with pytest.raises(UnknownEventTypeError):
-        harness.recording_consumer(on_unknown_type="raise").run()
-    assert "dead-lettered" not in caplog.text
-    assert "the consumer stops" in caplog.text
 
 
 def test_finished_events_are_acknowledged_while_the_single_worker_runs_a_slow_handler(harness: ConsumerHarness) -> None:

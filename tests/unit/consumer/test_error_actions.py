@@ -63,7 +63,7 @@ def test_failure_without_a_retry_is_a_dead_letter_that_holds_its_key_unless_it_w
         ({"on_error": {KeyboardInterrupt: "drop"}}, "not a subclass of Exception"),
         ({"on_error": {"ValueError": "drop"}}, "not a subclass of Exception"),
         ({"on_malformed": "ignore"}, "on_malformed cannot be 'ignore'"),
-        ({"on_unknown_type": "skip"}, "on_unknown_type cannot be 'skip'"),
+        ({"on_unknown_type": "drop"}, "on_unknown_type cannot be 'drop'"),
         ({"workers": 0}, "workers must be at least 1"),
         ({"batch": 0}, "batch must be at least 1"),
         ({"prefetch": 0}, "prefetch must be at least 1"),

@@ -65,4 +65,4 @@ def test_steps_stay_in_order_if_a_later_event_cannot_be_decoded() -> None:
 
 
 def test_unknown_task_follows_the_rule_for_unknown_types_instead_of_failing() -> None:
-    assert process(Failed(UnknownTaskError("send_mail", fix="Import it.")), bodies=[b"{}"]) == [Postpone]
+    assert process(Failed(UnknownTaskError("send_mail")), bodies=[b"{}"]) == [Postpone]

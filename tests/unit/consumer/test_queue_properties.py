@@ -31,6 +31,7 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.database_outage import DatabaseOutage
 from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.unknown_types import UnknownTypes
 from pillarbox.consumer.internal_errors import InternalErrors
 from pillarbox.consumer.jobs import Job, Mode
 from pillarbox.consumer.lifecycle import Flag
@@ -99,7 +100,8 @@ class QueueStateMachine(RuleBasedStateMachine):
             work.quick_handlers.is_leased = (lambda _: self.is_leased) if has_leases else None
         claimant = Claimant("stock", ["orders"], "token", LEASE, skip_locked=False)
         outage = DatabaseOutage("stock", monotonic)
-        claimer = HoldClaimer(claimant, monotonic, capacity, handlers, queue, outage, HoldWatch())
+        unknown_types = UnknownTypes("stock", handlers, FailurePolicy(), stats, monotonic)
+        claimer = HoldClaimer(claimant, monotonic, capacity, handlers, unknown_types, queue, outage, HoldWatch())
         self.worker = ParkingWorker(
             claimant, claimer, capacity, monotonic, handlers, queue, outage, RaisedErrors("stock"), stats, print
         )

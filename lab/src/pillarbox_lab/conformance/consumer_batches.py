@@ -160,7 +160,8 @@ class BatchConformance(BatchDeliveryConformance):
             )
 
     def test_undecodable_message_does_not_fail_its_batch(self, harness: ConsumerHarness) -> None:
-        consumer = harness.recording_consumer(batch=10, on_unknown_type="drop")
+        consumer = harness.recording_consumer(batch=10)
+        consumer.ignore("other")
         harness.send(
             harness.message(1), harness.message(payload=b"{"), harness.message(event_type="other"), harness.message(4)
         )

@@ -148,8 +148,9 @@ class DeliveryConformance:
         assert harness.notes() == ["7"]
         assert consumer.stats.retried == 0
 
-    def test_an_event_without_handler_can_be_skipped_and_is_counted(self, harness: ConsumerHarness) -> None:
-        consumer = harness.recording_consumer(on_unknown_type="drop")
+    def test_an_ignored_event_is_acknowledged_and_counted(self, harness: ConsumerHarness) -> None:
+        consumer = harness.recording_consumer(on_unknown_type="dead_letter")
+        consumer.ignore("something.*")
         harness.send(harness.message(event_type="something.else"), harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)

@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from pillarbox.consumer import Received
-from pillarbox.errors import DeserializationError, UnknownEventTypeError
+from pillarbox.errors import DeserializationError
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing, write_effect
 
 
@@ -98,20 +98,3 @@ class PolicyConformance:
         lenient = harness.recording_consumer("strict", on_malformed="drop")
         with lenient.start() as running:
             running.wait_until(lambda: lenient.stats.dropped == lenient.stats.acknowledged == 1, WAIT)
-
-    def test_raise_policy_stops_the_consumer_at_an_unknown_event_type_without_acknowledging_it(
-        self, harness: ConsumerHarness
-    ) -> None:
-        harness.send(harness.message(event_type="something.else"))
-        consumer = harness.recording_consumer("strict", on_unknown_type="raise")
-        with pytest.raises(UnknownEventTypeError, match=r"PB-048.*something\.else"), consumer.start() as running:
-            running.wait_until(lambda: False, WAIT)  # The wait ends by raising the consumer's error.
-        upgraded = harness.consumer("strict")
-
-        @upgraded.on("something.else")
-        def handle(event: Received[Thing], session: Session) -> None:
-            write_effect(session, event.id, "handled after the upgrade")
-
-        with upgraded.start() as running:
-            running.wait_until(lambda: upgraded.stats.acknowledged == 1, WAIT)
-        assert harness.notes() == ["handled after the upgrade"]

@@ -1,19 +1,18 @@
 """What happens to an event whose type or task has no handler in this process.
 
-By default, the first rule that applies decides:
+The first rule that applies decides:
 
 1. Another process of this consumer has a handler: wait for that process.
-2. This release declares the type, so it lacks the handler on purpose: drop.
+2. The consumer ignores the type: drop.
 3. It is a task, the consumer has had a handler, or the event is in the application's own outbox: wait for a deployment.
-4. It is another service's type: drop.
+4. It is another service's type: drop, unless ``on_unknown_type`` is "dead_letter".
 """
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
@@ -31,7 +30,6 @@ from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.db.schema import sanitize_text
 from pillarbox.errors import UnknownEventTypeError
 from pillarbox.events.limits import MAX_NAME_LENGTH
-from pillarbox.events.types import DECLARED_NAMES
 from pillarbox.inbox import event_types, heartbeats
 from pillarbox.inbox.event_types import MAX_TYPES, OTHER_TYPES
 from pillarbox.inbox.parking import Failure
@@ -47,18 +45,7 @@ _DATABASE_RETRY_SECONDS: Final = 1.0
 _MAX_COUNTED_TYPES: Final = 100  # Every heartbeat contains the counts.
 
 Unknown = Unhandled | UnknownTaskError
-Action = Literal["drop", "wait_for_process", "wait_for_deployment", "raise"]
-
-_LOG_LINES: Final[dict[Action, tuple[int, str]]] = {
-    "drop": (logging.INFO, "these events are dropped"),
-    "wait_for_process": (logging.INFO, "these events wait for another process, which has one"),
-    "wait_for_deployment": (
-        logging.WARNING,
-        "these events wait up to {wait:g} s for a process that has one, and are then dead-lettered;"
-        " to drop them, import the type's @event_type class, or set on_unknown_type='drop'",
-    ),
-    "raise": (logging.ERROR, "the consumer stops"),
-}
+Action = Literal["drop", "wait_for_process", "wait_for_deployment"]
 
 
 class _Decision(NamedTuple):
@@ -70,10 +57,9 @@ class _Decision(NamedTuple):
 
 
 class UnknownTypes:
-    """Applies ``on_unknown_type`` and ``unknown_type_wait``. All workers share one instance.
+    """Applies these rules for one consumer. All workers share one instance.
 
     Attributes:
-        awaited: The types and tasks for which events have waited for a deployment.
         own_outbox: Where to look for the application's own events.
     """
 
@@ -85,7 +71,6 @@ class UnknownTypes:
         stats: ConsumerStats,
         monotonic: Callable[[], float],
     ) -> None:
-        self.awaited: set[str] = set()
         self.own_outbox = OwnOutbox()
         self._name = name
         self._handlers = handlers
@@ -106,10 +91,17 @@ class UnknownTypes:
         with self._lock:
             return dict(self._dropped)
 
+    def can_finish(self, connection: Connection, name: str, sources: Sequence[str]) -> bool:
+        """Return whether this process would handle or drop the events that wait for a handler of this name."""
+        if self._handlers.can_handle(name):
+            return True
+        is_listed = self._handlers.ignores(name, had_handler=False)  # This saves the queries for most names.
+        return is_listed and self._decide_by_name(connection, name, sources) == _Decision("drop")
+
     def raise_unless_dropped(self, unknown: Unknown, source: str, inbox: InboxConnection) -> None:
         """Raise UnknownEventTypeError (PB-048) if a running consumer would not drop the event."""
         if self._decide(unknown, source, inbox).action != "drop":
-            raise self._make_error(unknown)
+            raise self._make_error(_name_of(unknown))
 
     def choose_step(self, job: Job, unknown: Unknown, inbox: InboxConnection) -> NextStep:
         """Choose the next step for an event of an unknown type or task."""
@@ -122,9 +114,7 @@ class UnknownTypes:
         self._log_and_count(name, action)
         if action == "drop":
             return Finished()
-        if action == "raise":
-            raise self._make_error(unknown)
-        reason = format_reason(self._make_error(unknown))
+        reason = format_reason(self._make_error(name))
         delay = RESTART_SECONDS if missing_seconds is None else policy.unknown_type_wait - missing_seconds
         if delay <= 0:  # It holds no key, because a type that this consumer never handles would stop keys forever.
             return Park(Failure(reason, job.attempts + 1, None, holds_key=False, cause="no-handler"))
@@ -148,34 +138,45 @@ class UnknownTypes:
         return decision
 
     def _decide(self, unknown: Unknown, source: str, inbox: InboxConnection) -> _Decision:
-        name, setting = _name_of(unknown), self._policy.on_unknown_type
-        if setting in ("drop", "raise"):
-            return _Decision(setting)
-        record = inbox.read(partial(event_types.read, consumer=self._name, name=name))
-        if record and record.had_handler and inbox.read(partial(self._has_other_process, name=name, source=source)):
-            return _Decision("wait_for_process")
-        if setting == "auto" and isinstance(unknown, Unhandled):
-            if name in DECLARED_NAMES:
-                return _Decision("drop")
-            if not (record or self._may_be_own_event(unknown, inbox)):
-                return _Decision("drop", depends_on_event=bool(self.own_outbox.tables))
-        return _Decision("wait_for_deployment", record.missing_seconds if record else None)
+        if decision := inbox.read(partial(self._decide_by_name, name=_name_of(unknown), sources=[source])):
+            return decision
+        if self._policy.on_unknown_type == "dead_letter" or self._may_be_own_event(unknown, inbox):
+            return _Decision("wait_for_deployment")
+        return _Decision("drop", depends_on_event=bool(self.own_outbox.tables))
 
-    def _has_other_process(self, connection: Connection, name: str, source: str) -> bool:
+    def _decide_by_name(self, connection: Connection, name: str, sources: Sequence[str]) -> _Decision | None:
+        """Return None for a type that the consumer does not ignore, and has never handled or waited for."""
+        record = event_types.read(connection, self._name, name)
+        had_handler = bool(record and record.had_handler)
+        is_ignored = self._handlers.ignores(name, had_handler=had_handler)
+        may_be_task = is_ignored and self._handlers.has_task is not None
+        if had_handler or may_be_task:
+            for report in self._list_processes(connection, sources):
+                # Processes do not report their tasks, so any running process may have a task that it does not ignore.
+                if name in report.event_types or (may_be_task and not report.stopped and name not in report.ignored):
+                    return _Decision("wait_for_process")
+        if is_ignored:
+            return _Decision("drop")
+        return _Decision("wait_for_deployment", record.missing_seconds) if record else None
+
+    def _list_processes(self, connection: Connection, sources: Sequence[str]) -> list[heartbeats.Report]:
         crash_seconds = max(RESTART_SECONDS, self._policy.unknown_type_wait)
-        return any(
-            beat.age < (RESTART_SECONDS if beat.report.stopped else crash_seconds) + 2 * (beat.report.interval or 0)
+        return [
+            beat.report
             for beat in heartbeats.read(connection, consumer=self._name)
-            if name in beat.report.event_types and source in beat.report.sources
-        )
+            if beat.age < (RESTART_SECONDS if beat.report.stopped else crash_seconds) + 2 * (beat.report.interval or 0)
+            and any(source in beat.report.sources for source in sources)
+        ]
 
     def _may_be_own_event(self, unknown: Unknown, inbox: InboxConnection) -> bool:
         return isinstance(unknown, UnknownTaskError) or self.own_outbox.may_contain(unknown.event_id, inbox)
 
-    def _make_error(self, unknown: Unknown) -> UnknownEventTypeError:
-        if isinstance(unknown, UnknownTaskError):
-            return unknown
-        return UnknownEventTypeError(f"The consumer {self._name!r} has no handler for {_name_of(unknown)!r}.")
+    def _make_error(self, name: str) -> UnknownEventTypeError:
+        return UnknownEventTypeError(
+            f"The consumer {self._name!r} has no handler for {name!r}.",
+            fix="Deploy the handler, or import its module in the consumer's process. If the consumer does not need"
+            f" these events, add consumer.ignore({name!r}). That also discards the events that are waiting.",
+        )
 
     def _log_and_count(self, name: str, action: Action) -> None:
         with self._lock:
@@ -187,10 +188,11 @@ class UnknownTypes:
                 return
             self._logged.add((name, action))
         if action == "wait_for_deployment":
-            self.awaited.add(name)
-        level, consequence = _LOG_LINES[action]
-        consequence = consequence.format(wait=self._policy.unknown_type_wait)
-        _log.log(level, "consumer %s has no handler for %r: %s", self._name, name, consequence)
+            template = "events wait up to %g s for a handler, and then become dead letters: %s"
+            _log.error(template, self._policy.unknown_type_wait, format_reason(self._make_error(name)))
+        else:
+            consequence = "are dropped" if action == "drop" else "wait for another process, which has one"
+            _log.info("consumer %s has no handler for %r: these events %s", self._name, name, consequence)
 
 
 def _name_of(unknown: Unknown) -> str:

@@ -15,6 +15,7 @@ from pillarbox import faultpoints
 from pillarbox.consumer.database_outage import DatabaseOutage
 from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.unknown_types import UnknownTypes
 from pillarbox.consumer.internal_errors import is_bug
 from pillarbox.consumer.jobs import ClaimKind
 from pillarbox.consumer.parking.poison_detection import count_allowed_suspects, required_uptime
@@ -76,6 +77,7 @@ class HoldClaimer:
         monotonic: Callable[[], float],
         capacity: ParkedCapacity,
         handlers: HandlerRegistry,
+        unknown_types: UnknownTypes,
         queue: WorkQueue,
         outage: DatabaseOutage,
         watch: HoldWatch,
@@ -84,13 +86,14 @@ class HoldClaimer:
         self._monotonic = monotonic
         self._capacity = capacity
         self._handlers = handlers
+        self._unknown_types = unknown_types
         self._queue = queue
         self._outage = outage
         self._started_at = self._monotonic()
         self._reviewed_at = self._active_at = -inf
         self._watch, watch.wake = watch, partial(self.search_after, 0.0)
         self._expired_claims = ExpiryWatch()
-        self._awaited_handlers: list[str] = []  # the types that other processes have parked and this one handles
+        self._awaited_handlers: list[str] = []  # the waiting types that this process handles or ignores
         self._skipped_until: dict[int, float] = {}  # the due holds that could not be claimed, such as locked ones
         self._missed: set[int] = set()  # the due holds that the previous round could not claim
         self._scheduled_in_future: list[int] = []
@@ -182,9 +185,12 @@ class HoldClaimer:
             return
         self._reviewed_at, usage = now, read_usage(connection, self._claimant.consumer)
         self._capacity.update(usage)
-        names = self._claimant.find_missing_handlers(connection) if usage.events else []
-        self._awaited_handlers = [name for name in names if self._handlers.can_handle(name)]
+        self._awaited_handlers = self._find_awaited(connection) if usage.events else []
         self._scheduled_in_future = self._claimant.find_scheduled_in_future(connection) if usage.events else []
+
+    def _find_awaited(self, connection: Connection) -> list[str]:
+        names = self._claimant.find_missing_handlers(connection)
+        return [name for name in names if self._unknown_types.can_finish(connection, name, self._claimant.sources)]
 
     def _choose_delay(self, hold: Hold) -> float | None:
         """Return 0 to claim a locked hold, the seconds by which to postpone it, or None to leave it as it is."""
@@ -215,6 +221,4 @@ class HoldClaimer:
     def has_work(self, connection: Connection) -> bool:
         """Return whether this process has parked events to run now. Any thread may call this method."""
         # An event that has caused crashes counts too. It is postponed until a process has run for a while.
-        if self._claimant.has_work(connection):
-            return True
-        return any(map(self._handlers.can_handle, self._claimant.find_missing_handlers(connection)))
+        return self._claimant.has_work(connection) or bool(self._find_awaited(connection))

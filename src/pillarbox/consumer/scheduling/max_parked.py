@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Final
 
 from pillarbox.consumer.settings import FailurePolicy
@@ -20,21 +19,17 @@ _WARNING_FRACTION: Final = 0.5
 class ParkedCapacity:
     """Tracks the use of ``max_parked`` and ``max_parked_bytes``. Only the parking worker changes it.
 
-    Args:
-        unknown_types: The event types that have arrived without a handler, for the warning about the limits.
-
     Attributes:
         problem: Why the consumer has stopped fetching, or an empty string.
         max_backlog: The most events to park for busy keys.
     """
 
-    def __init__(self, consumer: str, policy: FailurePolicy, unknown_types: Collection[str] = ()) -> None:
+    def __init__(self, consumer: str, policy: FailurePolicy) -> None:
         self.usage = Usage()
         self.problem = ""
         self.max_backlog = int(policy.max_parked * MAX_BACKLOG_FRACTION)
         self._consumer = consumer
         self._policy = policy
-        self._unknown_types = unknown_types
         self._fraction = 0.0
 
     @property
@@ -56,10 +51,5 @@ class ParkedCapacity:
             _log.warning("consumer %s: %s; fetching stops at the limit", self._consumer, self._describe_usage())
 
     def _describe_usage(self) -> str:
-        (events, size), policy = self.usage, self._policy
-        text = (
-            f"{events:,} of {policy.max_parked:,} events and {size:,} of {policy.max_parked_bytes:,} bytes are parked"
-        )
-        if unknown_types := sorted(self._unknown_types)[:3]:
-            text += f'; there is no handler for {unknown_types}, and on_unknown_type="drop" would discard such events'
-        return text
+        (events, size), most_events, most_bytes = self.usage, self._policy.max_parked, self._policy.max_parked_bytes
+        return f"{events:,} of {most_events:,} events and {size:,} of {most_bytes:,} bytes are parked"

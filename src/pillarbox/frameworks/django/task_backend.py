@@ -154,6 +154,8 @@ class TaskConsumer(Consumer):
 
     The consumer imports each app's ``tasks.py``, but never a module that a message names. It runs only functions that
     are declared with ``@task`` for its queue and backend, or that the application moved there with ``task.using()``.
+    Calls of any other task wait, and then become dead letters. To discard the calls of a task that you have deleted,
+    pass its full name to `Consumer.ignore`.
 
     Args:
         queue: The queue's name. Defaults to ``"default"``.
@@ -214,10 +216,7 @@ class TaskConsumer(Consumer):
     def _run_task(self, event: Received[TaskCall]) -> None:
         call = event.payload
         if (declared := _find_task(call.task)) is None:
-            raise UnknownTaskError(
-                call.task,
-                fix="Declare the task in an app's tasks.py, or import its module in consumers.py. Then replay it.",
-            )
+            raise UnknownTaskError(call.task)
         if (declared.backend, declared.queue_name) != (self._backend, self._queue) and not self._is_signed(call):
             raise DeserializationError(
                 f"The task {call.task!r} is declared for the queue {declared.queue_name!r} of the backend "

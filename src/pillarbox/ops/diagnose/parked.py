@@ -144,8 +144,8 @@ def _choose_advice(parked: ParkedFacts, default: str) -> str:
     if not parked.unknown_types:
         return default
     return gettext(
-        "The consumer has no handler for {types}. Deploy a handler, or set"
-        ' `on_unknown_type="drop"` if it does not need these events. Then run the events again.',
+        "The consumer has no handler for {types}. Deploy or import the handler. If the consumer does not need these"
+        " events, `consumer.ignore({types})` discards them. Then replay any dead letters.",
         types=", ".join(map(repr, parked.unknown_types)),
     )
 

@@ -136,10 +136,18 @@ class TaskBackendCases(TestCase):
         for name in (f"{__name__}.not_a_task", f"{__name__}.reserve.func", "os.getpid", "this.s", "", "."):
             with captured_events() as events, atomic():
                 outbox.add(Event({"task": name, "args": [], "kwargs": {}}, type="django.task"), "tasks-default")
-            with pytest.raises(PillarboxError, match="is not a task"):
+            with pytest.raises(PillarboxError, match="has no handler for"):
                 events.deliver_to(self.consumer)
         assert "this" not in sys.modules
         assert reserved() == []
+
+    def test_a_missing_task_is_ignored_only_by_its_exact_name(self):
+        outbox.add(Event({"task": "shop.tasks.old", "args": [], "kwargs": {}}, type="django.task"), "tasks-default")
+        self.consumer.ignore("*", "shop.tasks.*")
+        with pytest.raises(PillarboxError, match=r"consumer\.ignore\('shop.tasks.old'\)"):
+            self.events.deliver_to(self.consumer)
+        self.consumer.ignore("shop.tasks.old")
+        assert self.events.deliver_to(self.consumer).unhandled == 1
 
     def test_a_message_cannot_run_a_task_of_another_queue_or_backend(self):
         reserve_async.using(queue_name="emails").enqueue(1)
