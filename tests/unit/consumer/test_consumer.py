@@ -146,6 +146,17 @@ def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: 
     )
 
 
+def test_a_consumer_with_a_broker_object_remembers_which_types_it_has_handled(harness: ConsumerHarness) -> None:
+    harness.recording_consumer("stock").start().stop()
+    consumer = harness.consumer("stock")
+    consumer.on("something.else")(lambda event: None)
+    consumer.ignore("*")
+    harness.send(harness.message())
+    with consumer.start() as running:
+        running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+    assert [row.state for row in harness.parked(consumer)] == ["RETRY"]
+
+
 def test_ignore_rejects_a_list(harness: ConsumerHarness) -> None:
     with pytest.raises(InvalidConsumerError, match="its own argument"):
         harness.consumer().ignore(["order.paid"])  # type: ignore[arg-type]
