@@ -153,4 +153,4 @@ class Job(msgspec.Struct, eq=False):
         incoming = self.incoming
         # In an unparsed message, the header `id` may be something that several events share.
         event_id = "" if is_unparsed(incoming.headers) else read_event_id(incoming.headers)
-        return event_id or derive_id_from_content(incoming.headers, incoming.body, incoming.key)
+        return event_id or derive_id_from_content(incoming.headers, incoming.body, incoming.key, incoming.source)

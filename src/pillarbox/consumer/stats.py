@@ -16,7 +16,7 @@ class ConsumerStats:
         applied: Events whose handlers ran and committed.
         duplicates: Events that were already in the inbox.
         unhandled: Events that were dropped without a handler: their type is ignored, or is another service's.
-        dropped: Messages that were dropped because of ``on_error``, ``on_malformed`` or ``on_newer_version``.
+        dropped: Kafka tombstones, and messages dropped by ``on_error``, ``on_malformed`` or ``on_newer_version``.
         dead: Messages that were dead-lettered.
         revoked: Messages that the broker took back before they were finished, for example in a rebalance.
         acknowledged: Messages that were acknowledged to the broker.

@@ -17,7 +17,7 @@ SPEC_VERSION: Final = "ce_specversion"
 OUTBOX_SOURCE: Final = "ce_outboxsource"
 """A copy of ``ce_source``, which shows that a Pillarbox outbox created the event.
 
-CloudEvents IDs are only unique per source, so consumers normally derive the event ID from ``ce_source`` and ``ce_id``.
+CloudEvents IDs are only unique per source, so consumers normally derive an event ID (`foreign.assign_event_id`).
 An outbox's IDs are globally unique, so consumers use ``ce_id`` unchanged if this header equals ``ce_source``. The two
 differ if another producer has copied the headers and set its own source.
 """
@@ -39,7 +39,7 @@ NAMES: Final[Mapping[str, str]] = MappingProxyType(
 """Maps Pillarbox's header names to the CloudEvents header names."""
 
 _TRACE: Final[Mapping[str, str]] = MappingProxyType({"traceparent": "ce_traceparent", "tracestate": "ce_tracestate"})
-_RESERVED: Final = frozenset({*NAMES.values(), SOURCE, OUTBOX_SOURCE, SPEC_VERSION, *_TRACE.values()})
+RESERVED: Final = frozenset({*NAMES.values(), SOURCE, OUTBOX_SOURCE, SPEC_VERSION, *_TRACE.values()})
 _URI_REFERENCE: Final = re.compile(r"(?:[A-Za-z0-9\-._~:/?#\[\]@!$&'()*+,;=]|%[0-9A-Fa-f]{2})+")
 
 
@@ -57,7 +57,7 @@ def to_binary(headers: Iterable[tuple[str, str]], source: str) -> list[tuple[str
     for name, value in headers:
         if name in NAMES:
             converted.append((NAMES[name], value))
-        elif name not in _RESERVED:
+        elif name not in RESERVED:
             converted.append((name, value))
             if name in _TRACE:
                 converted.append((_TRACE[name], value))

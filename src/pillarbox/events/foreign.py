@@ -12,7 +12,7 @@ import msgspec
 
 from pillarbox.events import cloudevents
 from pillarbox.events.codec import JSON, format_utc, is_json
-from pillarbox.events.ids import UNPARSED_AT, escape_invalid_bytes, read_event_id
+from pillarbox.events.ids import UNPARSED_AT, derive_id, escape_invalid_bytes, escape_key, is_derived_id, is_uuid
 from pillarbox.events.message import CONTENT_TYPE, ID, KEY, OCCURRED_AT, ORIGINAL_ID, TYPE, VERSION
 
 # The headers for a broker's own fields. Sources pass them in `IncomingMessage.properties`.
@@ -20,17 +20,30 @@ BROKER_TIMESTAMP: Final = "broker_timestamp"
 AMQP_MESSAGE_ID: Final = "amqp_message_id"
 AMQP_TYPE: Final = "amqp_type"
 MEDIA_TYPE: Final = cloudevents.NAMES[CONTENT_TYPE]
+KAFKA_POSITION: Final = "pillarboxPosition"  # Identifies a record that has no ID.
+KAFKA_NULL_VALUE: Final = "kafka_null_value"
 
+ORIGINAL: Final = "pillarboxOriginal"
+"""The header of a parsed message that has its original headers and key, as JSON."""
+
+_OWN_HEADERS: Final = frozenset({ID, TYPE, VERSION, OCCURRED_AT, CONTENT_TYPE})
+_NOT_FOR_HANDLERS: Final = frozenset({KEY, UNPARSED_AT, ORIGINAL, KAFKA_POSITION})
+_CLOUDEVENT_ID: Final = cloudevents.NAMES[ID]
+_PARTITION_KEY: Final = "ce_partitionkey"
 _BINARY: Final = "application/octet-stream"
 _MAX_UNIX_SECONDS: Final = 2**35  # A larger timestamp is in milliseconds.
 
 
 def is_native(headers: Mapping[str, str]) -> bool:
-    """Return whether a message has Pillarbox's headers, or is a CloudEvent that a relay has published."""
-    if OCCURRED_AT in headers and ID in headers and TYPE in headers:
-        return True
+    """Return whether a message already has its event ID, because it comes from an outbox or a consumer has parsed it.
+
+    Other producers also use some of Pillarbox's header names, so a message needs all of them, and a UUID.
+    """
+    if ID in headers:
+        is_parsed = ORIGINAL in headers and is_derived_id(headers[ID])  # also if a dead letter is published again
+        return is_parsed or (headers.keys() >= _OWN_HEADERS and is_uuid(headers[ID]))
     source = headers.get(cloudevents.OUTBOX_SOURCE)
-    return source is not None and source == headers.get(cloudevents.SOURCE)
+    return source is not None and source == headers.get(cloudevents.SOURCE) and is_uuid(headers.get(_CLOUDEVENT_ID, ""))
 
 
 def is_unparsed(headers: Mapping[str, str]) -> bool:
@@ -46,7 +59,7 @@ def read_standard_formats(
     Raises:
         ValueError: A structured CloudEvent is invalid.
     """
-    fields = {_normalize_name(name): value for name, value in headers.items() if name not in (KEY, UNPARSED_AT)}
+    fields = {_normalize_name(name): value for name, value in headers.items() if name not in _NOT_FOR_HANDLERS}
     message_id, amqp_type = fields.pop(AMQP_MESSAGE_ID, None), fields.pop(AMQP_TYPE, None)
     if cloudevents.SPEC_VERSION not in fields:
         if ID in fields:  # the only header that Debezium sends by default
@@ -57,8 +70,10 @@ def read_standard_formats(
     attributes = {name: value for name, value in fields.items() if name != ID}
     if cloudevents.is_cloudevent(attributes):
         fields = cloudevents.to_plain(attributes)
-        fields |= {ID: read_event_id(attributes), ORIGINAL_ID: escape_invalid_bytes(fields[ID])}
-        key = fields.get("ce_partitionkey") if key is None else key
+        fields |= {name: attributes.get(name, "") for name in (_CLOUDEVENT_ID, cloudevents.OUTBOX_SOURCE)}
+        if _PARTITION_KEY in fields:
+            fields[_PARTITION_KEY] = escape_key(fields[_PARTITION_KEY])
+        key = fields.get(_PARTITION_KEY) if key is None else key
         if not body and is_json(fields.get(CONTENT_TYPE, JSON)):
             body = b"{}"  # The data is optional.
     elif message_id and not (ID in fields and TYPE in fields):
@@ -66,11 +81,29 @@ def read_standard_formats(
     if amqp_type:
         fields.setdefault(TYPE, amqp_type)
 
-    fields.setdefault(CONTENT_TYPE, fields.pop(MEDIA_TYPE, JSON))
+    # JSON never starts with a zero byte, but the output of Confluent's serializers does.
+    fields.setdefault(CONTENT_TYPE, fields.pop(MEDIA_TYPE, _BINARY if body.startswith(b"\0") else JSON))
     fields[OCCURRED_AT] = format_utc(_choose_time(fields.get(OCCURRED_AT), fields.pop(BROKER_TIMESTAMP, None)))
     if not fields.get(VERSION, "1").isdecimal():  # Another producer's version can be any text, such as "2.1".
         fields["originalSchemaVersion"] = fields.pop(VERSION)
     return fields, body, key
+
+
+def assign_event_id(fields: dict[str, str], key: str | None, source: str) -> None:
+    """Replace the producer's ID in the result of `read_standard_formats` with an ID that no other event has.
+
+    Producers use row numbers and order numbers as IDs, so messages are the same event only if their type and key are
+    equal too. A CloudEvent's ID belongs to its source. Any other ID, except a UUID, belongs to its topic or queue.
+    """
+    producer_id, cloudevent_source = fields[ID], fields.get(cloudevents.SOURCE)
+    is_cloudevent_id = fields.pop(_CLOUDEVENT_ID, None) == producer_id and bool(cloudevent_source)
+    if fields.pop(cloudevents.OUTBOX_SOURCE, None) == cloudevent_source and is_cloudevent_id and is_uuid(producer_id):
+        return  # Another program has converted an outbox's CloudEvent, for example to structured mode.
+    topic = None if is_cloudevent_id or is_uuid(producer_id) else source
+    fields[ID] = derive_id(producer_id, fields.get(TYPE), key, cloudevent_source, topic)
+    fields[ORIGINAL_ID] = escape_invalid_bytes(producer_id)
+    if cloudevent_source:
+        fields[cloudevents.SOURCE] = escape_invalid_bytes(cloudevent_source)
 
 
 def detect_json(content_type: str, body: bytes) -> str:
@@ -113,7 +146,7 @@ def _unwrap_connect_key(key: str) -> str | None:
     if not key.startswith(("{", '"')):
         return key
     value = _remove_connect_schema(key.encode())
-    return None if value == b"null" else _unquote(value).decode()
+    return None if value == b"null" else escape_key(_unquote(value).decode())
 
 
 def _remove_connect_schema(value: bytes) -> bytes:

@@ -1,8 +1,8 @@
 """Generate event IDs, and read them from received messages so that consumers can recognize duplicates.
 
-Events from an outbox have a UUID, which consumers use unchanged. Two kinds of events from other producers get a
-derived ID instead: events whose ID the inbox table cannot store or compare exactly, and CloudEvents, whose ID is only
-unique within their source. A derived ID is the start of the original ID, followed by a hash of the source and the ID.
+Events from an outbox have a UUID, which consumers use unchanged. Other producers' IDs are often row numbers or order
+numbers, so their events get a *derived* ID: the start of the producer's ID, followed by a hash of that ID and of the
+fields that tell events with the same ID apart (see `foreign.assign_event_id`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from hashlib import sha256
 from typing import Final
 from uuid import UUID
 
-from pillarbox.events.cloudevents import NAMES, OUTBOX_SOURCE, PREFIXES, SOURCE, is_cloudevent
+from pillarbox.events.cloudevents import NAMES, PREFIXES, is_cloudevent
 
 MAX_EVENT_ID: Final = 100
 """The width of the inbox's ID column, in characters."""
@@ -27,7 +27,13 @@ UNPARSED_AT: Final = "pillarboxUnparsedAt"
 
 _COUNTER_BITS: Final = 74  # The UUID fields rand_a (12 bits) and rand_b (62 bits) hold a counter with a random start.
 _ID: Final = "id"
-_IDENTITY_HEADERS: Final = frozenset({_ID, *(prefix + name for prefix in PREFIXES for name in (_ID, "source"))})
+_IDENTITY_HEADERS: Final = frozenset(
+    {_ID, "key", *(prefix + name for prefix in PREFIXES for name in (_ID, "source", "partitionkey"))}
+)
+_UUID: Final = re.compile(r"[0-9A-Fa-f]{8}-[0-9A-Fa-f]{4}-[0-9A-Fa-f]{4}-[0-9A-Fa-f]{4}-[0-9A-Fa-f]{12}")
+_DERIVED_ID: Final = re.compile(r"[A-Za-z0-9.:/_-]{1,40}~[0-9a-f]{40}")
+_BINARY_KEY_PREFIX: Final = "bytes~"
+_UNSTORABLE_CHARACTER: Final = re.compile(r"[\0\udc80-\udcff]")
 _UNSAFE_CHARACTER: Final = re.compile(r"[^A-Za-z0-9.:/_-]")
 
 
@@ -67,7 +73,7 @@ class EventIdGenerator:
 def decode_header(name: str, value: bytes) -> str:
     """Decode a header value as UTF-8.
 
-    Invalid bytes in a header that identifies the event become lone surrogates, so that different IDs stay different.
+    Invalid bytes in an ID or a key become lone surrogates, so that different values stay different.
     In other headers they become U+FFFD, which handlers can store and log.
     """
     return value.decode("utf-8", "surrogateescape" if name.lower() in _IDENTITY_HEADERS else "replace")
@@ -78,21 +84,31 @@ def escape_invalid_bytes(text: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode()
 
 
-def read_event_id(headers: Mapping[str, str]) -> str:
-    """Return the event ID of a message, or an empty string if it has none.
+def escape_key(key: str) -> str:
+    r"""Write a binary key from `decode_header` in hexadecimal, so that it can be stored and printed.
 
-    >>> read_event_id({"id": "e-1"})
-    'e-1'
-    >>> read_event_id({"ce_specversion": "1.0", "ce_source": "/shop/eu", "ce_id": "1001"})[:5]
-    '1001~'
+    Text that has the prefix of a binary key is converted too, so different keys always stay different.
+
+    >>> escape_key("order-7"), escape_key(decode_header("key", b"\0\xff")), escape_key("bytes~00ff")
+    ('order-7', 'bytes~00ff', 'bytes~62797465737e30306666')
     """
-    if not is_cloudevent(headers):
-        return storable_id(headers.get(_ID, ""))
-    event_id, source = headers[NAMES[_ID]], headers.get(SOURCE)
-    # If OUTBOX_SOURCE equals the source, the event came from an outbox, so the event ID is already globally unique.
-    if not event_id or source is None or source == headers.get(OUTBOX_SOURCE):
-        return storable_id(event_id)
-    return _derive_id(event_id, source)
+    if key.startswith(_BINARY_KEY_PREFIX) or _UNSTORABLE_CHARACTER.search(key):
+        return _BINARY_KEY_PREFIX + key.encode("utf-8", "surrogateescape").hex()
+    return key
+
+
+def is_uuid(text: str) -> bool:
+    """Return whether the text is a UUID with hyphens. Without them, it could be any number or hash."""
+    return _UUID.fullmatch(text) is not None
+
+
+def is_derived_id(text: str) -> bool:
+    return _DERIVED_ID.fullmatch(text) is not None
+
+
+def read_event_id(headers: Mapping[str, str]) -> str:
+    """Return the ID in the headers of a plain message or a CloudEvent, or an empty string if there is none."""
+    return storable_id(headers.get(NAMES[_ID] if is_cloudevent(headers) else _ID, ""))
 
 
 def storable_id(event_id: str) -> str:
@@ -100,16 +116,21 @@ def storable_id(event_id: str) -> str:
     # MySQL ignores trailing spaces when it compares text, and PostgreSQL cannot store NUL.
     if len(event_id) <= MAX_EVENT_ID and event_id.isprintable() and event_id == event_id.strip():
         return event_id
-    return _derive_id(event_id)
+    return derive_id(event_id)
 
 
-def derive_id_from_content(headers: Mapping[str, str], body: bytes, key: str | None) -> str:
+def derive_id_from_content(headers: Mapping[str, str], body: bytes, key: str | None, source: str) -> str:
     """Return an ID for a message that has none, so that a redelivery gets the same one."""
     sent_headers = sorted(header for header in headers.items() if header[0] != UNPARSED_AT)
-    return f"no-id~{sha256(json.dumps([sent_headers, key]).encode() + body).hexdigest()[:40]}"
+    return f"no-id~{sha256(json.dumps([sent_headers, key, source]).encode() + body).hexdigest()[:40]}"
 
 
-def _derive_id(event_id: str, source: str | None = None) -> str:
+def derive_id(producer_id: str, *scope: str | None) -> str:
+    """Return an ID that is equal for two calls only if all their arguments are equal."""
     # Inboxes store the result, so never change this calculation. Otherwise they would not recognize earlier events.
-    digest = sha256(json.dumps([source, event_id]).encode()).hexdigest()
-    return f"{_UNSAFE_CHARACTER.sub('_', event_id[:40])}~{digest[:40]}"
+    return derived_id_prefix(producer_id) + sha256(json.dumps([producer_id, *scope]).encode()).hexdigest()[:40]
+
+
+def derived_id_prefix(producer_id: str) -> str:
+    """Return the text that starts every ID that is derived from ``producer_id``."""
+    return f"{_UNSAFE_CHARACTER.sub('_', producer_id[:40])}~"

@@ -16,6 +16,13 @@ DEFAULT_RETENTION = 7 * 86_400.0
 MAX_HEADERS_BYTES = 16_384
 """The maximum size of all the user's headers together, encoded as JSON."""
 
+MAX_RECEIVED_HEADERS_BYTES = 16 * MAX_HEADERS_BYTES
+"""The maximum size of a received message's headers and key, as the ASCII JSON in which a consumer stores them.
+
+Every event that `add` accepts is smaller: an escape has at most six bytes for each byte of the user's headers, and a
+CloudEvent has some of them twice.
+"""
+
 DEFAULT_MAX_PAYLOAD_BYTES = 1_000_000
 """This limit leaves room for headers within the 1,048,588 bytes that a Kafka broker accepts by default."""
 

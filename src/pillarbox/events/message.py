@@ -16,9 +16,9 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 
 from pillarbox.errors import DeserializationError
-from pillarbox.events.cloudevents import SOURCE, to_plain
+from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.codec import JSON, format_utc
-from pillarbox.events.ids import escape_invalid_bytes, read_event_id, storable_id
+from pillarbox.events.ids import storable_id
 
 ID: Final = "id"
 TYPE: Final = "eventType"
@@ -31,7 +31,7 @@ KEY: Final = "key"  # Only on brokers that have no message key (RabbitMQ, NATS, 
 PACKED: Final = "packedHeaders"  # The user's headers as JSON. Sent by Debezium when it lacks Pillarbox's plugin.
 ORDERED: Final = "ordered"  # "false" if the event has a key but was added with ordered=False.
 DEAD_LETTER_OF: Final = "deadLetterOf"  # On an event that a dead-letter callback added: the dead letter's event ID.
-ORIGINAL_ID: Final = "originalId"  # The ID that the producer sent, if read_event_id() derived a different ID.
+ORIGINAL_ID: Final = "originalId"  # On another producer's event: the ID from which the event ID was derived.
 PROPERTIES: Final = "amqpProperties"  # AmqpProperties as JSON.
 CORRELATION_ID: Final = "correlation_id"  # On RabbitMQ, this header also sets the AMQP property of the same name.
 
@@ -136,12 +136,9 @@ def from_wire(
         DeserializationError: The headers that identify an event are missing or malformed (PB-016).
     """
     headers = headers if isinstance(headers, dict) else dict(headers)
-    if ID in headers:  # The usual case. A CloudEvent has no such header.
-        plain_headers, event_id = headers.copy(), storable_id(headers[ID])
-    else:
-        plain_headers, event_id = to_plain(headers), read_event_id(headers)
+    plain_headers = headers.copy() if ID in headers else to_plain(headers)  # A CloudEvent has no such header.
     try:
-        original_id, event_type = plain_headers.pop(ID), plain_headers.pop(TYPE)
+        event_id, event_type = storable_id(plain_headers.pop(ID)), plain_headers.pop(TYPE)
     except KeyError as error:
         raise DeserializationError(
             f"A message on {source!r} has no {error.args[0]!r} header: it was not published by an outbox.",
@@ -160,10 +157,6 @@ def from_wire(
             plain_headers |= unpack_headers(plain_headers.pop(PACKED))
     except (KeyError, ValueError) as error:
         raise DeserializationError(f"Event {event_id} on {source!r} has invalid headers: {error!r}.") from error
-    if original_id != event_id:
-        plain_headers[ORIGINAL_ID] = escape_invalid_bytes(original_id)
-    if SOURCE in plain_headers:
-        plain_headers[SOURCE] = escape_invalid_bytes(plain_headers[SOURCE])
     content_type = plain_headers.pop(CONTENT_TYPE, JSON)
     aggregate_type, aggregate_id = plain_headers.pop(AGGREGATE_TYPE, None), plain_headers.pop(AGGREGATE_ID, None)
     key = plain_headers.pop(KEY, key)

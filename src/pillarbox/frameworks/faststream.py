@@ -23,12 +23,13 @@ from pillarbox.brokers.registry import importing
 from pillarbox.consumer.handling.once import SESSION_PARAMETER, Function, OnceHandler, SessionFactory, check_function
 from pillarbox.db.application.sessions import AsyncTarget, Target
 from pillarbox.errors import DeserializationError, InvalidConsumerError, InvalidHandlerError, UndeclaredEventTypeError
-from pillarbox.events.cloudevents import SOURCE, to_plain
+from pillarbox.events.cloudevents import SOURCE
 from pillarbox.events.codec import JSON
 from pillarbox.events.destination import Destination, Exchange, To
 from pillarbox.events.event import Event
-from pillarbox.events.ids import decode_header, read_event_id
-from pillarbox.events.message import CORRELATION_ID, ID
+from pillarbox.events.foreign import AMQP_TYPE, assign_event_id, is_native, read_standard_formats
+from pillarbox.events.ids import decode_header, escape_key, read_event_id
+from pillarbox.events.message import CORRELATION_ID, ID, KEY
 from pillarbox.events.types import declared_type
 from pillarbox.inbox import Inbox
 from pillarbox.introspection import signature_of
@@ -181,7 +182,9 @@ def once(
     """Run a subscriber in a transaction, at most once for each event ID.
 
     Put this decorator directly below ``@broker.subscriber``. A message is acknowledged only after the commit, and a
-    duplicate is acknowledged without calling the function.
+    duplicate is acknowledged without calling the function. As in a `Consumer`, another producer's message is a
+    duplicate only if its ID, type and key are equal. So must be a CloudEvent's source, or the topic or queue of any
+    other ID that is not a UUID.
 
     Args:
         consumer: The name under which event IDs are recorded in the inbox.
@@ -294,7 +297,9 @@ class _OnceCallWrapper(CallWrapper):
 
     async def _call_with_event_ids(self, message: StreamMessage[Any]) -> Any:
         # Do not use message_id. On Kafka it is the offset and timestamp, which differ when an event is sent again.
-        ids = [_read_event_id(headers) for headers in message.batch_headers or [message.headers]]
+        batch, raw = message.batch_headers or [message.headers], message.raw_message
+        records = raw if isinstance(raw, (list, tuple)) else [raw] * len(batch)
+        ids = [self._read_event_id(headers, record) for headers, record in zip(batch, records, strict=True)]
         if not all(ids):
             raise DeserializationError(
                 f"A message for {self._name} has no header {ID!r}, so its duplicates cannot be recognized.",
@@ -306,22 +311,37 @@ class _OnceCallWrapper(CallWrapper):
         finally:
             _current_event_ids.reset(token)
 
+    def _read_event_id(self, raw_headers: Mapping[str, Any], record: object) -> str:
+        """Return the event ID, or an empty string. ``record`` is the message of the broker's client."""
+        raw_headers = {AMQP_TYPE: _read_field(record, "type"), **raw_headers}
+        headers = {name: _to_text(name, value) for name, value in raw_headers.items() if value is not None}
+        if is_native(headers):
+            return read_event_id(headers)
+        raw_key = _read_field(record, "key") or headers.get(KEY)
+        key = escape_key(_to_text(KEY, raw_key)) if raw_key else None
+        fields, _, key = read_standard_formats(headers, b"", key)
+        if "\ufffd" in fields.get(ID, "") + fields.get(SOURCE, "") + headers.get(KEY, ""):
+            raise DeserializationError(
+                "A message's ID or key is not valid UTF-8. The broker client replaced the invalid bytes, so the message"
+                " cannot be distinguished from other messages.",
+                fix="Send IDs and keys as UTF-8, or read this source with pillarbox.Consumer.",
+            )
+        if not fields.get(ID):
+            return ""
+        source = _read_field(record, "topic") or _read_field(record, "subject") or self.read_queue_name()
+        assign_event_id(fields, key, source)
+        return fields[ID]
 
-def _read_event_id(headers: Mapping[str, Any]) -> str:
-    """Return the event ID. Header values are converted to text first, because on RabbitMQ they can be of any type."""
-    text_headers = {
-        name: decode_header(name, bytes(value)) if isinstance(value, (bytes, bytearray)) else str(value)
-        for name, value in headers.items()
-        if value is not None
-    }
-    plain_headers = to_plain(text_headers)
-    if "\ufffd" in plain_headers.get(ID, "") + plain_headers.get(SOURCE, ""):
-        raise DeserializationError(
-            "A message's ID is not valid UTF-8. The broker client replaced the invalid bytes, so the message cannot "
-            "be distinguished from other messages.",
-            fix="Send IDs as UTF-8, or read this source with pillarbox.Consumer.",
-        )
-    return read_event_id(text_headers)
+
+def _read_field(record: object, name: str) -> Any:
+    """Return a field of a client's message, or None if it has no such field. confluent-kafka uses methods."""
+    value = getattr(record, name, None)
+    return value() if callable(value) else value
+
+
+def _to_text(name: str, value: object) -> str:
+    """On RabbitMQ, a header's value can be of any type."""
+    return decode_header(name, bytes(value)) if isinstance(value, (bytes, bytearray)) else str(value)
 
 
 def _take_event_ids() -> list[str]:

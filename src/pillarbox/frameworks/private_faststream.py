@@ -27,6 +27,13 @@ class CallWrapper(HandlerCallWrapper[..., Any]):
     def list_subscribers(self) -> list[Any]:
         return self._subscribers
 
+    @private_api("FastStream", "tell apart messages that have the same ID in different queues")
+    def read_queue_name(self) -> str:
+        """Return the queue or Redis channel of the current message. A RabbitMQ message does not contain it."""
+        contexts = (subscriber._outer_config.context.get_local("log_context") for subscriber in self._subscribers)
+        names: dict[str, str] = next(filter(None, contexts))
+        return names["queue"] if "queue" in names else names["channel"]
+
     def set_wrapped(self, **options: Any) -> Any:
         with private_api("FastStream", _GUARANTEE):
             for subscriber in self.list_subscribers():

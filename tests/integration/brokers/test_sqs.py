@@ -288,7 +288,7 @@ class TestConsuming:
         sqs.queues.send(harness.source, "not base64!", group="g-1", id=b"\xff", **attributes)
         with harness.member() as member:
             (incoming,) = fetch(member, 1)
-        assert (incoming.key, incoming.body, incoming.headers) == ("g-1", b"not base64!", attributes | {"id": "\\xff"})
+        assert (incoming.key, incoming.body, incoming.headers) == ("g-1", b"not base64!", attributes | {"id": "\udcff"})
 
 
 class TestOneConsumerPerQueue:

@@ -56,14 +56,14 @@ def test_effect_in_doubt_is_dead_lettered_and_its_replay_uses_the_recorded_resol
         assert "PB-044" in letter.error
         assert letter.cause == "effect-in-doubt"
         assert letter.attempts == 2, "one call that timed out, and one attempt that made no call"
-        key = idempotency_key("billing", "e-1", "charge")
+        key = idempotency_key("billing", letter.event_id, "charge")
         with engine.begin() as connection:
             resolve(connection, key, Decision("done", "anna", "the provider has the charge", '{"id": 7}'))
-            act(connection, "billing", ["e-1"], "replay", Operator("anna", ""))
+            act(connection, "billing", [letter.event_id], "replay", Operator("anna", ""))
         running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
     assert called == [key]
     with engine.connect() as connection:
-        assert connection.execute(text("SELECT event_id, receipt FROM paid")).all() == [("e-1", 7)]
+        assert connection.execute(text("SELECT event_id, receipt FROM paid")).all() == [(letter.event_id, 7)]
     engine.dispose()
 
 

@@ -54,6 +54,10 @@ def collect(consumer: Consumer) -> list[Received[Thing]]:
     return events
 
 
+def producer_ids(event_ids: list[str]) -> list[str]:
+    return [event_id.partition("~")[0] for event_id in event_ids]
+
+
 def consume(harness: ConsumerHarness, consumer: Consumer, messages: int) -> None:
     with consumer.start() as running:
         harness.wait_until_finished(running, consumer, messages)
@@ -106,7 +110,7 @@ def test_a_parser_can_use_the_message_id_of_nats(harness: ConsumerHarness, broke
     consumer = harness.recording_consumer()
     consumer.message_parser(lambda message: ParsedMessage(id=message.headers["Nats-Msg-Id"], type=TYPE))
     consume(harness, consumer, 1)
-    assert harness.effects() == ["m-1"]
+    assert producer_ids(harness.effects()) == ["m-1"]
 
 
 def send_alarms(broker: Any, source: str, numbers: list[int]) -> None:
@@ -131,11 +135,11 @@ def test_a_failed_event_holds_the_key_that_the_parser_returned(harness: Consumer
 
     send_alarms(broker, harness.source, [0, 1, 2, 3, 1, 2])
     consume(harness, consumer, 6)
-    parked = [(row.event_id, row.event_type, row.state, row.attempts) for row in harness.parked(consumer)]
-    assert parked == [("0", TYPE, "DEAD", 3), ("2", TYPE, "HELD", 0)]
+    parked = [(row.event_id[:2], row.event_type, row.state, row.attempts) for row in harness.parked(consumer)]
+    assert parked == [("0~", TYPE, "DEAD", 3), ("2~", TYPE, "HELD", 0)]
     failing.clear()
     replay_all(harness, consumer)
-    assert harness.effects() == ["1", "3", "0", "2"]
+    assert producer_ids(harness.effects()) == ["1", "3", "0", "2"]
 
 
 @on_rabbitmq
@@ -182,7 +186,7 @@ def test_a_canary_is_followed_to_the_id_that_the_parser_finds(harness: ConsumerH
     with consumer.start():
         _, canary = replay_first(Transactions(harness.database), snapshot, WAIT, by="ann", reason="")
     assert canary is not None
-    assert (canary.event_id, canary.has_failed) == ("5", True)
+    assert (producer_ids([canary.event_id]), canary.has_failed) == (["5"], True)
 
 
 def run_java(program: str, version: str, coordinates: list[str], *arguments: str) -> None:
@@ -200,7 +204,7 @@ def test_messages_from_spring_amqp(harness: ConsumerHarness, broker: RawRabbit) 
     libraries = [spring, "com.fasterxml.jackson.core:jackson-databind:2.18.3"]
     run_java("SpringProducer", SPRING_VERSION, libraries, broker.broker.partition("?")[0], harness.source)
     consume(harness, consumer := harness.recording_consumer(), 6)
-    assert sorted(harness.effects()) == ["bytes", "object", "text"]
+    assert sorted(producer_ids(harness.effects())) == ["bytes", "object", "text"]
 
     @consumer.message_parser
     def parse(message: ForeignMessage) -> ParsedMessage:
@@ -223,5 +227,6 @@ def test_debeziums_outbox_messages_need_only_a_type(harness: ConsumerHarness, br
     events = collect(consumer := harness.consumer())
     consumer.message_parser(lambda _: ParsedMessage(type=TYPE))
     consume(harness, consumer, 4)
-    assert [(event.id, event.key, event.payload.n) for event in events] == [(f"row-{n}", "7", n) for n in range(4)]
+    received = [(event.headers["originalId"], event.key, event.payload.n) for event in events]
+    assert received == [(f"row-{n}", "7", n) for n in range(4)]
     assert all(event.occurred_at < sent_before for event in events)

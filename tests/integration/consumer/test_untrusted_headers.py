@@ -246,7 +246,7 @@ def test_undecodable_amqp_messages_become_dead_letters_and_block_no_others(
     dead = harness.dead_letters(consumer)
     stored = {(b64decode(json.loads(row.headers)["amqp_raw_properties"]), row.payload) for row in dead}
     assert stored == {(properties.wire, b"body") for properties in undecodable}
-    assert caplog.text.count("cannot be decoded") == 5
+    assert caplog.text.count("cannot be decoded") == 1
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "rabbitmq4"], indirect=True)

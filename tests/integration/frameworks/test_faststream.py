@@ -4,6 +4,8 @@ import asyncio
 import signal
 from contextlib import closing, suppress
 from functools import wraps
+from importlib import import_module
+from itertools import product
 from typing import Annotated
 
 import pytest
@@ -16,7 +18,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox import Event, Exchange, Outbox, Topic, errors, event_type, relay_for
+from pillarbox.events.message import to_headers
 from pillarbox.frameworks.faststream import BrokerOutbox, once
+from pillarbox_lab.conformance.consumer_harness import make_message
 from tests.integration.frameworks.faststream_worker import create_subscriber
 from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
 from tests.nats_server import Streams
@@ -140,6 +144,29 @@ async def test_distinct_ids_from_other_producers_are_each_applied_once(engine):
         with pytest.raises(errors.DeserializationError, match="not valid UTF-8"):
             await broker.publish(Order(id=9), "orders", headers={"id": "m\ufffdller"})
     assert logged_work(engine) == [str(number) for number in range(len(identities))]
+
+
+@pytest.mark.parametrize("client", ["kafka", "confluent", "rabbit", "nats"])
+async def test_messages_that_share_an_id_differ_by_their_source_type_and_key(engine, client):
+    module, name = import_module(f"faststream.{client}"), {"confluent": "Kafka"}.get(client, client.title())
+    broker = getattr(module, f"{name}Broker")(ack_policy=AckPolicy.NACK_ON_ERROR)
+
+    @broker.subscriber("orders")
+    @broker.subscriber("payments")
+    @once("stock", sessionmaker(engine))
+    def reserve(session: Session, order: Order) -> None:
+        session.execute(log_work(order.id))
+
+    variants = [*product(("orders", "payments"), ("placed", "paid"), (b"\xe4", b"\xfc"))]
+    own_headers = dict(to_headers(make_message("orders")))
+    async with getattr(module, f"Test{name}Broker")(broker):
+        for number, (source, event_type, key) in [*enumerate(variants)] * 2:
+            headers = {"id": "1", "eventType": event_type}
+            options = {"key": key, "headers": headers} if name == "Kafka" else {"headers": headers | {"key": key.hex()}}
+            await broker.publish(Order(id=number), source, **options)
+        for source in ("orders", "payments"):
+            await broker.publish(Order(id=8), source, headers=own_headers)
+    assert logged_work(engine) == [str(number) for number in range(9)]
 
 
 async def test_a_session_injected_by_depends_commits_with_the_inbox_record(engine, sessions):

@@ -402,7 +402,7 @@ def test_a_renamed_record_reaches_its_handler_through_an_alias_of_either_schema(
             broker.publish("orders", b"\0" + schema_id.to_bytes(4, "big") + b"\x0e", headers)
         with consumer.start():
             wait_until(lambda: consumer.stats.applied + consumer.stats.dead == len(expected) + len(unmatched))
-    assert {int(event.id): event.type for event in received} == dict(enumerate(expected.values()))
+    assert {int(event.headers["originalId"]): event.type for event in received} == dict(enumerate(expected.values()))
     assert {event.payload.cents for event in received} == {7}
 
 

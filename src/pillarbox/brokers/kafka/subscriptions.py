@@ -27,6 +27,7 @@ MAX_GROUPS: Final = 300
 _MAX_PARTITIONS_READ: Final = 32
 
 _Position = tuple[str, int, int]  # a topic, a partition and an offset
+_Unread = dict[_Position, int]  # the first unread position of each partition with lag, and the partition's end
 
 
 def read_subscriptions(
@@ -52,6 +53,8 @@ class _GroupReader(KafkaReader):
         super().__init__(parse_consumer_url(url, {}, timeout=timeout), "pillarbox.browser", fetching, timeout)
         self._deadline = time.monotonic() + timeout
         self._problem = ""
+        self._ages: dict[_Position, float | None] = {}  # of the first record from a position on, if it has a timestamp
+        self._ends: dict[_Position, int] = {}  # the offset at which reading from a position ended without a record
 
     def read(self, destinations: set[str], known: set[tuple[str, str]]) -> SubscriptionReport:
         self._clients.connect(self._timeout / 2)
@@ -69,15 +72,18 @@ class _GroupReader(KafkaReader):
             reason = self._clients.reason(error)
             raise BrokerUnavailableError(f"Kafka at {self._clients.url.redacted}: {reason}.") from error
         searched = [] if self._problem else sorted(destinations & wanted)
-        ages = self._read_ages({position for _, unread in subscribed for position in unread})
+        self._read_first_records([unread for _, unread in subscribed])
         subscriptions = [
-            subscription._replace(
-                oldest_age=max((ages[first] for first in unread if first in ages), default=None if unread else 0.0),
-                destinations=[*{subscription.source} & destinations],
-            )
+            self._add_lag(subscription._replace(destinations=[*{subscription.source} & destinations]), unread)
             for subscription, unread in subscribed
         ]
         return SubscriptionReport(subscriptions, searched, self._problem)
+
+    def _add_lag(self, subscription: Subscription, unread: _Unread) -> Subscription:
+        """Transaction markers and aborted records have offsets, but a consumer never gets or commits them."""
+        waiting = sum(max(0, end - self._ends.get(position, position[2])) for position, end in unread.items())
+        ages = [age for position in unread if (age := self._ages.get(position)) is not None]
+        return subscription._replace(waiting=waiting, oldest_age=max(ages, default=None if waiting else 0.0))
 
     @property
     def _remaining(self) -> float:
@@ -98,8 +104,8 @@ class _GroupReader(KafkaReader):
 
     def _read_groups(
         self, groups: list[str], partitions: Mapping[str, list[int]], known: set[tuple[str, str]]
-    ) -> Iterator[tuple[Subscription, list[_Position]]]:
-        """Yield each subscription with the first unread position of the partitions that have the most lag."""
+    ) -> Iterator[tuple[Subscription, _Unread]]:
+        """Yield each subscription with its unread offsets. The partitions that have the most lag come first."""
         if not groups:
             return
         admin, commits = self._clients.admin(), dict[str, Any]()
@@ -133,20 +139,29 @@ class _GroupReader(KafkaReader):
                     position = committed.get((topic, number), start if is_pillarbox or (group, topic) in known else end)
                     unread[number] = range(max(start, position), end)
                 longest = sorted(filter(unread.get, unread), key=lambda number: -len(unread[number]))
-                firsts = [(topic, number, unread[number].start) for number in longest[:_MAX_PARTITIONS_READ]]
+                firsts = {(topic, number, unread[number].start): unread[number].stop for number in longest}
                 hosts = _list_hosts(members, {topic, *(source for name, source in known if name == group)})
-                yield Subscription(group, topic, len(hosts), sum(map(len, unread.values())), hosts=hosts), firsts
+                yield Subscription(group, topic, len(hosts), 0, hosts=hosts), firsts
 
     def _list_offsets(self, partitions: Mapping[str, list[int]], spec: Any) -> dict[tuple[str, int], int]:
         request = {TopicPartition(topic, number): spec for topic, numbers in partitions.items() for number in numbers}
         futures = self._clients.admin().list_offsets(request, request_timeout=self._remaining)
         return {(key.topic, key.partition): future.result().offset for key, future in futures.items()}
 
-    def _read_ages(self, positions: set[_Position]) -> dict[_Position, float]:
-        """Return the age of the first record from each position on. Omit those with only transaction markers."""
-        ages: dict[_Position, float] = {}
+    def _choose_positions(self, subscriptions: Sequence[_Unread]) -> set[_Position]:
+        """Return the next positions to read, for each subscription in which no waiting record was found yet."""
+        return {
+            position
+            for unread in subscriptions
+            if self._ages.keys().isdisjoint(unread)
+            for position in [position for position in unread if position not in self._ends][:_MAX_PARTITIONS_READ]
+        }
+
+    def _read_first_records(self, subscriptions: Sequence[_Unread]) -> None:
+        """Fill `_ages` and `_ends`."""
+        positions = set[_Position]()
         try:
-            while positions:
+            while positions := positions or self._choose_positions(subscriptions):
                 # Starting to fetch takes most of the time, so fetch from all partitions at once.
                 batch = {position[:2]: position for position in positions}
                 positions = positions - set(batch.values())
@@ -161,8 +176,10 @@ class _GroupReader(KafkaReader):
                             raise KafkaException(error)
                         if position := batch.pop((message.topic() or "", message.partition() or 0), None):
                             consumer.incremental_unassign([TopicPartition(*position)])
-                            if not error and (milliseconds := message.timestamp()[1]) > 0:
-                                ages[position] = max(0.0, time.time() - milliseconds / 1_000)
+                            if error:
+                                self._ends[position] = message.offset() or 0
+                            else:
+                                seconds = message.timestamp()[1] / 1_000
+                                self._ages[position] = max(0.0, time.time() - seconds) if seconds > 0 else None
         except BrokerError as failure:
             self._problem = f"the age of the waiting messages cannot be read: {failure.message}"
-        return ages

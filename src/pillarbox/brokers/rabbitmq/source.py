@@ -37,7 +37,7 @@ from pillarbox.events.foreign import is_native
 from pillarbox.events.message import KEY
 from pillarbox.events.queue_traits import COMPETING, QueueTraits
 from pillarbox.process.memory_limit import cap_to_memory_limit
-from pillarbox.text.logs import get_logger
+from pillarbox.text.logs import LogRateLimiter, get_logger
 
 _log = get_logger("pillarbox.consumer")
 
@@ -117,6 +117,7 @@ class RabbitSource(ThreadedSource):
         self._replicated: set[str] = set()  # the quorum queues in a cluster
         self._waiting_since: dict[tuple[str, int], float] = {}  # by queue and its reported number of consumers
         self._subscribed: set[str] = set()
+        self._decode_error_log = LogRateLimiter()
         self._generation = 0  # changes with each connection, because delivery tags are only valid on their own channel
         self._connection: Connection | None = None
         self._channels: dict[str, Channel] = {}  # by queue
@@ -300,7 +301,7 @@ class RabbitSource(ThreadedSource):
         incoming = IncomingMessage(
             queue, headers, body, headers.get(KEY), delivery, bool(method.redelivered), origin=origin
         )
-        if DECODE_ERROR in headers:
+        if DECODE_ERROR in headers and self._decode_error_log.allow(queue, time.monotonic()) is not None:
             template = "consumer %s: the properties of a message on %r cannot be decoded (%s); see its header %s"
             _log.error(template, self.consumer, queue, headers[DECODE_ERROR], RAW_PROPERTIES)
         if not is_native(headers):

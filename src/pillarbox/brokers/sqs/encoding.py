@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from pillarbox.events.ids import decode_header
 from pillarbox.events.message import ID, PACKED, RESERVED_HEADERS, unpack_headers
 
 BODY_ENCODING: Final = "bodyEncoding"
@@ -74,7 +75,7 @@ def decode(message: Mapping[str, Any]) -> tuple[dict[str, str], bytes]:
 
     An invalid ``packedHeaders`` or ``bodyEncoding`` stays among the headers, so that a parked event keeps it.
     """
-    headers = {name: _to_text(value) for name, value in message.get("MessageAttributes", {}).items()}
+    headers = {name: _to_text(name, value) for name, value in message.get("MessageAttributes", {}).items()}
     body: bytes = message.get("Body", "").encode("utf-8", "backslashreplace")
     if ID not in headers and PACKED not in headers:
         with suppress(msgspec.DecodeError, RecursionError):  # not an envelope
@@ -97,5 +98,5 @@ def _is_valid_text(text: str) -> bool:
     return bool(text.strip()) and _FORBIDDEN_CHARACTER.search(text) is None
 
 
-def _to_text(attribute: Mapping[str, Any]) -> str:
-    return str(attribute.get("StringValue") or attribute.get("BinaryValue", b"").decode("utf-8", "backslashreplace"))
+def _to_text(name: str, attribute: Mapping[str, Any]) -> str:
+    return str(attribute.get("StringValue") or decode_header(name, attribute.get("BinaryValue", b"")))

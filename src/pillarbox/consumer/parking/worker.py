@@ -47,7 +47,7 @@ from pillarbox.inbox import operator_actions, parking
 from pillarbox.inbox.claims import Claimant, Release
 from pillarbox.inbox.operator_actions import Operator
 from pillarbox.inbox.parking import STATEMENT_BYTES, Failure, NewEvent, ParkResult
-from pillarbox.text.logs import get_logger
+from pillarbox.text.logs import LogRateLimiter, get_logger
 
 _log = get_logger("pillarbox.consumer")
 
@@ -102,6 +102,7 @@ class ParkingWorker:
         self._capacity = capacity
         self._checker = Checker(self._name, queue, outage, stats, self._monotonic)
         self._early_retries = EarlyRetries(claimant, self._monotonic)
+        self._malformed_log = LogRateLimiter()
 
     def work(self, inbox: InboxConnection) -> None:
         """Do the work that `WorkQueue.begin_parking` has announced. Errors only postpone it."""
@@ -346,7 +347,7 @@ class ParkingWorker:
                 log_retry(self._name, job, failure)
             elif event_id in failed_ids:
                 self._stats.increment("dead")
-                _log.error("consumer %s: %s was dead-lettered: %s", self._name, job.incoming, failure.error)
+                self._log_dead_letter(job, failure)
         self._stats.increment("applied", sum(len(release.unrecorded) for _, release in plan.releases))
 
         claimed_ids = {event.event_id for event in plan.claims.values()} & result.first
@@ -357,6 +358,14 @@ class ParkingWorker:
         self._capacity.add(len(waiting), sum(len(event.body) for event in waiting))
         delays = (event.failure.delay if event.failure else 0.0 for event in waiting)
         self._claimer.search_after(min((delay for delay in delays if delay is not None), default=inf))
+
+    def _log_dead_letter(self, job: Job, failure: Failure) -> None:
+        """Log each failed event, but only one malformed or oversized message per source and minute."""
+        if failure.traceback or failure.cause:
+            _log.error("consumer %s: %s was dead-lettered: %s", self._name, job.incoming, failure.error)
+        elif self._malformed_log.allow(job.incoming.source, self._monotonic()) is not None:
+            template = "consumer %s: %s was dead-lettered (logged once a minute; see `pillarbox failures list`): %s"
+            _log.error(template, self._name, job.incoming, failure.error)
 
 
 def _to_release(write: ReleaseClaim, failure: Failure | None) -> Release:

@@ -21,11 +21,12 @@ from operator import attrgetter
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.jobs import Claim, Job, KeyQueue, Mode, Step
+from pillarbox.db.raw_sql import encode_json
 from pillarbox.events.message import ORDERED, read_header
 from pillarbox.inbox.claims import ParkedEvent
 
 OVERHEAD_BYTES = 500
-"""The approximate memory that a buffered message needs in addition to its body."""
+"""The approximate memory that a buffered message needs in addition to its body, unless its headers are larger."""
 
 
 class Scheduler:
@@ -78,7 +79,8 @@ class Scheduler:
 
     def add(self, incoming: IncomingMessage, mode: Mode = Mode(), step: Step = Step.APPLY_NEW, now: float = 0.0) -> Job:
         """Queue a message behind the other messages of its source and key."""
-        queue, size = self._queue_for(incoming), len(incoming.body) + OVERHEAD_BYTES
+        queue = self._queue_for(incoming)
+        size = len(incoming.body) + max(OVERHEAD_BYTES, len(encode_json((incoming.headers, incoming.key))))
         job = Job(incoming, self._next_sequence, queue, size, step, step, mode.atomic, isolated=not mode.shares_batch)
         job.queued_at = now
         self._bytes += size

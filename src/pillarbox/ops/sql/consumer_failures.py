@@ -11,16 +11,17 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, func, or_, select, type_coerce
+from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, type_coerce
 from sqlalchemy.types import NullType
 
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import with_index
 from pillarbox.db.inspection import has_table
-from pillarbox.db.raw_sql import chunked
+from pillarbox.db.raw_sql import chunked, encode_json
 from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_repair
 from pillarbox.events.cloudevents import to_plain
-from pillarbox.events.message import CONTENT_TYPE
+from pillarbox.events.ids import derived_id_prefix
+from pillarbox.events.message import CONTENT_TYPE, ORIGINAL_ID
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.inbox import parking
 from pillarbox.ops.sql.events import EventFilter, RepairRecord
@@ -111,20 +112,28 @@ def search(connection: Connection, criteria: EventFilter, limit: int, consumer: 
     conditions = _filter_conditions(FailureFilter(criteria.event_type, None, criteria.error, criteria.key))
     values = (
         (_parked.consumer, consumer),
-        (_parked.event_id, criteria.event_id),
         (_parked.aggregate_type, criteria.aggregate_type),
         (_parked.aggregate_id, criteria.aggregate_id),
     )
     conditions += [column == value for column, value in values if value is not None]
+    if criteria.event_id is not None:
+        conditions.append(_has_id(criteria.event_id))
     if (term := criteria.search_term) is not None:
-        names = _parked["event_id", "event_type", "aggregate_id"]
-        conditions.append(or_(_parked.message_key == json.dumps(term), *(column == term for column in names)))
+        names = (column == term for column in _parked["event_type", "aggregate_id"])
+        conditions.append(or_(_has_id(term), _parked.message_key == json.dumps(term), *names))
     if criteria.since:
         conditions.append(_parked.parked_at >= criteria.since)
     if criteria.until:
         conditions.append(_parked.parked_at <= criteria.until)
     query = _SELECT_ROWS.where(_parked.state.in_(FAILED_STATES), *conditions).order_by(_parked.parked_at.desc())
     return _to_sorted_rows(connection.execute(query.limit(limit)).all())[::-1]
+
+
+def _has_id(text: str) -> ColumnElement[bool]:
+    """Match the event ID, or the ID that another producer has sent."""
+    is_derived = _parked.event_id.startswith(derived_id_prefix(text), autoescape=True)
+    header = _parked.headers.contains(encode_json({ORIGINAL_ID: text})[1:-1], autoescape=True)
+    return or_(_parked.event_id == text, and_(is_derived, header))
 
 
 def _iter_filtered(

@@ -18,6 +18,7 @@ from pillarbox.db.clock import aware
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of, with_index
 from pillarbox.db.inspection import check_schema, has_table
 from pillarbox.db.schema import inbox_effect, inbox_event, inbox_hold, inbox_parked
+from pillarbox.events.ids import is_uuid
 from pillarbox.inbox import heartbeats
 from pillarbox.ops.facts import EffectsInDoubt
 from pillarbox.retention.inbox_selection import next_consumer
@@ -75,6 +76,17 @@ def read_applied_times(connection: Connection, event_id: str, consumers: Sequenc
         _record.consumer.in_(consumers), _record.event_id == event_id
     )
     return {consumer: aware(applied_at) for consumer, applied_at in connection.execute(query)}
+
+
+def resolve_producer_id(connection: Connection, event_id: str) -> str:
+    """Return an event ID that a consumer has derived from this UUID, or else the argument. Parked events come first."""
+    consumers = list_consumers(connection, optional=True)
+    for table in (inbox_parked, inbox_event) if consumers and is_uuid(event_id) else ():
+        ids = select(table.c.event_id).where(table.c.consumer.in_(consumers or ())).order_by(table.c.event_id)
+        found: str | None = connection.scalar(ids.where(table.c.event_id.between(event_id, f"{event_id}~g")).limit(1))
+        if found:
+            return found
+    return event_id
 
 
 def has_applied_any(connection: Connection, consumer: str, event_ids: Sequence[str]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from pillarbox.events.ids import is_derived_id
 from pillarbox.ops.find import parse_event_id
 from pillarbox.ops.systems import Systems
 from pillarbox.ops.trace.collect import TraceFacts, collect_facts
@@ -31,6 +32,6 @@ def trace(systems: Systems, event_id: str) -> Trace:
     If a server cannot be queried, the trace lists that server in `facts.gaps` instead of raising an error.
 
     Raises:
-        InvalidEventIdError: The event ID is not a UUID (PB-077).
+        InvalidEventIdError: The event ID is neither a UUID nor derived from another producer's ID (PB-077).
     """
-    return Trace.from_facts(collect_facts(systems, parse_event_id(event_id)))
+    return Trace.from_facts(collect_facts(systems, event_id if is_derived_id(event_id) else parse_event_id(event_id)))
