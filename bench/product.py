@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -17,9 +16,7 @@ from pillarbox.brokers.publishing import (
     PublisherCapabilities,
 )
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.brokers.webhooks.routing import route_webhooks
 from pillarbox.cdc.store import ModeSwitchingStore
-from pillarbox.config.models import WebhookConfig
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.process.memory_limit import tuned_memory_management
@@ -64,10 +61,7 @@ def make_relay(
 
 
 def open_publisher(url: str, timeout: float) -> Publisher:
-    """Return the publisher for the URL, or a `NullPublisher` for ``null:``. An HTTP URL is a webhook."""
-    if url.startswith("http:"):
-        endpoint = WebhookConfig(url=url, secret=base64.b64encode(bytes(32)).decode())
-        return route_webhooks(NullPublisher(), {"bench": endpoint}, timeout)
+    """Return the publisher for the URL, or a `NullPublisher` for ``null:``."""
     return NullPublisher() if url.startswith("null:") else make_publisher(url, timeout=timeout)
 
 

@@ -50,7 +50,6 @@ RUNS = (
     Run("throughput-database", "throughput database --events 20000 --consumed 500 --rounds 3", 30),
     Run("throughput-redis", "throughput redis --events 20000 --consumed 500 --rounds 3", 32),
     Run("throughput-sqs", "throughput sqs --events 2000 --consumed 300 --rounds 3", 33),
-    Run("throughput-webhooks", "throughput webhooks --events 4000 --rounds 3", 20),
     Run("shards", "shards --rounds 3", 40),
     Run("sizing-postgres", "sizing --database postgres", 95),
     Run("sizing-mysql", "sizing --database mysql", 95),

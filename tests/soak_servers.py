@@ -21,7 +21,6 @@ from unittest.mock import patch
 
 from sqlalchemy import NullPool, create_engine, exc
 
-from pillarbox_lab.ports import free_port
 from services.elasticmq import ElasticMQ
 from tests.kafka_broker import KafkaBroker, kafka_broker
 from tests.own_mysql import own_mysql
@@ -31,7 +30,6 @@ from tests.redis_server import own_redis
 from tests.restarting import Commanded, commanded
 from tests.servers import AWS_CREDENTIALS
 from tests.sqs_server import Queues, own_server
-from tests.webhook_server import SECRET
 
 DROP_SECONDS = 1.5
 SESSIONS_TO_END = 40
@@ -99,14 +97,6 @@ def sqs(database_url: str) -> Iterator[SoakBroker]:
         yield SoakBroker(server.url, (freeze,), options)
 
 
-@contextmanager
-def webhooks(database_url: str) -> Iterator[SoakBroker]:
-    """The soak test's own consumer processes are the HTTP servers, so it kills and freezes them itself."""
-    port = free_port()
-    options = {"destination": "webhook:soak", "receiver": "tests.webhook_soak:serve"}
-    yield SoakBroker(f"http://127.0.0.1:{port}/", (), {**options, "consumer_options": {"port": port, "secret": SECRET}})
-
-
 DATABASES: dict[str, Callable[[], AbstractContextManager[Any]]] = {
     "postgres": lambda: own_postgres(wal_level="logical"),
     "mysql": own_mysql,
@@ -117,7 +107,6 @@ BROKERS: dict[str, Callable[[str], AbstractContextManager[SoakBroker]]] = {
     "rabbitmq": rabbitmq,
     "redis": redis,
     "sqs": sqs,
-    "webhooks": webhooks,
 }
 PAIRS = [
     "mysql-database",
@@ -126,7 +115,6 @@ PAIRS = [
     "postgres-rabbitmq",
     "postgres-redis",
     "postgres-sqs",
-    "postgres-webhooks",
 ]
 """The combinations that the long tests run. The script accepts any `DATABASE-BROKER`."""
 

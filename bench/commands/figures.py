@@ -331,8 +331,7 @@ def _brokers(summary: Summary) -> Iterator[Row]:
     database, broker = SERVERS[summary["database"]], summary["title"]
     labels = {"relay": f"Relay, {database} → {broker}", "consumer": f"Consumer, {broker} → {database}"}
     for part, label in labels.items():
-        if part in summary:
-            yield _comparison(label, *_read_rates(summary[part]))
+        yield _comparison(label, *_read_rates(summary[part]))
 
 
 def _read_rates(figures: Summary) -> list[Figure]:

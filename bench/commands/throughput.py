@@ -8,7 +8,7 @@ The broker's code is in the module ``bench/raw/<broker>.py``, which defines:
 * ``TITLE``: the broker's name in the documentation.
 * ``fresh_broker(database)``: a context manager that yields a new `Broker`. ``database`` is the URL of the outbox.
 * ``open_publisher(job)``: returns the `RawBroker` of the hand-written relay.
-* ``consume(subscription)``: the hand-written consumer. A broker without consumers omits this function.
+* ``consume(subscription)``: the hand-written consumer.
 """
 
 from __future__ import annotations
@@ -91,13 +91,12 @@ def run_round(raw: ModuleType, side: Side, options: argparse.Namespace) -> dict[
                 verify(url, options.events)
                 wait_for_arrival(broker, options.events)
                 rates = {"relay": Rate(figures.rate, figures.cpu / figures.events * 1e6)}
-                if hasattr(raw, "consume"):
-                    source, events = broker.source or broker.destination, min(options.consumed, options.events)
-                    subscription = Subscription(
-                        consume.NAME, broker.url, source, engine, consume.insert_rows, events, options.batch
-                    )
-                    result = consume.measure(raw.consume if side == "raw" else consume.consume, subscription)
-                    rates["consumer"] = Rate(result.events_per_second, result.cpu_microseconds_per_event)
+                source, events = broker.source or broker.destination, min(options.consumed, options.events)
+                subscription = Subscription(
+                    consume.NAME, broker.url, source, engine, consume.insert_rows, events, options.batch
+                )
+                result = consume.measure(raw.consume if side == "raw" else consume.consume, subscription)
+                rates["consumer"] = Rate(result.events_per_second, result.cpu_microseconds_per_event)
                 return rates
         finally:
             engine.dispose()

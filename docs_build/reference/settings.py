@@ -9,7 +9,7 @@ from pydantic import BaseModel
 from docs_build.reference.descriptions import docstring, field_descriptions, require
 from docs_build.reference.markdown import code_list, prose
 from pillarbox.config import FLAGS, Config, environment_variable
-from pillarbox.config.models import NAMED_SECTIONS
+from pillarbox.config.models import OutboxConfig
 
 LIMITS = {"minimum": "at least", "exclusiveMinimum": "more than", "maximum": "at most"}
 
@@ -27,8 +27,8 @@ def _describe_section(model: type[BaseModel], prefix: str) -> Iterator[str]:
         key = prefix + name
         if isinstance(field.default, BaseModel):
             subsections[key] = type(field.default)
-        elif key in NAMED_SECTIONS:
-            subsections[f"{key}.NAME"] = NAMED_SECTIONS[key]
+        elif key == "outboxes":
+            subsections[f"{key}.NAME"] = OutboxConfig
         else:
             yield f"### `{key}` {{ #{key.replace('.', '-').lower()} }}"
             yield prose(require(descriptions.get(name), key))

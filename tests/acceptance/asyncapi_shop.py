@@ -78,10 +78,9 @@ TOPIC = os.environ["TOPIC"]
 pillarbox = Pillarbox(
     "sqlite:///shop.db",
     broker=os.environ["BROKER"],
-    webhooks={"partner": {"url": os.environ["WEBHOOK"], "secret": "whsec_" + "c2VjcmV0" * 6}},
     routes={
         "contract.placed": TOPIC,
-        Shipped: [TOPIC, "webhook:partner"],
+        Shipped: TOPIC,
         Weighed: Exchange("scales", "eu"),
         "x": TOPIC,
     },

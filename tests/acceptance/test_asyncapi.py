@@ -19,7 +19,6 @@ from services.layout import Layout
 from tests.acceptance.processes import Cli, Finished, Inline, environment
 from tests.integration.consumer.test_untrusted_headers import broker as broker
 from tests.integration.frameworks.test_django import Project
-from tests.webhook_server import webhook_server
 
 PARSER = "@asyncapi/parser@3.6.6"
 PARSE = """
@@ -29,7 +28,7 @@ new Parser().parse(require("fs").readFileSync(0, "utf8")).then(({ document, diag
   console.log(JSON.stringify({ operations: document?.operations().length, problems }));
 });
 """
-UNREACHABLE = {"TOPIC": "orders", "WEBHOOK": "https://partner.invalid/hidden"}
+UNREACHABLE = {"TOPIC": "orders"}
 
 
 def describe_shop(cli: Cli, env: dict[str, str]) -> Finished:
@@ -77,20 +76,18 @@ def test_the_document_lists_destinations_and_says_what_is_missing(cli: Cli) -> N
 )
 def test_each_published_message_matches_exactly_one_description(cli: Cli, broker: Any, options: str) -> None:
     harness = SourceHarness(broker)
-    with webhook_server() as server:
-        env = {"TOPIC": harness.source, "BROKER": broker.broker + options, "WEBHOOK": f"{server.url}/partner"}
-        document = describe_shop(cli, env).json
-        subprocess.run([sys.executable, "shop.py"], cwd=cli.folder, env=environment(env), check=True, timeout=60)
-        assert cli.run("--app", "shop:pillarbox", "relay", "--until-empty", env=env).code == 0
+    env = {"TOPIC": harness.source, "BROKER": broker.broker + options}
+    document = describe_shop(cli, env).json
+    subprocess.run([sys.executable, "shop.py"], cwd=cli.folder, env=environment(env), check=True, timeout=60)
+    assert cli.run("--app", "shop:pillarbox", "relay", "--until-empty", env=env).code == 0
     with harness.member() as member:
         messages = fetch(member, 3)
-    (request,) = server.requests["partner"]
     channels = {channel["address"]: key for key, channel in document["channels"].items()}
     # On RabbitMQ, the address is the routing key.
     sent = [
         (harness.source if options else each.origin.partition("/")[2], each.headers, each.body) for each in messages
     ]
-    for address, headers, body in [*sent, ("webhook:partner", request.headers, request.body)]:
+    for address, headers, body in sent:
         payload = json.loads(body)
         assert len(find_matches(document, channels[address], headers, payload)) == 1
         for field in payload:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import selectors
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -33,9 +32,9 @@ H = TypeVar("H")
 class LoopThread:
     """An event loop on its own thread, which starts on first use. It cannot be used after a fork (PB-028)."""
 
-    def __init__(self, name: str, selector: selectors.BaseSelector | None = None) -> None:
+    def __init__(self, name: str) -> None:
         self._name = name
-        self._loop = asyncio.SelectorEventLoop(selector)
+        self._loop = asyncio.SelectorEventLoop()
         self._thread = create_thread(target=self._run, name=name, daemon=True)
         self._start_lock = threading.Lock()
         self._pid = os.getpid()

@@ -22,11 +22,11 @@ from pydantic import BaseModel, ValidationError
 
 from pillarbox.config.import_path import is_import_path
 from pillarbox.config.locations import describe_location
-from pillarbox.config.models import ENV_PREFIX, FLAGS, NAMED_SECTIONS, Config, environment_variable
+from pillarbox.config.models import ENV_PREFIX, FLAGS, Config, OutboxConfig, environment_variable
 from pillarbox.config.section import LOADING, Section, explain
 from pillarbox.errors import ConfigError, UntrustedConfigFileError
 from pillarbox.text.logs import get_logger
-from pillarbox.text.masking import MASK, mask_text
+from pillarbox.text.masking import mask_text
 
 _FILE_NAME: Final = "pillarbox.toml"
 _FILE_VARIABLE: Final = "PILLARBOX_CONFIG"
@@ -165,10 +165,7 @@ def _describe_source(layer: str, key: str) -> str:
 
 def _mask(key: str, value: object) -> object:
     name = key.rpartition(".")[2]
-    # A `webhooks` value that is not a table may be a misplaced URL or secret.
-    if name in ("secret", "authorization", "webhooks") and value is not None:
-        return MASK
-    if name in ("database", "broker", "url", "schema_registry") and value is not None:
+    if name in ("database", "broker", "schema_registry") and value is not None:
         return describe_location(value)
     return mask_text(value) if isinstance(value, str) else value
 
@@ -214,25 +211,22 @@ def _read_environment(environ: Mapping[str, str]) -> dict[str, Any]:
     values = {
         name[len(ENV_PREFIX) :].lower(): value.strip()  # A value that came from a secret file may end with a newline.
         for name, value in environ.items()
-        if value.strip() and (name.lower() in known or _is_named_section_variable(name))
+        if value.strip() and (name.lower() in known or _is_outbox_variable(name))
     }
     return _nest(values, "__")
 
 
-def _is_named_section_variable(name: str) -> bool:
-    """Return whether the name is a setting of a named table, such as `PILLARBOX_OUTBOXES__SHOP__DATABASE`."""
+def _is_outbox_variable(name: str) -> bool:
+    """Return whether the name is a setting of one outbox, such as `PILLARBOX_OUTBOXES__SHOP__DATABASE`."""
     prefix, _, setting = name.upper().rpartition("__")
-    return any(
-        prefix.startswith(environment_variable(section) + "__") and setting.lower() in model.model_fields
-        for section, model in NAMED_SECTIONS.items()
-    )
+    return prefix.startswith(environment_variable("outboxes") + "__") and setting.lower() in OutboxConfig.model_fields
 
 
 def _unknown_variable_warnings(environ: Mapping[str, str]) -> Iterator[str]:
     known = [environment_variable(key) for key in setting_keys()]
     ignored_prefixes = (*_NON_SETTING_PREFIXES, *_kubernetes_service_prefixes(environ))
     for name in sorted(environ):
-        is_known = name in known or name.startswith(ignored_prefixes) or _is_named_section_variable(name)
+        is_known = name in known or name.startswith(ignored_prefixes) or _is_outbox_variable(name)
         if name.startswith(ENV_PREFIX) and not is_known:
             yield f"Unknown environment variable `{name}` is ignored. {_suggest(name, known)}"
 
@@ -280,9 +274,9 @@ def _check_keys(values: Mapping[str, Any], model: type[BaseModel], source: Path 
         if name not in model.model_fields:
             known = [*setting_keys(), *(prefix + field for field in model.model_fields)]
             raise ConfigError(f"Unknown setting `{key}` in {source}.", fix=_suggest(key, known))
-        if key in NAMED_SECTIONS and isinstance(value, Mapping):
-            for table_name, settings in value.items():
-                _check_table(settings, NAMED_SECTIONS[key], source, f"{key}.{table_name}")
+        if key == "outboxes" and isinstance(value, Mapping):
+            for outbox, settings in value.items():
+                _check_table(settings, OutboxConfig, source, f"outboxes.{outbox}")
         elif issubclass(section := type(model.model_fields[name].default), BaseModel):
             _check_table(value, section, source, key)
 

@@ -27,11 +27,6 @@ class BrokerGuard:
         self.connected = False
         self.refusal: BrokerMismatchError | None = None
 
-    @property
-    def will_connect(self) -> bool:
-        """True if `require_checked_broker` has to connect to the broker before it lets a batch pass."""
-        return not (self._may_publish or self.connected)
-
     def check(self, acquired_count: int, now: float) -> BrokerMismatchError | None:
         """Return the reason why the relay must not publish, or None. Called on the relay's main thread.
 

@@ -65,8 +65,13 @@ class FailureHistory:
         """Return True if this is one of the first few deliveries that failed since their route accepted an event."""
         return key in self._failures and key in self._failures[key][0].new_failures
 
-    def attribute(self, deliveries: Sequence[Delivery], outcomes: Sequence[Outcome], now: float) -> Sequence[Outcome]:
-        """Record a batch. Return its outcomes, in which the failures that their event causes count as attempts."""
+    def attribute(
+        self, deliveries: Sequence[Delivery], outcomes: Sequence[Outcome], now: float, *, may_count: bool = True
+    ) -> Sequence[Outcome]:
+        """Record a batch. Return its outcomes, in which the failures that their event causes count as attempts.
+
+        Without ``may_count``, the failures are only recorded.
+        """
         while self._routes:
             name, oldest = next(iter(self._routes.items()))
             if len(self._routes) <= _MAX_ROUTES and now - oldest.last_failure_at <= _MAX_AGE:
@@ -86,8 +91,7 @@ class FailureHistory:
         routes = [self._record_failure(delivery, outcome, now) for _, delivery, outcome in failures]
         attributed = list(outcomes)
         for route, (index, delivery, outcome) in zip(routes, failures, strict=True):
-            is_suspected = not isinstance(outcome, Rejected) and outcome.suspected_outage
-            if not outcome.known_outage and self._fails_alone(delivery.key, route) and not is_suspected:
+            if not outcome.known_outage and self._fails_alone(delivery.key, route) and may_count:
                 is_unknown = isinstance(outcome, Unknown)
                 attributed[index] = Unknown(outcome.reason, True) if is_unknown else Rejected(outcome.reason, False)
         return attributed

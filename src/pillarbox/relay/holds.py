@@ -62,11 +62,6 @@ class Holds:
         """The holds that have a due time. This includes the holds whose mode is `drain`."""
         return (entry for entry in self._entries.values() if entry.due_at is not None)
 
-    @property
-    def awaits_slow_destination(self) -> bool:
-        """True if events wait only because their destination is slow."""
-        return any(key.key_hash == EVERY_KEY and entry.hold.mode == "backoff" for key, entry in self._entries.items())
-
     def get(self, key: OrderingKey) -> HoldEntry | None:
         """Return the hold on exactly this ordering key."""
         entry = self._entries.get(key)

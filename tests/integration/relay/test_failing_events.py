@@ -1,6 +1,6 @@
 """Other keys are published behind many events that the broker rejects, or that break its connection.
 
-`test_destination_faults` has the rejections of Kafka, RabbitMQ and NATS, and `test_webhooks` has those of webhooks.
+`test_destination_faults` has the rejections of Kafka, RabbitMQ and NATS.
 """
 
 from collections.abc import Callable, Iterator

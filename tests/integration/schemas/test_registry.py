@@ -142,9 +142,8 @@ def test_an_outage_delays_only_the_keys_that_need_the_registry_and_uses_no_attem
     assert publisher.arrived[1].content_type == "application/avro; framing=confluent"
 
 
-@pytest.mark.parametrize("to", ["orders", "webhook:partner"])
-def test_a_relay_without_a_registry_says_so_and_publishes_nothing(shop: Shop, inline: Inline, to: str) -> None:
-    add(shop, Event(OrderCreated(1)), to=to)
+def test_a_relay_without_a_registry_says_so_and_publishes_nothing(shop: Shop, inline: Inline) -> None:
+    add(shop, Event(OrderCreated(1)))
     with create_relay(shop, publisher := MemoryPublisher(), None).started():
         wait_until(lambda: "the relay has none" in read_finding(inline, shop, "schema-registry"), interval=0.2)
     assert publisher.arrived == []

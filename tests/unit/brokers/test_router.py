@@ -56,13 +56,6 @@ def test_each_message_is_published_once_and_its_outcome_keeps_its_place(
     assert (broker.calls, secondary.calls) == ([(2, [1])], [(2, [0])])
 
 
-@pytest.mark.parametrize("destinations", [["main"], ["other", "main"], ["other", "other"]])
-def test_the_router_reports_whether_a_batch_uses_the_broker(destinations: list[str]) -> None:
-    router = Router(broker := Recording(1), Recording(2), find_others)
-    router.publish(batch(*destinations))
-    assert router.uses_broker(batch(*destinations)) == bool(broker.calls) == ("main" in destinations)
-
-
 def test_the_default_identity_is_the_scheme_of_the_broker() -> None:
     assert Router(Recording(1), MemoryPublisher(), find_others).identity() == BrokerIdentity("recording")
 

@@ -20,7 +20,7 @@ def outage(stats: RelayStats) -> BrokerOutage:
     """An outage that started at the time 10."""
     outage = BrokerOutage(RelaySettings(probe_interval=2), stats, lambda: 0.0)
     assert (outage.allows_batch(0, 1), outage.limit_batch_size(500), outage.duration(5)) == (True, 500, 0)
-    outage.record_batch(FAILED, 10, used_broker=True)
+    outage.record_batch(FAILED, 10)
     return outage
 
 
@@ -28,36 +28,20 @@ def test_one_event_is_probed_per_interval(outage: BrokerOutage) -> None:
     assert (outage.allows_batch(11.9, 0), outage.seconds_until_probe(11)) == (False, 1)
     assert (outage.allows_batch(12, 0), outage.limit_batch_size(500)) == (True, 1)
     assert not outage.allows_batch(12, 1), "a probe waits for the batch in flight"
-    outage.record_batch(FAILED, 12, used_broker=True)
+    outage.record_batch(FAILED, 12)
     assert not outage.allows_batch(13, 0)
 
 
 def test_failed_probes_belong_to_the_same_outage(outage: BrokerOutage, stats: RelayStats) -> None:
-    outage.record_batch(FAILED, 12, used_broker=True)
+    outage.record_batch(FAILED, 12)
     assert (outage.duration(70), stats.outages, outage.reason) == (60, 1, "connection refused")
-    outage.record_batch(CONFIRMED, 70, used_broker=True)
+    outage.record_batch(CONFIRMED, 70)
     assert (outage.is_active, outage.duration(71), outage.reason) == (False, 0, "")
 
 
 def test_the_batch_size_grows_gradually_after_an_outage(outage: BrokerOutage) -> None:
     sizes = []
     for now in range(12, 16):
-        outage.record_batch(CONFIRMED, now, used_broker=True)
+        outage.record_batch(CONFIRMED, now)
         sizes.append(outage.limit_batch_size(500))
     assert sizes == [8, 64, 500, 500]
-
-
-def test_webhooks_do_not_end_an_outage_but_get_full_batches_if_nothing_else_waits(outage: BrokerOutage) -> None:
-    for _ in range(32):
-        assert outage.limit_batch_size(500) == 1
-        outage.record_batch(CONFIRMED, 12, used_broker=False)
-    assert (outage.is_active, outage.limit_batch_size(500)) == (True, 500)
-    outage.record_batch(FAILED, 12, used_broker=True)
-    assert outage.limit_batch_size(500) == 1
-
-
-def test_any_batch_ends_an_outage_in_which_only_connecting_failed(stats: RelayStats) -> None:
-    outage = BrokerOutage(RelaySettings(), stats, lambda: 0.0)
-    outage.record_batch(FAILED, 10, used_broker=False)
-    outage.record_batch(CONFIRMED, 12, used_broker=False)
-    assert not outage.is_active

@@ -23,7 +23,7 @@ from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.relay.test_failures import message
 
 ERROR = Unavailable("error", broker_reachable=True)
-AMBIGUOUS = [ERROR, ERROR._replace(reason="suspected", suspected_outage=True), Unknown("timeout", False, True)]
+AMBIGUOUS = [ERROR, Unknown("timeout", False, True)]
 EVENT_FAILURES = [
     *AMBIGUOUS,
     Rejected("invalid", permanent=True),

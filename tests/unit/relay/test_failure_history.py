@@ -40,7 +40,6 @@ def test_failure_counts_once_for_each_time_that_other_events_were_accepted(failu
     ("failure", "accepted"),
     [
         (BUSY._replace(known_outage=True), {}),
-        (BUSY._replace(suspected_outage=True), {}),
         (NACK._replace(known_outage=True), {}),
         (NACK._replace(destination_wide=True), {}),
         (Unavailable("the broker is down"), {}),

@@ -69,9 +69,6 @@ def soak(
     consumer_options: Annotated[
         str, option("--consumer-options JSON", "The consumers' broker options, as a JSON object.")
     ] = "{}",
-    receiver: Annotated[
-        str | None, option("--receiver FUNCTION", "Run this module:function instead of each consumer.")
-    ] = None,
     unordered: Annotated[bool, option("--unordered", "Allow consumers to apply a key's events in any order.")] = False,
     no_transaction: Annotated[
         bool, option("--no-transaction", "Use a handler without a transaction, which a fault may repeat.")
@@ -108,7 +105,6 @@ def soak(
         source=source.value,
         destination=destination,
         consumer_options=_parse_consumer_options(consumer_options),
-        receiver=receiver,
         unordered=unordered,
         atomic=not no_transaction,
     )

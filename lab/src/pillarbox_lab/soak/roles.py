@@ -9,7 +9,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from pkgutil import resolve_name
 from random import Random
 from typing import Any, Final
 
@@ -18,7 +17,6 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from pillarbox.config import Config
-from pillarbox.config.models import WebhookConfig
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import ConsumerSettings, FailurePolicy
 from pillarbox.db.connections.engines import Timeouts, relay_engine, sqlite_engine
@@ -26,7 +24,6 @@ from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event
 from pillarbox.events.ids import EventIdGenerator
-from pillarbox.events.webhook_signing import DESTINATION_PREFIX, is_webhook
 from pillarbox.outbox import Outbox
 from pillarbox.relay import RelaySettings
 from pillarbox.text.logs import get_logger
@@ -143,22 +140,13 @@ def run_relay(task: Task, lab: LabConnection) -> None:
     """
     retry = RetryPolicy(base=0.5, cap=5.0, max_attempts=100)
     settings = RelaySettings(lease=3.0, broker_timeout=1.4, batch=200, retry=retry)
-    broker, destination, webhooks = task["broker_url"], task["destination"][0], {}
-    if is_webhook(destination):  # The URL is the endpoint's, and the secret is the receiver's.
-        endpoint = WebhookConfig(url=broker, secret=task["options"]["secret"], timeout=3.0)
-        broker, webhooks = "memory:", {destination.removeprefix(DESTINATION_PREFIX): endpoint}
-    instance = create_embedded_relay(
-        Config(database=task["shop_url"], broker=broker, relay=settings, webhooks=webhooks)
-    )
+    instance = create_embedded_relay(Config(database=task["shop_url"], broker=task["broker_url"], relay=settings))
     lab.on_stop_request(instance.stop)
     instance.run()
 
 
 def run_consumer(task: Task, lab: LabConnection) -> None:
-    """Run a Pillarbox consumer with an inbox, or the function that ``--receiver`` names."""
-    if task["receiver"]:
-        resolve_name(task["receiver"])(task, lab)
-        return
+    """Run a Pillarbox consumer with an inbox."""
     name = task["consumer"]
     instance = IsolatedConsumer(
         name,
@@ -199,7 +187,6 @@ def make_task_factory(
         "calls_url": calls_url,
         "atomic": options.atomic,
         "on_failure": options.on_failure,
-        "receiver": options.receiver,
         "keys": options.keys,
         "rate": options.rate / options.writers,
         "rollback_ratio": options.rollback_ratio,

@@ -52,8 +52,6 @@ class SoakOptions:
         source: Where relays find events: `"polling"` (the outbox tables) or `"log"` (the transaction log).
         destination: An existing topic or queue to publish to and to consume from. Defaults to a new name.
         consumer_options: The consumers' `broker_options`.
-        receiver: A `module:function` to run instead of a `Consumer`, for a destination that pushes its events. It has
-            the arguments of `roles.run_consumer`, and must call `handlers.apply_event` in the inbox's transaction.
         unordered: Whether consumers may apply the events of one key in any order.
         atomic: Whether the handler runs in the consumer's transaction. Otherwise it may be repeated after a fault.
         on_failure: The consumers' `FailurePolicy.on_failure`. With `"skip"`, the test must find events out of order.
@@ -82,7 +80,6 @@ class SoakOptions:
     source: str = "polling"
     destination: str | None = None
     consumer_options: Mapping[str, Any] = field(default_factory=dict)
-    receiver: str | None = None
     unordered: bool = False
     atomic: bool = True
     on_failure: Literal["hold", "skip"] = "hold"

@@ -51,7 +51,7 @@ class ConnectorStatus:
         unconfirmed: The approximate number of events that have no receipt.
         changed_settings: The required settings that someone has changed, each with the value that it should have.
         needs_relay: Whether some events need a relay, because they are parked (set aside, for example for a retry),
-            were replayed, have a second destination, are webhooks or need a schema ID.
+            were replayed, have a second destination or need a schema ID.
         misconfiguration: Why the database server's log cannot be read. Empty if it can.
         skipped: The events that the last `pillarbox debezium confirm` did not find in Kafka.
         counts_as_standby: Whether PostgreSQL may treat the connector as a synchronous standby, and wait for it.
@@ -135,7 +135,7 @@ def _find_database_problems(status: ConnectorStatus) -> Iterator[Problem]:
         yield Problem("far-behind", f"The connector still needs {behind / 2**30:.1f} GiB of log.", fix, fatal=False)
     if status.needs_relay:
         message = (
-            "Some events are parked, were replayed, have a second destination, are webhooks or need a schema ID."
+            "Some events are parked, were replayed, have a second destination or need a schema ID."
             " Debezium cannot publish them correctly."
         )
         yield Problem(

@@ -24,7 +24,6 @@ from tests.plain_drivers import open_client
 from tests.schemas import OrderCreated
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
-from tests.webhook_server import SECRET
 
 pytestmark = [
     pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True),
@@ -51,10 +50,8 @@ def test_unsupported_features_are_rejected_and_status_does_not_expect_a_relay(
         Outbox().add(connection, EVENT, "a", available_at=datetime(2200, 1, 1, tzinfo=UTC))
     with pytest.raises(UnsupportedWithDebeziumError, match="schema ID"), engine.begin() as connection:
         Outbox().add(connection, Event(OrderCreated(1)), "a")
-    with pytest.raises(UnsupportedWithDebeziumError, match="webhooks"), engine.begin() as connection:
-        Outbox().add(connection, EVENT, "webhook:partner")
     with open_client("psycopg" if engine.name == "postgresql" else "pymysql", database_url) as client:
-        for event, to in ((Event(OrderCreated(1)), "a"), (EVENT, "webhook:partner")):
+        for event, to in ((Event(OrderCreated(1)), "a"), (EVENT, ["a", "b"])):
             with pytest.raises(UnsupportedWithDebeziumError), client.transaction():
                 client.add_all([event], to)
     with engine.begin() as connection:
@@ -66,22 +63,18 @@ def test_unsupported_features_are_rejected_and_status_does_not_expect_a_relay(
     assert inline.run("status", "--database", database_url, "--json").json["findings"] == []
 
 
-def test_register_is_refused_while_webhooks_or_schema_ids_need_a_relay(
-    engine: Engine, database_url: str, inline: Inline
-) -> None:
-    def register(**more_settings: str) -> str:
-        environment = {"PILLARBOX_DATABASE": database_url, "PILLARBOX_BROKER": "kafka://a", **more_settings}
+def test_register_is_refused_while_events_need_a_relay(engine: Engine, database_url: str, inline: Inline) -> None:
+    def register() -> str:
+        environment = {"PILLARBOX_DATABASE": database_url, "PILLARBOX_BROKER": "kafka://a"}
         return inline.run("debezium", "register", "--connect", "http://127.0.0.1:1", env=environment).err
 
-    for event, to in ((EVENT, "webhook:partner"), (Event(OrderCreated(1)), "a"), (EVENT, "a")):
+    for event, to in ((EVENT, "a"), (Event(OrderCreated(1)), "a"), (EVENT, ["a", "b"])):
         with engine.begin() as connection:
             connection.exec_driver_sql("DELETE FROM outbox_ready")
             Outbox().add(connection, event, to)
         assert ("PB-114" in register()) == ((event, to) != (EVENT, "a"))
-    endpoint = {"PILLARBOX_WEBHOOKS__PARTNER__URL": "https://partner", "PILLARBOX_WEBHOOKS__PARTNER__SECRET": SECRET}
-    assert "PB-114" in register(**endpoint)
     use_connector(engine, "shop")
-    assert "PB-114" not in register(**endpoint)  # A connector that already publishes the outbox can be restarted.
+    assert "PB-114" not in register()  # A connector that already publishes the outbox can be restarted.
 
 
 def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recoverable(
