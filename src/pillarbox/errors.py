@@ -54,6 +54,7 @@ __all__ = [
     "SetupError",
     "SourceMissingError",
     "TransactionError",
+    "WebhookFailedError",
 ]
 
 
@@ -530,6 +531,12 @@ class RetryLaterError(ConsumerError, code="PB-055"):
     def __init__(self, message: str, *, seconds: float) -> None:
         super().__init__(message)
         self.seconds = min(max(0.0, float(seconds)), 86_400.0)
+
+
+class WebhookFailedError(ConsumerError, code="PB-181"):
+    """A webhook's endpoint could not be reached, or did not respond with a 2xx status. The event is retried."""
+
+    fix = "Check the endpoint, its URL and its secret. Then replay the dead letters, if there are any."
 
 
 class DuplicateEventTypeError(ConsumerError, code="PB-053"):
