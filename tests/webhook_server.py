@@ -38,10 +38,8 @@ class _Handler(BaseHTTPRequestHandler):
     server: WebhookServer
 
     def handle(self) -> None:
-        self.server.connections.add(self)
         with suppress(OSError):  # The client may disconnect at any time.
             super().handle()
-        self.server.connections.remove(self)
 
     def do_CONNECT(self) -> None:
         """Act as a proxy. The tunnel leads to the requested port on this machine, whatever the host is."""
@@ -88,14 +86,9 @@ class WebhookServer(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        self.connections: set[_Handler] = set()
         self.behaviors: dict[str, Behavior] = defaultdict(lambda: lambda request: 204)
         self.requests: dict[str, list[Request]] = defaultdict(list)
         self.accepted: dict[str, list[Request]] = defaultdict(list)
-
-    def endpoints(self, *names: str, url: str = "", **settings: Any) -> dict[str, dict[str, Any]]:
-        """Return the ``webhooks`` setting for endpoints on this server."""
-        return {name: {"url": f"{url or self.url}/{name}/{TOKEN}", "secret": SECRET, **settings} for name in names}
 
 
 @contextmanager

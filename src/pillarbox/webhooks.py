@@ -29,8 +29,7 @@ from pillarbox.consumer.consumer import Consumer, runtime_of
 from pillarbox.consumer.handling.decoding import Received
 from pillarbox.consumer.handling.handlers import event_type_name, make_handler
 from pillarbox.errors import ConfigError, InvalidConsumerError, RetryLaterError, WebhookFailedError
-from pillarbox.events.codec import JSON, is_json
-from pillarbox.events.message import format_utc
+from pillarbox.events.codec import JSON, format_utc, is_json
 from pillarbox.events.webhook_signing import decode_secrets, sign
 
 with explain_missing_module("aiohttp", "pillarbox.webhooks", "pillarbox[webhooks]"):

@@ -11,6 +11,7 @@ from pillarbox import Event, Outbox, RelaySettings, install, relay_for
 from pillarbox.brokers import Unavailable
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.ops.failures import actions
+from tests.acceptance.conftest import inline as inline
 from tests.acceptance.processes import Inline
 from tests.waiting import wait_until
 
