@@ -28,7 +28,6 @@ PUBLIC_MODULES = [
     "pillarbox.inbox",
     "pillarbox.ops",
     "pillarbox.testing",
-    "pillarbox.webhooks",
 ]
 EXPORTS = {name: sorted(import_module(name).__all__) for name in PUBLIC_MODULES}
 

@@ -23,7 +23,6 @@ from pillarbox import Consumer, Event, FailurePolicy, Outbox, Pillarbox, Receive
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.consumer.error_text import format_traceback
 from pillarbox.errors import ConfigError, ConsumerError, RetryLaterError, WebhookFailedError
-from pillarbox.webhooks import send_webhooks
 from tests.certificates import Authority
 from tests.deadlines import FOREVER
 from tests.integration.frameworks.test_django import Project
@@ -47,7 +46,8 @@ def make_consumer() -> Consumer:
 def post(base_url: str, payload: bytes = b"1", options: Any = None, **fields: Any) -> None:
     """Call the handler of the endpoint ``shop`` on this server."""
     arguments = {"url": f"{base_url}/shop/{TOKEN}", "secret": SECRET, "timeout": FOREVER, **(options or {})}
-    send_webhooks(consumer := make_consumer(), ["order.paid"], **arguments)
+    consumer = make_consumer()
+    consumer.send_webhooks(["order.paid"], **arguments)
     (handler,) = runtime_of(consumer).handlers.for_type("order.paid")
     handler.function(Received(payload, type="order.paid", version=2, **fields))
 
@@ -80,7 +80,7 @@ def test_an_endpoint_that_hangs_delays_no_other_and_each_gets_its_types_in_order
     application.install()
     for name, types in (("down", ["paid"]), ("up", ["paid", "shipped"])):
         consumer = application.consumer(name, sources=[topic], failures=FailurePolicy(retry=RetryPolicy(base=0.05)))
-        send_webhooks(consumer, types, url=f"{server.url}/{name}", secret=SECRET, timeout=FOREVER)
+        consumer.send_webhooks(types, url=f"{server.url}/{name}", secret=SECRET, timeout=FOREVER)
     add(engine, topic, "internal", [-1])
     add(engine, topic, "paid", range(40), keys=20)
     add(engine, topic, "shipped", [40], keys=20)
@@ -103,7 +103,7 @@ def test_an_async_engine_can_be_created_later_and_an_outage_ends_in_a_dead_lette
 ) -> None:
     engines, sent_in_middleware, failures = [], [], FailurePolicy(retry=RetryPolicy(base=0.05, max_attempts=2))
     consumer = Consumer("shop", database=lambda: engines[0], broker="database", sources=["orders"], failures=failures)
-    send_webhooks(consumer, ["paid"], url=f"{server.url}/shop/{TOKEN}", secret=SECRET, authorization=f"Bearer {TOKEN}")
+    consumer.send_webhooks(["paid"], url=f"{server.url}/shop/{TOKEN}", secret=SECRET, authorization=f"Bearer {TOKEN}")
 
     @consumer.add_middleware
     @asynccontextmanager
@@ -133,11 +133,10 @@ from contextlib import nullcontext
 from django.core.management import call_command
 from django.db import connection
 from pillarbox.frameworks.django import Consumer
-from pillarbox.webhooks import send_webhooks
 from shop.orders import OrderPlaced, place_order
 
 partner = Consumer("partner", sources=["orders"])
-send_webhooks(partner, [OrderPlaced], url="{server.url}/shop", secret="{SECRET}")
+partner.send_webhooks([OrderPlaced], url="{server.url}/shop", secret="{SECRET}")
 partner.add_middleware(lambda call: nullcontext(print("atomic:", connection.in_atomic_block)))
 place_order(1)
 call_command("pillarbox", "relay", "--until-empty")
@@ -154,13 +153,14 @@ with partner.start() as running:
 @pytest.mark.parametrize("types", [[], "order.paid", ["order.*"]])
 def test_types_that_would_match_no_event_are_refused(types: Any) -> None:
     with pytest.raises(ConsumerError, match="event_types"):
-        send_webhooks(make_consumer(), types, url="https://a", secret=SECRET)
+        make_consumer().send_webhooks(types, url="https://a", secret=SECRET)
 
 
 def test_two_endpoints_cannot_share_a_consumer() -> None:
-    send_webhooks(consumer := make_consumer(), ["a"], url="https://a", secret=SECRET)
+    consumer = make_consumer()
+    consumer.send_webhooks(["a"], url="https://a", secret=SECRET)
     with pytest.raises(ConsumerError, match="already has a handler"):
-        send_webhooks(consumer, ["b"], url="https://b", secret=SECRET)
+        consumer.send_webhooks(["b"], url="https://b", secret=SECRET)
 
 
 @pytest.mark.parametrize(

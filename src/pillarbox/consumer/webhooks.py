@@ -1,4 +1,4 @@
-"""Send a consumer's events to an HTTP endpoint, signed according to Standard Webhooks. Needs the ``webhooks`` extra."""
+"""The requests of `Consumer.send_webhooks`, signed according to Standard Webhooks. Needs the ``webhooks`` extra."""
 
 from __future__ import annotations
 
@@ -9,13 +9,10 @@ import os
 import ssl
 import threading
 import time
-from collections.abc import Awaitable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC
 from email.utils import parsedate_to_datetime
-from functools import cache
 from http.client import responses
 from typing import Final
 from urllib.parse import quote
@@ -25,20 +22,15 @@ import msgspec
 
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.brokers.registry import explain_missing_module
-from pillarbox.consumer.consumer import Consumer, runtime_of
 from pillarbox.consumer.handling.decoding import Received
-from pillarbox.consumer.handling.handlers import event_type_name, make_handler
-from pillarbox.errors import ConfigError, InvalidConsumerError, RetryLaterError, WebhookFailedError
+from pillarbox.errors import ConfigError, RetryLaterError, WebhookFailedError
 from pillarbox.events.codec import JSON, format_utc, is_json
 from pillarbox.events.webhook_signing import decode_secrets, sign
 
-with explain_missing_module("aiohttp", "pillarbox.webhooks", "pillarbox[webhooks]"):
+with explain_missing_module("aiohttp", "send_webhooks", "pillarbox[webhooks]"):
     import aiohttp
     from yarl import URL
 
-__all__ = ["send_webhooks"]
-
-_WORKERS: Final = 16
 _MIN_SECRET_BYTES: Final = 24  # Required by Standard Webhooks.
 _MAX_RETRY_AFTER: Final = 3_600.0
 _MAX_HEADERS: Final = 128
@@ -46,64 +38,7 @@ _MAX_HEADER_BYTES: Final = 16_384
 _LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 
 
-def send_webhooks(
-    consumer: Consumer,
-    event_types: Sequence[type | str],
-    *,
-    url: str,
-    secret: str,
-    authorization: str | None = None,
-    timeout: float = 15.0,
-) -> None:
-    """Make a consumer post the events of these types to an endpoint, and ignore all other types.
-
-    The requests run without a transaction. An event is retried like that of any handler until the endpoint responds
-    with a 2xx status. Unless its ``workers`` setting says otherwise, the consumer gets 16 workers of its own.
-
-    Args:
-        consumer: A consumer without handlers. Create one for each endpoint, so that a failing one delays no other.
-        event_types: The ``@event_type`` classes or the names of the types to send.
-        url: The URL to post to. A user and password in it are sent with basic authentication.
-        secret: The ``whsec_`` secret that signs the requests. To rotate it, list the old and the new one, separated by
-            a space.
-        authorization: The value of the ``Authorization`` header, such as ``Bearer TOKEN``. Defaults to no header.
-        timeout: How long a request may take in total, in seconds. Defaults to 15.
-
-    Raises:
-        ConfigError: The URL, the secret, ``authorization``, ``timeout`` or the proxy is invalid (PB-001).
-        ConsumerError: The consumer already has a handler, or ``event_types`` is not a list of types (PB-041).
-
-    Example:
-        >>> from pillarbox import Consumer
-        >>> partner = Consumer("partner", database="postgresql://db/shop", broker="database", sources=["orders"])
-        >>> secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
-        >>> send_webhooks(partner, ["order.paid"], url="https://partner.example/hooks", secret=secret)
-    """
-    if consumer.event_types:
-        raise InvalidConsumerError(
-            f"The consumer {consumer.name!r} already has a handler.", fix="Create a consumer for each webhook endpoint."
-        )
-    names = [] if isinstance(event_types, str | type) else [*dict.fromkeys(map(event_type_name, event_types))]
-    if not names or any("*" in name for name in names):  # A pattern would match nothing, so every event would be lost.
-        raise InvalidConsumerError(
-            f"event_types must list classes or full names, got {event_types!r}.", fix="Write ['order.paid'], without *."
-        )
-    endpoint = _Endpoint(consumer.name, url, secret, authorization, timeout)
-
-    is_async = cache(lambda: consumer.asynchronous)
-
-    # One function serves both kinds of engine, because the application may not have created its engine yet.
-    def send_webhook(event: Received[bytes]) -> Awaitable[None] | None:
-        return endpoint.send_async(event) if is_async() else endpoint.start_request(event).result()
-
-    runtime = runtime_of(consumer)
-    runtime.settings = replace(runtime.settings, workers=runtime.settings.workers or _WORKERS)
-    for name in names:
-        runtime.handlers.add(make_handler(name, send_webhook, {}, atomic=False))
-    consumer.ignore("*")
-
-
-class _Endpoint:
+class Endpoint:
     """Sends signed requests. No error contains the URL's path or a response's text, which may repeat a secret."""
 
     def __init__(self, name: str, url: str, secret: str, authorization: str | None, timeout: float) -> None:
@@ -126,17 +61,20 @@ class _Endpoint:
         self._loops_by_process_id: dict[int, LoopThread] = {}
         self._lock = threading.Lock()
 
-    async def send_async(self, event: Received[bytes]) -> None:
-        await asyncio.wrap_future(self.start_request(event))
+    def send(self, event: Received[bytes]) -> None:
+        self._start_request(event).result()
 
-    def start_request(self, event: Received[bytes]) -> Future[None]:
+    async def send_async(self, event: Received[bytes]) -> None:
+        await asyncio.wrap_future(self._start_request(event))
+
+    def _start_request(self, event: Received[bytes]) -> Future[None]:
         """Use the endpoint's own event loop. On a shared loop, DNS lookups that hang would block those of others."""
         with self._lock:
             if (loop := self._loops_by_process_id.get(os.getpid())) is None:
                 loop = self._loops_by_process_id[os.getpid()] = LoopThread("pillarbox-webhooks")
-        return loop.start(self._send(event))
+        return loop.start(self._request(event))
 
-    async def _send(self, event: Received[bytes]) -> None:
+    async def _request(self, event: Received[bytes]) -> None:
         try:
             async with asyncio.timeout(self._timeout):
                 status, retry_after = await self._post(event)
