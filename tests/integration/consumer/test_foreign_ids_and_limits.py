@@ -211,7 +211,7 @@ def test_a_record_with_a_huge_header_or_key_becomes_a_dead_letter_and_other_keys
     harness: ConsumerHarness, broker: RawKafka
 ) -> None:
     blob = b"\1" * 300_000
-    records = [(b"a", b"not JSON", identity(1) | {"blob": blob, "tenant": "acme"}), (b"a", BODY, identity(2))]
+    records = [(b"a", b'{"n":"many"}', identity(1) | {"blob": blob, "tenant": "acme"}), (b"a", BODY, identity(2))]
     records += [(blob + suffix, BODY, identity(3)) for suffix in (b"x", b"y")]
     produce(broker, harness.source, [*records, (b"b", BODY, identity(4))])
     consume(harness, consumer := harness.recording_consumer(on_malformed="drop"), 5)

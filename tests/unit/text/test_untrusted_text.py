@@ -26,6 +26,7 @@ from pillarbox.db.errors import classify_error
 from pillarbox.db.schema import MAX_ERROR, sanitize_error
 from pillarbox.doctor.sql.server import _matches_like_pattern
 from pillarbox.errors import DeserializationError
+from pillarbox.events import ids
 from pillarbox.events.codec import decode
 from pillarbox.events.message import RESERVED_HEADERS, from_wire
 from pillarbox.ops.failures.reading import reason_id
@@ -73,6 +74,7 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
         lambda text: (sqs_encoding.encode({"key": text}, text.encode()), sqs_encoding.group_id(text)),
         ("a",),
     ),
+    "ID and key": (lambda text: (ids.is_uuid(text), ids.is_derived_id(text), ids.escape_key(text)), ("a", "a~")),
     "Protobuf schema": (protobuf._PROTO_TOKEN.findall, ("/*a", '"\\', "'\\")),
     "suggested command": (adapt_commands, (": pillarbox a", "`pillarbox failures ", "a")),
     "grant pattern": (lambda text: _matches_like_pattern("%a" * 30 + "b", text[:64]), ("a",)),
