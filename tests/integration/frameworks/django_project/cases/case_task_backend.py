@@ -142,7 +142,8 @@ class TaskBackendCases(TestCase):
         assert reserved() == []
 
     def test_a_missing_task_is_ignored_only_by_its_exact_name(self):
-        outbox.add(Event({"task": "shop.tasks.old", "args": [], "kwargs": {}}, type="django.task"), "tasks-default")
+        with atomic():
+            outbox.add(Event({"task": "shop.tasks.old", "args": [], "kwargs": {}}, type="django.task"), "tasks-default")
         self.consumer.ignore("*", "shop.tasks.*")
         with pytest.raises(PillarboxError, match=r"consumer\.ignore\('shop.tasks.old'\)"):
             self.events.deliver_to(self.consumer)
