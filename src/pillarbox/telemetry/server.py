@@ -1,4 +1,4 @@
-"""A small HTTP server for `/health`, `/ready` and `/metrics`, with limits on threads, connections and request time."""
+"""A small HTTP server for `/health`, `/ready` and `/metrics`, with a limit on its threads and connections."""
 
 from __future__ import annotations
 
@@ -6,9 +6,7 @@ import contextlib
 import json
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any, Final, NamedTuple
@@ -28,12 +26,10 @@ from pillarbox.text.logs import get_logger
 log = get_logger("pillarbox.telemetry")
 
 REQUEST_TIMEOUT: Final = 5.0
-"""A connection is closed if its request is not finished this many seconds after a worker started reading it."""
-
-WORKERS: Final = 4
+"""A connection is closed if its client sends nothing for this many seconds."""
 
 MAX_CONNECTIONS: Final = 32
-"""The maximum number of open connections. Additional connections are closed immediately."""
+"""The maximum number of open connections. Each has a thread."""
 
 
 class Response(NamedTuple):
@@ -157,33 +153,35 @@ def serve(address: ListenAddress, routes: Routes) -> Iterator[ListenAddress]:
 
 
 class _Server(HTTPServer):
-    request_queue_size = MAX_CONNECTIONS
+    """At the limit of connections, a new one replaces the oldest whose request has not arrived.
+
+    Clients that connect and send nothing, or send slowly, therefore cannot delay a probe.
+    """
+
+    request_queue_size = socket.SOMAXCONN
 
     def __init__(self, address: ListenAddress, routes: Routes) -> None:
         if ":" in address.host:
             self.address_family = socket.AF_INET6
         self.routes = routes
-        self._lock = threading.Lock()
-        # Maps each open connection to the time when a worker started serving it, or to None while it is queued.
-        self._connections: dict[socket.socket, float | None] = {}
+        self.awaiting_request: dict[socket.socket, None] = {}  # in the order of arrival
+        self._free_connections = threading.Semaphore(MAX_CONNECTIONS)
         super().__init__((address.host, address.port), _Handler)
-        self._workers = ThreadPoolExecutor(WORKERS, thread_name_prefix="pillarbox-http")
 
     def server_bind(self) -> None:
         # Skip HTTPServer.server_bind(), which does a DNS lookup of the host's name without a timeout.
         super(HTTPServer, self).server_bind()
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        with self._lock:
-            if len(self._connections) < MAX_CONNECTIONS:
-                self._connections[request] = None
-                self._workers.submit(self._serve, request, client_address)
+        if not self._free_connections.acquire(blocking=False):
+            self._stop_reading(count=1)
+            if not self._free_connections.acquire(timeout=REQUEST_TIMEOUT):
+                self.shutdown_request(request)
                 return
-        self.shutdown_request(request)
+        self.awaiting_request[request] = None
+        create_thread(target=self._serve, args=(request, client_address), name="pillarbox-http", daemon=True).start()
 
     def _serve(self, request: socket.socket, client_address: Any) -> None:
-        with self._lock:
-            self._connections[request] = time.monotonic()
         try:
             self.finish_request(request, client_address)
         except OSError as error:  # The client disconnected, or the request timed out.
@@ -191,36 +189,22 @@ class _Server(HTTPServer):
         except Exception:
             log.exception("a request failed")
         finally:
-            with self._lock:
-                self._connections.pop(request, None)
+            self.awaiting_request.pop(request, None)
             self.shutdown_request(request)
+            self._free_connections.release()
 
-    def service_actions(self) -> None:
-        """Close connections that have exceeded the timeout, even if the client is still sending data slowly."""
-        cutoff = time.monotonic() - REQUEST_TIMEOUT
-        with self._lock:
-            expired = [
-                request
-                for request, started_at in self._connections.items()
-                if started_at is not None and started_at < cutoff
-            ]
-        for request in expired:
-            _disconnect(request)
+    def _stop_reading(self, count: int) -> None:
+        """Stop waiting for the oldest requests. One that has arrived but has not been read yet is still answered."""
+        for request in list(self.awaiting_request.copy())[:count]:
+            self.awaiting_request.pop(request, None)
+            with contextlib.suppress(OSError):  # The connection may already be closed.
+                request.shutdown(socket.SHUT_RD)
 
     def stop(self) -> None:
-        """Stop listening and close all open connections."""
+        """Stop listening, and close the idle connections."""
         self.shutdown()
         self.server_close()
-        with self._lock:
-            open_requests = list(self._connections)
-        for request in open_requests:
-            _disconnect(request)
-        self._workers.shutdown(wait=False, cancel_futures=True)
-
-
-def _disconnect(request: socket.socket) -> None:
-    with contextlib.suppress(OSError):  # The connection may already be closed.
-        request.shutdown(socket.SHUT_RDWR)
+        self._stop_reading(count=MAX_CONNECTIONS)
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -230,6 +214,7 @@ class _Handler(BaseHTTPRequestHandler):
     sys_version = ""
 
     def do_GET(self) -> None:
+        self.server.awaiting_request.pop(self.request, None)
         if handler := self.server.routes.get(self.path.partition("?")[0]):
             response = handler(self.headers.get("Accept") or "")
         else:

@@ -4,8 +4,8 @@ import http.client
 import json
 import socket
 import threading
-import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 
@@ -15,6 +15,8 @@ from pillarbox.telemetry import server
 from pillarbox.telemetry.backlog import BacklogReading
 from pillarbox.telemetry.metrics import RelaySnapshot
 from pillarbox.telemetry.server import ListenAddress, relay_routes, serve
+from tests.deadlines import FOREVER
+from tests.waiting import wait_until
 
 ANY_PORT = ListenAddress("127.0.0.1", 0)
 
@@ -77,35 +79,24 @@ def test_other_paths_and_methods_get_the_right_status(
     assert get(address, path, method)[0] == status
 
 
-def test_slow_clients_are_disconnected_and_do_not_block_others(
-    monkeypatch: pytest.MonkeyPatch, relays: FakeRelays
+@pytest.mark.parametrize("sent", [b"", b"GET /health HTTP/1.1\r\n"], ids=["nothing", "half a request"])
+def test_idle_sockets_delay_no_probe_and_use_a_limited_number_of_threads(
+    monkeypatch: pytest.MonkeyPatch, relays: FakeRelays, sent: bytes
 ) -> None:
-    monkeypatch.setattr(server, "REQUEST_TIMEOUT", 1.0)
-    with serve(ANY_PORT, relay_routes(relays)) as bound:
-        slow = [socket.create_connection(bound, timeout=10) for _ in range(server.WORKERS)]
-        for client in slow:
-            client.sendall(b"GET /health HTTP/1.1\r\n")
-        status, _ = get(bound, "/health")  # waits for a worker that was freed
-        assert status == 200
-        for client in slow:
-            client.settimeout(10)
-            assert client.recv(100) == b""
-            client.close()
+    monkeypatch.setattr(server._Handler, "timeout", FOREVER)
+    monkeypatch.setattr(server, "REQUEST_TIMEOUT", FOREVER)
+    with serve(ANY_PORT, relay_routes(relays)) as bound, ExitStack() as clients:
+        before = threading.active_count()
+        for _ in range(10 * server.MAX_CONNECTIONS):
+            clients.enter_context(socket.create_connection(bound, timeout=10)).sendall(sent)
+        assert get(bound, "/health")[0] == 200
+        wait_until(lambda: threading.active_count() <= before + server.MAX_CONNECTIONS)
 
 
-def test_flood_of_connections_starts_no_extra_threads(address: ListenAddress) -> None:
-    before = threading.active_count()
-    flood = [socket.create_connection(address, timeout=10) for _ in range(3 * server.MAX_CONNECTIONS)]
-    assert threading.active_count() <= before + server.WORKERS
-    for client in flood:
-        client.close()
-    deadline = time.monotonic() + 10
-    while True:
-        try:
-            assert get(address, "/health")[0] == 200
-            return
-        except (OSError, http.client.HTTPException):
-            assert time.monotonic() < deadline
+def test_an_idle_socket_is_closed(monkeypatch: pytest.MonkeyPatch, address: ListenAddress) -> None:
+    monkeypatch.setattr(server._Handler, "timeout", 0.1)
+    with socket.create_connection(address, timeout=10) as client:
+        assert client.recv(100) == b""
 
 
 def test_used_port_raises_listen_error(address: ListenAddress, relays: FakeRelays) -> None:
