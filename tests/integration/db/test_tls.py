@@ -2,12 +2,17 @@
 
 import asyncio
 import shutil
+import socket
 import ssl
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
+import pymysql
 import pytest
 from sqlalchemy import Engine, create_engine, exc, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -17,8 +22,9 @@ from pillarbox.cdc.debezium.manager import identify_connector
 from pillarbox.cdc.debezium.settings import ConnectorOptions, connector_settings
 from pillarbox.cdc.mysql.source import as_pymysql_engine
 from pillarbox.cdc.switching import use_log
-from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine
+from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
 from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.network_timeouts import copy_engine_with_timeouts
 from pillarbox.errors import ConfigError
 from services.layout import user_for
 from tests.certificates import Authority
@@ -147,12 +153,72 @@ def test_mysql_rejects_a_certificate_of_another_authority_or_host(
         first_row(relay_engine(application))
 
 
-@pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
-def test_mysql_accepts_a_certificate_of_the_given_ca(mysql_with_tls: str, certificates: Path, driver: str) -> None:
+def test_mysql_accepts_a_certificate_of_the_given_ca(mysql_with_tls: str, certificates: Path) -> None:
     query = f"ssl_ca={certificates}/ca.pem&ssl_verify_identity=true"
-    url = with_driver(mysql_with_tls.replace("127.0.0.1", "localhost"), driver, query)
+    url = with_driver(mysql_with_tls.replace("127.0.0.1", "localhost"), "asyncmy", query)
     assert first_row(relay_engine(url), CIPHER)[1]
     assert first_row_as_async_consumer(url, CIPHER)[1]
+
+
+@pytest.mark.parametrize("query", ["", "ssl_mode=REQUIRED"])
+@pytest.mark.parametrize("open_engine", [relay_engine, copy_engine_with_timeouts], ids=["relay", "consumer"])
+def test_mysql_encrypts_without_loading_certificates_that_it_does_not_verify(
+    mysql_with_tls: str, open_engine: Callable[[Engine], Engine], query: str
+) -> None:
+    engine = open_engine(create_engine(f"{mysql_with_tls}?{query}"))
+    with engine.connect() as connection:
+        driver_connection: Any = connection.connection.driver_connection
+        assert driver_connection.ctx.cert_store_stats()["x509"] == 0
+    assert first_row(engine, CIPHER)[1]
+
+
+def test_mysql_uses_a_replaced_ca_file_without_a_restart(
+    mysql_with_tls: str, certificates: Path, tmp_path: Path
+) -> None:
+    ca = shutil.copy(certificates / "other/ca.pem", tmp_path)
+    engine = relay_engine(f"{mysql_with_tls}?ssl_ca={ca}&ssl_mode=VERIFY_CA")
+    with pytest.raises(exc.OperationalError, match="CERTIFICATE_VERIFY_FAILED"):
+        first_row(engine)
+    shutil.copy(certificates / "ca.pem", ca)
+    assert first_row(engine, CIPHER)[1]
+
+
+@pytest.mark.parametrize("database_name", ["mariadb102"], indirect=True)
+@pytest.mark.parametrize("driver", ["pymysql", "mysqldb", "aiomysql", "asyncmy"])
+def test_a_verifying_mode_sends_no_login_to_a_server_without_tls(
+    request: pytest.FixtureRequest, database_url: str, certificates: Path, driver: str
+) -> None:
+    if driver == "mysqldb":
+        request.getfixturevalue("mysqldb")
+    server = make_url(database_url)
+    with socket.create_connection((server.host, server.port or 0), timeout=10) as connection:
+        greeting = connection.recv(1_024)
+    with socket.create_server(("127.0.0.1", 0)) as impostor, ThreadPoolExecutor() as pool:
+        received = pool.submit(record_reply, impostor, greeting)
+        url = f"mysql+{driver}://alice:secret@127.0.0.1:{impostor.getsockname()[1]}/shop"
+        url += f"?ssl_mode=VERIFY_CA&ssl_ca={certificates}/ca.pem"
+        with pytest.raises((ConfigError, exc.OperationalError, OSError)):
+            first_row_as_async_consumer(url) if is_async_url(url) else first_row(consumer_engine(url))
+        socket.create_connection(impostor.getsockname(), timeout=10).close()  # in case the driver has not connected
+        assert b"alice" not in received.result()
+
+
+def record_reply(listener: socket.socket, greeting: bytes) -> bytes:
+    """Greet one client as a MySQL server does, and return its first reply."""
+    client, _ = listener.accept()
+    with client, suppress(ConnectionError):
+        client.sendall(greeting)
+        return client.recv(1_024)
+    return b""
+
+
+@pytest.mark.parametrize("database_name", ["mariadb102"], indirect=True)
+def test_a_server_without_tls_is_asked_for_it_only_once(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    spy = Mock(wraps=pymysql.connect)
+    monkeypatch.setattr(pymysql, "connect", spy)
+    engine = relay_engine(database_url)
+    assert [first_row(engine, CIPHER)[1] for _ in range(3)] == ["", "", ""]
+    assert ["ssl" in call.kwargs for call in spy.call_args_list] == [True, False, False, False]
 
 
 def test_the_binlog_connection_keeps_the_tls_options_of_mysqlclient(

@@ -10,13 +10,15 @@ import os
 import socket
 import sys
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from sqlalchemy import Connection, Engine
 
 from pillarbox.db.connections.pooler import leads_to_pooler
+from pillarbox.db.connections.tls import MysqlConnector
 from pillarbox.db.drivers import private_async_mysql, private_asyncpg, private_pymysql
-from pillarbox.db.drivers.private_sqlalchemy import add_default_connect_arguments, copy_engine_without_pool
+from pillarbox.db.drivers.private_sqlalchemy import copy_engine_without_pool, customize_connecting
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.db")
@@ -57,10 +59,14 @@ def timeout_arguments(driver: str) -> dict[str, int]:
 def copy_engine_with_timeouts(engine: Engine) -> Engine:
     """Return a copy of an engine without a pool and with `timeout_arguments`. The engine's own arguments win.
 
-    The original pool is not usable after a failover: even ``pool_pre_ping`` hangs on its idle connections.
+    The original pool is not usable after a failover: even ``pool_pre_ping`` hangs on its idle connections. On MySQL,
+    the copy applies the TLS options as a relay does.
     """
     copy = copy_engine_without_pool(engine)
-    add_default_connect_arguments(copy, timeout_arguments(engine.dialect.driver))
+    dialect = engine.dialect
+    is_mysql = dialect.driver in _MYSQL_DRIVERS
+    connect = partial(MysqlConnector(dialect).connect, dialect.connect) if is_mysql else dialect.connect
+    customize_connecting(copy, timeout_arguments(dialect.driver), connect)
     return copy
 
 

@@ -1,7 +1,7 @@
 """Make sure that every TLS option of a database connection takes effect, or that the connection is refused.
 
 The MySQL drivers spell the options differently and ignore several combinations. PyMySQL, for example, ignores
-``ssl_ca`` if ``ssl_verify_cert`` is also set. aiomysql continues in plain text if the server has no TLS. So the options
+``ssl_ca`` if ``ssl_verify_cert`` is also set. aiomysql logs in without TLS if the server has no TLS. So the options
 are read into one `Tls` value, and the driver's arguments are built from that.
 """
 
@@ -10,16 +10,14 @@ from __future__ import annotations
 import configparser
 import os
 import ssl
-import threading
-import time
-import weakref
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Dialect, Engine, event
 
 from pillarbox.db.connections.credentials import resolve_credentials
 from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry, wrap_connect
@@ -69,22 +67,6 @@ class Tls:
     options: Mapping[str, Any] = field(default_factory=dict, repr=False)
 
 
-@contextmanager
-def _delay_exit() -> Iterator[None]:
-    """If the process exits during the block, wait for the block, but no longer than two seconds from its start.
-
-    PyMySQL loads all CA certificates for each connection. The process crashes if a daemon thread is doing that while
-    OpenSSL frees its state at exit. A finalizer runs at exit too, and unlike `atexit` leaves nothing behind.
-    """
-    finished, deadline = threading.Event(), time.monotonic() + 2.0
-    finalizer = weakref.finalize(finished, lambda: finished.wait(deadline - time.monotonic()))
-    try:
-        yield
-    finally:
-        finished.set()
-        finalizer.detach()
-
-
 def enforce_tls(engine: Engine) -> None:
     """Make the TLS options of an engine take effect.
 
@@ -96,33 +78,79 @@ def enforce_tls(engine: Engine) -> None:
             engine, "do_connect", _adapt_asyncpg_options if engine.driver == "asyncpg" else _set_default_sslmode
         )
         return
-    dialect = engine.dialect
-    operational_error = dialect.loaded_dbapi.OperationalError
+    wrap_connect(engine, MysqlConnector(engine.dialect).connect)
 
-    @_delay_exit()
-    def connect_with_tls(connect: Callable[..., Any], /, *arguments: Any, **parameters: Any) -> Any:
-        tls = read_mysql_tls(parameters, dialect.driver)
+
+class MysqlConnector:
+    """Opens the connections of one MySQL engine with the arguments that make its TLS options take effect."""
+
+    def __init__(self, dialect: Dialect) -> None:
+        self._dialect = dialect
+        self._error = dialect.loaded_dbapi.OperationalError
+        self._server_lacks_tls = False
+        self._cached_context: tuple[object, ssl.SSLContext] | None = None
+        # PyMySQL 1.2 is the first version that tries TLS by default, and that fails if the server has none.
+        self._is_recent_pymysql = dialect.driver == "pymysql" and dialect.loaded_dbapi.VERSION >= (1, 2)
+
+    def connect(self, connect: Callable[..., Any], /, *arguments: Any, **parameters: Any) -> Any:
+        """Call the driver's ``connect``. Raise ConfigError (PB-001) if the driver cannot apply the TLS options."""
+        driver = self._dialect.driver
+        tls = read_mysql_tls(parameters, driver)
         parameters = {name: value for name, value in parameters.items() if not _is_tls_option(name)}
-        try:
-            if dialect.driver == "mysqldb":
-                parameters |= _mysqlclient_arguments(tls, dialect.loaded_dbapi.version_info[0])
-            elif tls.mode not in _MODES_WITHOUT_REQUIRED_TLS:
-                parameters["ssl"] = _build_ssl_context(tls)
-            elif tls.mode == "disable" and dialect.driver == "pymysql":
-                parameters["ssl_disabled"] = True
-        except OSError as error:
-            raise operational_error(_SSL_CONNECTION_ERROR, f"The TLS files cannot be read: {error}") from error
-        connection = connect(*arguments, **parameters)
-        # asyncmy does not expose the server's capabilities, but it fails by itself if the server has no TLS.
-        offers_tls = (
-            getattr(dialect.get_driver_connection(connection), "server_capabilities", _CLIENT_SSL) & _CLIENT_SSL
-        )
-        if tls.mode not in _MODES_WITHOUT_REQUIRED_TLS and not offers_tls:
+        connect = partial(connect, *arguments, **parameters)
+        if driver == "mysqldb":
+            return connect(**_mysqlclient_arguments(tls, self._dialect.loaded_dbapi.version_info[0]))
+        if tls.mode not in _MODES_WITHOUT_REQUIRED_TLS:
+            return self._connect_with_tls(connect, tls)
+        if tls.mode == "prefer" and self._is_recent_pymysql:
+            return self._connect_with_tls_if_offered(connect)
+        return connect(ssl_disabled=True) if driver == "pymysql" else connect()
+
+    def _connect_with_tls(self, connect: Callable[..., Any], tls: Tls) -> Any:
+        driver = self._dialect.driver
+        if driver == "asyncmy" or self._is_recent_pymysql:
+            return connect(ssl=self._get_context(tls))
+        if tls.mode != "require":
+            raise ConfigError(
+                f"The installed {driver} would log in without TLS if the server offered none, although the TLS mode "
+                f"is {MYSQL_MODES[tls.mode]}.",
+                fix="Use mysql+asyncmy://, or mysql+pymysql:// with PyMySQL 1.2 or newer.",
+            )
+        connection = connect(ssl=self._get_context(tls))
+        if not getattr(self._dialect.get_driver_connection(connection), "server_capabilities", 0) & _CLIENT_SSL:
             connection.close()
-            raise operational_error(_SSL_CONNECTION_ERROR, "SSL is required but the server doesn't support it")
+            raise self._error(_SSL_CONNECTION_ERROR, "SSL is required but the server doesn't support it")
         return connection
 
-    wrap_connect(engine, connect_with_tls)
+    def _connect_with_tls_if_offered(self, connect: Callable[..., Any]) -> Any:
+        """Do what PyMySQL does by default, but without loading the system's CA certificates, which it never uses.
+
+        A server logs each abandoned handshake, so one without TLS is asked again only after a connection has failed.
+        """
+        if not self._server_lacks_tls:
+            try:
+                return connect(ssl=self._get_context(Tls("require")))
+            except self._error as error:
+                if error.args[0] != _SSL_CONNECTION_ERROR:
+                    raise
+        try:
+            connection = connect(ssl_disabled=True)
+        except self._error:
+            self._server_lacks_tls = False
+            raise
+        self._server_lacks_tls = True
+        return connection
+
+    def _get_context(self, tls: Tls) -> ssl.SSLContext:
+        """Reuse the last context until one of its files changes, because loading many certificates is slow."""
+        try:
+            paths = [Path(tls.options[name]) for name in ("ca", "capath", "cert", "key") if name in tls.options]
+            version = tls, [path.stat().st_mtime_ns for path in paths]
+            if (cached := self._cached_context) is None or cached[0] != version:
+                cached = self._cached_context = version, _build_ssl_context(tls)
+        except OSError as error:
+            raise self._error(_SSL_CONNECTION_ERROR, f"The TLS files cannot be read: {error}") from error
+        return cached[1]
 
 
 def read_connection_tls(connection: Connection) -> Tls | None:
@@ -171,6 +199,8 @@ def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
         mode_without_hostname_check = "require" if context.verify_mode == ssl.CERT_NONE else "verify-ca"
         return Tls("verify-full" if context.check_hostname else mode_without_hostname_check, {"context": context})
     options = {name: value for name in _TEXT_OPTIONS if (value := tls_options.pop(name, None))}
+    if "key" in options and "cert" not in options:
+        raise ConfigError("The database's TLS options have a key but no certificate.", fix="Add ssl_cert.")
     enabled, disabled, verify_cert, verify_identity = (
         _read_flag(name, tls_options.pop(name, None)) for name in ("ssl", "disabled", "verify_cert", "verify_identity")
     )
@@ -244,15 +274,15 @@ def _build_ssl_context(tls: Tls) -> ssl.SSLContext:
     options = tls.options
     if isinstance(supplied_context := options.get("context"), ssl.SSLContext):
         return supplied_context
-    context = ssl.create_default_context(cafile=options.get("ca"), capath=options.get("capath"))
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would reject the certificates that MySQL generates
-    context.check_hostname = tls.mode == "verify-full"
     if tls.mode == "require":
-        context.verify_mode = ssl.CERT_NONE
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    else:
+        context = ssl.create_default_context(cafile=options.get("ca"), capath=options.get("capath"))
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would reject the certificates that MySQL makes
+        context.check_hostname = tls.mode == "verify-full"
     if "cert" in options:
         context.load_cert_chain(options["cert"], options.get("key"), options.get("password", ""))
-    elif "key" in options:
-        raise ConfigError("The database's TLS options have a key but no certificate.", fix="Add ssl_cert.")
     if "cipher" in options:
         context.set_ciphers(options["cipher"])
     return context

@@ -61,10 +61,11 @@ def get_connect_listeners(dialect: Dialect) -> list[Callable[..., Any]]:
     return list(dialect.dispatch.do_connect)
 
 
-def add_default_connect_arguments(engine: Engine, defaults: Mapping[str, Any]) -> None:
-    """Add connect arguments for this engine's pool only. This has no effect if the engine has a custom ``creator``.
+def customize_connecting(engine: Engine, defaults: Mapping[str, Any], open_connection: Callable[..., Any]) -> None:
+    """Add connect arguments, and replace the dialect's ``connect``, for this engine's pool only.
 
-    A ``do_connect`` listener cannot do this, because an engine shares such listeners with its copies.
+    This has no effect if the engine has a custom ``creator``. A ``do_connect`` listener cannot do this, because an
+    engine shares such listeners with its copies.
     """
     if (arguments := get_connect_arguments(engine)) is None:
         return
@@ -76,7 +77,7 @@ def add_default_connect_arguments(engine: Engine, defaults: Mapping[str, Any]) -
         for listener in get_connect_listeners(dialect):
             if (connection := listener(dialect, connection_record, args, kwargs)) is not None:
                 return connection
-        return dialect.connect(*args, **kwargs)
+        return open_connection(*args, **kwargs)
 
     engine.pool._creator = connect
 
