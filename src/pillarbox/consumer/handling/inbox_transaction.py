@@ -183,8 +183,8 @@ def _apply_in_session(
             for group in groups:
                 _run_handlers(inbox, session, [events[index] for index in group])
                 completed_count += 1
-            if inbox.guard.statement_failed:
-                check_transaction_survived(session, consumer, event_ids[new_indexes[0]])
+        if inbox.guard.statement_failed:
+            check_transaction_survived(session, consumer, event_ids[new_indexes[0]])
     except Exception as error:  # noqa: BLE001 - any exception from the user's code fails the events
         if inbox.guard.ended_on_server:
             return _recover_from_early_commit(

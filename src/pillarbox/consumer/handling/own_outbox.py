@@ -9,6 +9,7 @@ from sqlalchemy import Connection, inspect
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.consumer.handling.own_schema import restore_schema
 from pillarbox.db.errors import translate_error
 from pillarbox.db.raw_sql import execute
 from pillarbox.errors import AccessDeniedError
@@ -49,6 +50,7 @@ class OwnOutbox:
             return True
 
     def _look_up(self, connection: Connection, event_id: str) -> bool:
+        restore_schema(connection)
         # The next release may create the outbox while this process runs, so an empty result is not reused.
         tables = self.tables = self.tables or self._find_tables(connection)
         if not tables:

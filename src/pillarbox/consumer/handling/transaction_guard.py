@@ -23,6 +23,7 @@ class TransactionGuard:
     handler returns. Savepoints are allowed.
 
     Attributes:
+        is_active: The application's code is running, inside `protect`.
         left_open: The guard has rejected a commit. SQLAlchemy now considers the transaction finished, but it is still
             open on the server.
         ended_on_server: The transaction has ended on the server without SQLAlchemy noticing. Earlier writes,
@@ -30,7 +31,7 @@ class TransactionGuard:
     """
 
     def __init__(self, connection: Connection) -> None:
-        self._active = self._was_open = False
+        self.is_active = self._was_open = False
         self._violation: str | None = None
         self.left_open = False
         self.ended_on_server = False
@@ -46,14 +47,14 @@ class TransactionGuard:
     @contextmanager
     def protect(self, session: Session) -> Iterator[None]:
         """Protect the transaction until the block ends."""
-        self._active, self._violation, self.ended_on_server, self._unfinished_statements = True, None, False, 0
+        self.is_active, self._violation, self.ended_on_server, self._unfinished_statements = True, None, False, 0
         self._was_open = self._is_open()
         event.listen(session, "before_commit", self._on_session_commit)
         try:
             yield
         finally:
             event.remove(session, "before_commit", self._on_session_commit)
-            self._active = False
+            self.is_active = False
 
     @contextmanager
     def statement(self, sql: str) -> Iterator[None]:
@@ -93,16 +94,16 @@ class TransactionGuard:
             self._reject_commit()
 
     def _on_commit(self, _connection: Connection) -> None:
-        if self._active:
+        if self.is_active:
             self.left_open = True
             self._reject_commit()
 
     def _on_rollback(self, _connection: Connection) -> None:
-        if self._active and self._violation is None:
+        if self.is_active and self._violation is None:
             self._violation = "rolled back or closed the session (or caught a failed flush, which also rolls back)"
 
     def _before_statement(self, connection: Connection, _cursor: Any, statement: str, *_args: Any) -> None:
-        if self._active and ends_transaction(statement, connection.dialect.name):
+        if self.is_active and ends_transaction(statement, connection.dialect.name):
             self._violation = f"tried to end the transaction with {_first_words(statement)!r}"
             raise HandlerEndedTransactionError(
                 f"A handler {self._violation}.", fix="Remove that statement, or run it on a separate connection."
@@ -111,7 +112,7 @@ class TransactionGuard:
 
     def _after_statement(self, connection: Connection, _cursor: Any, statement: str, *_args: Any) -> None:
         self._unfinished_statements -= 1
-        if self._active and self._is_in_transaction(connection) is False:
+        if self.is_active and self._is_in_transaction(connection) is False:
             self.ended_on_server = True
             self._violation = (
                 f"ended the transaction with {_first_words(statement)!r}; its earlier writes may have been committed"

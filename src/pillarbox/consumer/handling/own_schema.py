@@ -1,0 +1,66 @@
+"""Keep a consumer's statements on its own tables, whichever schema a handler has selected on the connection.
+
+A handler may select a tenant with ``SET search_path`` or ``USE``, even inside a stored function, and the tenant may
+have an inbox of its own. Other connections would not find a record there. Resetting the schema would cost a round trip
+for each event, so the consumer's statements name the schema instead.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, Final
+
+from sqlalchemy import Connection, event
+
+from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.naming import MAX_CACHED_SQL_LENGTH
+from pillarbox.db.raw_sql import execute
+from pillarbox.db.schema import inbox_metadata
+
+_RESTORE_KEY: Final = "pillarbox.restore_schema"  # in Connection.info
+# A table's name, except in quotes, as the qualifier of a column, and in FOR UPDATE OF. The word boundary is checked
+# after "inbox_", because a search is much faster if its pattern starts with literal text.
+_INBOX_TABLE: Final = re.compile(
+    r"inbox_(?<![\w.'\"`]inbox_)(?<! OF inbox_)"
+    rf"(?:{'|'.join(name.removeprefix('inbox_') for name in inbox_metadata.tables)})(?![\w.])"
+)
+_FIND_POSTGRES_SCHEMA: Final = (
+    "SELECT nspname, current_setting('search_path') FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace"
+    " WHERE pg_class.oid = to_regclass('inbox_event')"
+)
+
+
+def pin_inbox_schema(connection: Connection, is_handler_running: Callable[[], bool]) -> None:
+    """Make a new connection to a server keep using the inbox that it sees now. Handlers' statements are not changed."""
+    quote = connection.dialect.identifier_preparer.quote_identifier
+    restore: tuple[Any, ...]
+    if dialect_of(connection) is POSTGRES:
+        schema, search_path = execute(connection, _FIND_POSTGRES_SCHEMA).first() or (None, None)
+        restore = ("SELECT set_config('search_path', ?, true)", search_path)
+    else:
+        schema = execute(connection, "SELECT DATABASE()").scalar()
+        restore = (f"USE {quote(schema or '')}",)
+    if schema is None:  # The inbox is not installed, which `InboxConnection.check` reports.
+        return
+    connection.info[_RESTORE_KEY], qualifier = restore, quote(schema)
+
+    @event.listens_for(connection, "before_cursor_execute", retval=True)
+    def qualify_tables(_connection: Any, _cursor: Any, sql: str, parameters: Any, *_: Any) -> tuple[str, Any]:
+        if is_handler_running():
+            return sql, parameters
+        return (_qualify_cached if len(sql) <= MAX_CACHED_SQL_LENGTH else _qualify)(sql, qualifier), parameters
+
+
+def restore_schema(connection: Connection) -> None:
+    """Select the connection's original schema for this transaction. Call this before reading the outbox."""
+    if restore := connection.info.get(_RESTORE_KEY):
+        execute(connection, *restore)
+
+
+def _qualify(sql: str, schema: str) -> str:
+    return _INBOX_TABLE.sub(lambda table: f"{schema}.{table[0]}", sql)
+
+
+_qualify_cached: Final = lru_cache(maxsize=1_024)(_qualify)
