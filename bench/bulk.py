@@ -37,7 +37,7 @@ class BulkSpec:
         sent: The number of published events, each with a receipt.
         pending: The number of unpublished events that follow them.
         ready: If false, omit the ready rows so that `make_ready` can insert them all in one commit later.
-        log_only: Write the events as `add` does in CDC mode, without ready rows.
+        in_binary_log: On MySQL, write the events to the binary log, so that Debezium can read them.
         chunk: The number of events per transaction.
         after: Row IDs start after this value.
     """
@@ -48,7 +48,7 @@ class BulkSpec:
     payload_bytes: int = 300
     keys: int = AGGREGATES
     ready: bool = True
-    log_only: bool = False
+    in_binary_log: bool = False
     chunk: int = CHUNK
     after: int = 0
 
@@ -118,20 +118,19 @@ class Filler:
             self._execute("CREATE TABLE bench_number (n INTEGER PRIMARY KEY)")
             self._connection.execute(text("INSERT INTO bench_number VALUES (:n)"), [{"n": n} for n in range(1000)])
         self._connection.commit()
-        if self._dialect == "mysql" and self._spec.log_only:
+        if self._dialect == "mysql" and self._spec.in_binary_log:
             self._execute("SET SESSION sql_log_bin = 1")
 
     def _insert_chunk(self, first: int, last: int) -> None:
         event_id = EVENT_ID[self._dialect].format(n="g.n")
         payload = PAYLOAD[self._dialect].format(size=max(0, self._spec.payload_bytes - 11))
         now = NOW[self._dialect]
-        key_hash = "k.key_hash" if self._spec.log_only else "NULL"
         numbers = self._numbers(first, last)
         self._execute(
             "INSERT INTO outbox_event (id, event_id, event_type, schema_version, aggregate_type, aggregate_id,"
-            " event_key, destination, content_type, payload, occurred_at, recorded_at, log_key_hash)"
+            " event_key, destination, content_type, payload, occurred_at, recorded_at)"
             f" SELECT g.n, {event_id}, 'order.created', 1, 'order', k.name, k.name,"
-            f" '{self._spec.destination}', 'application/json', {payload}, {now}, {now}, {key_hash}"
+            f" '{self._spec.destination}', 'application/json', {payload}, {now}, {now}"
             f" FROM {numbers} JOIN bench_key k ON k.n = g.n % {self._spec.keys} ORDER BY g.n"
         )
         sent_to = min(last, self._spec.sent)
@@ -142,7 +141,7 @@ class Filler:
                 " SELECT id, 0, recorded_at, 'long ago', 1, 0, id FROM outbox_event"
                 f" WHERE id BETWEEN {first} AND {sent_to}"
             )
-        if last > sent_to and self._spec.ready and not self._spec.log_only:
+        if last > sent_to and self._spec.ready:
             self._execute(
                 READY.format(source="outbox_event e", where=f"WHERE e.id BETWEEN {max(first, sent_to + 1)} AND {last}")
             )

@@ -16,11 +16,11 @@ from pillarbox.brokers.publishing import (
     PublisherCapabilities,
 )
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.process.memory_limit import tuned_memory_management
 from pillarbox.relay import Relay, RelaySettings
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.relay.wakeup.watcher import CommitWatcher
 
 RELAY_ID: Final = "bench"
@@ -48,13 +48,12 @@ def make_relay(
 ) -> Relay:
     """Build a relay. ``watch`` times its reads and settlements. Without ``wake``, it only polls."""
     engine = relay_engine(database)
-    store: Any = ModeSwitchingStore(engine, relay_id=relay_id, lease=settings.lease)
+    store: Any = SqlStore(engine, relay_id=relay_id, lease=settings.lease)
     return Relay(
         store if watch is None else TimedStore(store, watch),
         publisher,
         settings,
         journal=store.journal,
-        transaction_log=store,
         create_watcher=partial(CommitWatcher, engine) if wake else None,
         crash_detector=store.crash_detector,
     )

@@ -58,8 +58,10 @@ def _compare_backlog(summary: Summary) -> Comparison:
     return _compare_with_best(rates, "Pillarbox", is_rate=True)
 
 
-def _compare_cdc(summary: Summary) -> Comparison:
-    own, *debezium = (sources.read_figure(summary, side, "events_per_second") for side in ("log", "tuned", "batching"))
+def _compare_debezium(summary: Summary) -> Comparison:
+    own, *debezium = (
+        sources.read_figure(summary, side, "events_per_second") for side in ("polling", "tuned", "batching")
+    )
     return Comparison(own, max(debezium), "Debezium", is_rate=True)
 
 
@@ -79,8 +81,8 @@ def _compare_requests(variant: str, percentile: str, summary: Summary) -> Compar
 _ROWS: list[tuple[str, Callable[[Summary], Comparison], str, str]] = [
     ("peers", _compare_backlog, "Backlog to RabbitMQ, events/s", "积压事件发往 RabbitMQ，个/秒"),
     ("peers", _compare_latency, "Commit to RabbitMQ consumer, median ms", "从提交到 RabbitMQ 消费者，中位数 ms"),
-    ("sources-postgres-kafka", _compare_cdc, "PostgreSQL CDC to Kafka, events/s", "PostgreSQL CDC 发往 Kafka，个/秒"),
-    ("sources-mysql-kafka", _compare_cdc, "MySQL CDC to Kafka, events/s", "MySQL CDC 发往 Kafka，个/秒"),
+    ("sources-postgres-kafka", _compare_debezium, "PostgreSQL to Kafka, events/s", "PostgreSQL 发往 Kafka，个/秒"),
+    ("sources-mysql-kafka", _compare_debezium, "MySQL to Kafka, events/s", "MySQL 发往 Kafka，个/秒"),
     ("handlers-latency", _compare_handlers, "Commit to handler, median ms", "从提交到处理函数，中位数 ms"),
     (
         "handlers-session",

@@ -19,7 +19,7 @@ class Run(NamedTuple):
         return self.arguments.startswith("sources")
 
 
-_SOURCES = "--sides log polling tuned batching --events 100000 --seconds 2 --rounds 3"
+_SOURCES = "--sides polling tuned batching --events 100000 --seconds 2 --rounds 3"
 _WRITE = "--transactions 100 --delay 1 --rounds 3"
 _IDLE = "--seconds 8 --events 1 --rest 0"
 _HISTORY = "--sent 10000000 --pending 100000"

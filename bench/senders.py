@@ -12,11 +12,11 @@ from bench.fill import event_rows, payload_of, write
 from bench.processes.child import start_child
 from bench.servers import Broker
 from bench.topic_rate import WARM_UP_TYPE
-from pillarbox.cdc.debezium.connect import ConnectClient
-from pillarbox.cdc.debezium.manager import ConnectorManager
-from pillarbox.cdc.debezium.settings import NO_LOCK, ConnectorOptions
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.schema import outbox_event
+from pillarbox.debezium.connect import ConnectClient
+from pillarbox.debezium.manager import ConnectorManager
+from pillarbox.debezium.settings import NO_LOCK, ConnectorOptions
 from tests.kafka_connect import delete_topics_of
 
 WARM_UP_EVENTS: Final = 2
@@ -41,7 +41,7 @@ class Sender(NamedTuple):
 
 @contextmanager
 def child_sender(side: str, url: str, broker: Broker) -> Iterator[Sender]:
-    """Prepare a child process with the raw loop or a relay, which uses the outbox's current mode."""
+    """Prepare a child process with the raw loop or a relay."""
     config = broker.child_config(url) | {
         "side": side,
         "batch": 2000 if side == "raw" else None,

@@ -18,8 +18,6 @@ from pika.adapters.blocking_connection import BlockingChannel
 from sqlalchemy import create_engine
 
 from pillarbox.brokers.database.topics import Topics
-from pillarbox.cdc.switching import use_log
-from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from tests import servers
 
@@ -170,15 +168,13 @@ def _database_broker() -> Iterator[Broker]:
             yield Broker(url, "bench", lambda: sum(map(len, topics.offsets("bench").values())))
 
 
-def install_tables(url: str, source: str = "polling") -> None:
-    """Create the outbox tables, as `pillarbox init --source ...` does."""
+def install_tables(url: str) -> None:
+    """Create the outbox tables, as `pillarbox init` does."""
     engine = create_engine(url)
     try:
         install(engine, ["outbox"])
     finally:
         engine.dispose()
-    if source == "log":
-        use_log(relay_engine(url))
 
 
 def log_progress(line: str) -> None:

@@ -19,7 +19,7 @@ groups:
           summary: No relay is publishing the events of outbox {{ $labels.outbox }}
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxBlocked
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-unavailable|wrong-broker|access-denied|database-unavailable|lock|log-lost|log-unreadable|debezium-skipped"})
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-unavailable|wrong-broker|access-denied|database-unavailable|lock|debezium-skipped|debezium-unconfirmed"})
         for: 1m
         labels: {severity: page}
         annotations:
@@ -188,9 +188,3 @@ groups:
         labels: {severity: page}
         annotations:
           summary: The relays of outbox {{ $labels.outbox }} could not count its events for {{ $value | humanizeDuration }}
-      - alert: OutboxTransactionLog
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"log-retention|log-incomplete|log-recovered|log-failover"}) >= 1
-        labels: {severity: ticket}
-        annotations:
-          summary: The transaction log of outbox {{ $labels.outbox }} needs attention ({{ $labels.cause }})
-          runbook: pillarbox runbook {{ $labels.cause }}

@@ -46,14 +46,9 @@ class NoxPart:
     session: str
 
 
-SERVER_SETUPS = [
-    f"tests/integration/{name}.py"
-    for name in ("cdc/test_failover", "cdc/test_mysql_filters", "cdc/test_servers", "relay/test_clusters")
-]
+SERVER_SETUPS = [f"tests/integration/{name}.py" for name in ("debezium/test_prerequisites", "relay/test_clusters")]
 
-SOAK = "crash/test_soak.py::test_one_minute_of_kills_and_server_restarts"
 LAB_MATRIX = "integration/lab/test_real_servers.py::test_full_matrix"
-CDC_ROUNDS = "integration/cdc/test_order.py::test_500_rounds_with_processes_that_are_killed_and_stopped"
 PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "other": Part([""]),
     "models": Part(["unit/inbox/test_parking_model.py", "unit/relay/test_model.py"]),
@@ -79,11 +74,7 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "crash": Part(["crash/"]),
     "ordering": Part(["property/"]),
     "ordering-500": Part(["property/test_order_under_faults.py::test_500_rounds_on_a_database"]),
-    "cdc": Part(["integration/cdc/"]),
-    "cdc-crashes": Part(["integration/cdc/test_crashes.py", "integration/cdc/test_failover.py"]),
-    "cdc-ordering": Part(["integration/cdc/test_order.py"]),
-    "cdc-500": Part([CDC_ROUNDS]),
-    "debezium": Part(["integration/cdc/debezium/"], workers=1),
+    "debezium": Part(["integration/debezium/"], workers=1),
     "lab": Part(["integration/lab/"], workers=1),
     "lab-mysql-kafka": Part([f"{LAB_MATRIX}_on_mysql_and_kafka_with_debezium_and_rocketmq"], workers=1),
     "lab-postgres-rabbitmq": Part([f"{LAB_MATRIX}_on_postgresql_and_rabbitmq"], workers=1),
@@ -91,7 +82,6 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "platforms": Part(["platforms/"], workers=1),
     "bench": Part(["test_bench.py"], workers=1),
     "soak": Part(["crash/test_soak.py"], workers=1),
-    "soak-log": Part([f"{SOAK}[log-"], workers=1),
     "soak-ten-minutes": Part(["crash/test_soak.py::test_ten_minutes_of_kills_and_server_restarts"], workers=1),
 }
 

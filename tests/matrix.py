@@ -27,7 +27,7 @@ DATABASE_PARAMETER = re.compile(
 )
 DIALECT_PATHS = [
     Path(__file__).parent / "integration" / path
-    for path in ("cdc", "db", "doctor", "inbox", "ops", "outbox", "relay", "retention")
+    for path in ("db", "debezium", "doctor", "inbox", "ops", "outbox", "relay", "retention")
 ]
 """The tests of code whose SQL differs between databases."""
 

@@ -15,7 +15,7 @@ from pillarbox.events.message import Message
 from pillarbox.outbox.sql import insert
 from pillarbox.relay.sql.leases import Claim, acquire
 from pillarbox.relay.sql.statements import LeaseTerms
-from pillarbox.relay.sql.store import PollingStore, statements_for
+from pillarbox.relay.sql.store import SqlStore, statements_for
 from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox_lab.conformance.store_harness import ManualRelay, StoreCapabilities, StoredReceipt
 
@@ -37,8 +37,6 @@ TABLES = (
     "outbox_incident",
     "outbox_audit",
     "outbox_state",
-    "outbox_cdc",
-    "outbox_receipt_range",
     "outbox_broker_partition",
     "outbox_broker_message",
     "outbox_broker_offset",
@@ -65,7 +63,7 @@ class SqlOutbox:
         self.engine: Engine = relay_engine(url, table_prefix=table_prefix)
         self.dialect = self.engine.dialect.name
         self._relay_engine = relay_engine(url, pool_size=20, table_prefix=table_prefix)
-        self._stores: list[PollingStore] = []
+        self._stores: list[SqlStore] = []
         install(self.engine, ["outbox"])
         with self.engine.connect() as connection:
             server = detect_capabilities(connection)
@@ -93,8 +91,8 @@ class SqlOutbox:
 
     # Relays -----------------------------------------------------------------------------------------------------------
 
-    def store(self, relay_id: str, *, lease: float = 60.0) -> PollingStore:
-        store = PollingStore(self._relay_engine, relay_id=relay_id, lease=lease, host="here", version="1.2.3")
+    def store(self, relay_id: str, *, lease: float = 60.0) -> SqlStore:
+        store = SqlStore(self._relay_engine, relay_id=relay_id, lease=lease, host="here", version="1.2.3")
         self._stores.append(store)
         return store
 

@@ -359,7 +359,7 @@ class TestReport:
 
 class TestSources:
     def test_medians_are_shown(self) -> None:
-        rates = {"log": [500, 600, 400], "polling": [100, 300, 200], "tuned": [400, 400, 1]}
+        rates = {"polling": [500, 600, 400], "tuned": [400, 400, 1]}
         lags = {"p50_ms": 4.0, "p99_ms": 9.0}
         rounds = {
             side: [{"events_per_second": rate, **lags} for rate in side_rates] for side, side_rates in rates.items()
@@ -368,7 +368,7 @@ class TestSources:
 
         summary = run | {"rounds": 3} | sources.summarize(rounds)
 
-        assert "| MySQL → Kafka | Pillarbox, CDC | 500 (400" in render_sections({"sources": summary})["senders"]
+        assert "| MySQL → Kafka | Pillarbox, polling | 500 (400" in render_sections({"sources": summary})["senders"]
 
 
 class TestHandlers:

@@ -41,10 +41,6 @@ jobs:
           - crash
           - ordering
           - ordering-500
-          - cdc
-          - cdc-crashes
-          - cdc-ordering
-          - cdc-500
           - debezium
           - lab
           - lab-mysql-kafka
@@ -53,7 +49,6 @@ jobs:
           - platforms
           - bench
           - soak
-          - soak-log
           - soak-ten-minutes
     # The test servers need Debian 12, and root to install its packages.
     container:

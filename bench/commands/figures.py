@@ -37,7 +37,6 @@ SERVERS = {
     "null": "no broker",
 }
 SENDERS = {
-    "log": "Pillarbox, CDC",
     "polling": "Pillarbox, polling",
     "batching": "Debezium, large batches",
     "tuned": "Debezium, low latency",
@@ -259,8 +258,7 @@ def _wake_cost(summary: Summary) -> Iterator[Row]:
 def _takeover(summary: Summary) -> Iterator[Row]:
     for fault, label in FAULTS.items():
         for case in (case for case in summary["results"] if case["fault"] == fault):
-            mode = "CDC" if case["source"] == "log" else "polling"
-            yield label, f"{SERVERS[case['database']]}, {mode}", f"{Figure.median_of(case['seconds']):.1f}"
+            yield label, SERVERS[case["database"]], f"{Figure.median_of(case['seconds']):.1f}"
 
 
 def _shards(summary: Summary) -> Iterator[Row]:
@@ -272,11 +270,10 @@ def _shards(summary: Summary) -> Iterator[Row]:
 
 
 def _writes(summary: Summary) -> Iterator[Row]:
-    mode = "CDC" if summary.get("source") == "log" else "polling"
     times = (f"{summary['p50_microseconds'][side] / 1000:.1f}" for side in ("without", "with"))
     increase = Figure(summary["ratio"] - 1, [ratio - 1 for ratio in summary["ratios"]])
     cpu_increase = summary["listeners_cpu_ratio"] - 1
-    yield f"{SERVERS[summary['database']]}, {mode}", *times, f"{increase:.0%}", f"{cpu_increase:.0%}"
+    yield SERVERS[summary["database"]], *times, f"{increase:.0%}", f"{cpu_increase:.0%}"
 
 
 def _history(summary: Summary) -> Iterator[Row]:

@@ -40,7 +40,7 @@ def add_parser(commands: Any) -> None:
 def run(options: argparse.Namespace) -> Summary:
     """Return the numbers of cells. Raise CalledProcessError if a cell fails or has an unexpected result."""
     settings = read_settings()
-    needs_debezium = not options.strategies or "S6d" in options.strategies
+    needs_debezium = not options.strategies or "S6" in options.strategies
     arguments = {
         "database": find_server("mysql").url,
         "broker": find_server("kafka").url,

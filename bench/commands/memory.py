@@ -27,18 +27,14 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--pending", type=int, default=100_000)
     parser.add_argument("--payload", type=int, default=300, metavar="BYTES")
     parser.add_argument("--seconds", type=float, default=30, help="maximum duration")
-    parser.add_argument(
-        "--source", choices=("polling", "log"), default="polling", help="log writes the backlog in one transaction"
-    )
     parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
     """Return the relay's initial and peak memory."""
     with fresh_database(options.database) as url, fresh_broker(options.broker) as broker:
-        install_tables(url, options.source)
-        cdc_options = {"log_only": True, "chunk": options.pending} if options.source == "log" else {}
-        bulk(url, BulkSpec(0, options.pending, broker.destination, options.payload, **cdc_options))
+        install_tables(url)
+        bulk(url, BulkSpec(0, options.pending, broker.destination, options.payload))
         log_progress(f"{options.pending:,} events of {options.payload:,} bytes are pending")
         config = broker.child_config(url) | {"batch": 2000}
         with start_child("relay", config) as relay:
@@ -50,7 +46,6 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     return {
         "bench": "memory",
         **describe_servers(options.database, options.broker),
-        "source": options.source,
         "pending": options.pending,
         "payload_bytes": options.payload,
         "sent": state["confirmed"],

@@ -1,4 +1,4 @@
-"""Compare the log reader, the polling relay, the raw loop and Debezium on a backlog and then at a steady rate.
+"""Compare the polling relay, the raw loop and Debezium on a backlog and then at a steady rate.
 
 Rates exclude startup time. On Kafka they come from the brokers' record timestamps. On RabbitMQ they are measured from
 the first confirmation to the last.
@@ -36,7 +36,6 @@ from tests import servers
 from tests.kafka_connect import kafka_connect
 
 SIDES: Final = {
-    "log": "log reader",
     "polling": "polling relay",
     "raw": "raw polling loop",
     "tuned": "Debezium, tuned",
@@ -44,7 +43,6 @@ SIDES: Final = {
     "untuned": "Debezium, untuned",
     "direct": "no outbox",
 }
-POLLERS: Final = ("polling", "raw")
 COLUMNS: Final = ("events_per_second", "p50_ms", "p99_ms", "sender_cpu_us", "database_cpu_us", "broker_cpu_us")
 WRITERS: Final = 16  # Enough to sustain the rate when a commit takes 10 ms.
 WARM_UP: Final = 0.5  # Seconds of writing that are excluded from the results.
@@ -54,7 +52,7 @@ Figures = dict[str, float]
 
 
 def add_parser(commands: Any) -> None:
-    parser: argparse.ArgumentParser = commands.add_parser("sources", help="compare CDC, polling, raw loop and Debezium")
+    parser: argparse.ArgumentParser = commands.add_parser("sources", help="compare the relay, raw loop and Debezium")
     parser.add_argument("--database", choices=servers.DATABASES, default="postgres")
     parser.add_argument("--broker", choices=servers.BROKERS, default="kafka")
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=[*SIDES], help="Debezium requires Kafka")
@@ -105,10 +103,10 @@ class SideRunner:
 
     def measure(self, side: str) -> Figures:
         """Measure one side. Raise RuntimeError unless every backlog event arrives exactly once."""
-        options, broker, log_only = self.options, self.broker, side not in POLLERS
+        options, broker = self.options, self.broker
         with fresh_database(options.database) as url, ExitStack() as stack:
-            install_tables(url, "log" if side == "log" else "polling")
-            pace = {"rate": options.rate, "seconds": options.seconds + WARM_UP, "log_only": log_only}
+            install_tables(url)
+            pace = {"rate": options.rate, "seconds": options.seconds + WARM_UP}
             pace |= {"direct": side == "direct", "writers": WRITERS}
             writers = Child("writers", broker.child_config(url) | pace) if options.seconds else None
             if writers is not None:
@@ -120,7 +118,7 @@ class SideRunner:
                 sender = stack.enter_context(debezium(self.connect, url, broker, side=side))
             else:
                 sender = stack.enter_context(child_sender(side, url, broker))
-            backlog = {"log_only": log_only, "chunk": options.per_transaction, "after": WARM_UP_EVENTS}
+            backlog = {"in_binary_log": side in DEBEZIUM, "chunk": options.per_transaction, "after": WARM_UP_EVENTS}
             events = options.events // 4 if side == "untuned" else options.events
             bulk(url, BulkSpec(0, events, broker.destination, **backlog))
             if writers is None:
@@ -161,15 +159,15 @@ class SideRunner:
 
 
 def summarize(rounds: dict[str, list[Figures]]) -> dict[str, Any]:
-    """Return each side's medians. ``ratio`` is the log reader's value divided by each other side's."""
+    """Return each side's medians. ``ratio`` is the relay's value divided by each other side's."""
     medians = {
         side: {name: median(result[name] for result in results) for name in results[0]}
         for side, results in rounds.items()
     }
     ratio = {
-        side: {name: round(medians["log"][name] / other[name], 3) for name in COLUMNS[:3] if name in other}
+        side: {name: round(medians["polling"][name] / other[name], 3) for name in COLUMNS[:3] if name in other}
         for side, other in medians.items()
-        if side != "log" and "log" in medians
+        if side != "polling" and "polling" in medians
     }
     return {"median": medians, "ratio": ratio, "every_round": rounds}
 

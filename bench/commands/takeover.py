@@ -46,14 +46,12 @@ MAX_CONCURRENT_ROUNDS = 12  # Each round needs about ten database connections.
 class Case(NamedTuple):
     database: str
     fault: str
-    source: str
 
 
 def add_parser(commands: Any) -> None:
     parser: argparse.ArgumentParser = commands.add_parser("takeover", help="measure takeover from a dead relay")
     parser.add_argument("--databases", nargs="+", choices=DATABASES, default=["postgres", "mysql"])
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=DEFAULT_FAULTS)
-    parser.add_argument("--source", choices=("polling", "log"), default="polling")
     parser.add_argument("--rounds", type=int, default=5)
     parser.set_defaults(run=run, table=format_table)
 
@@ -61,7 +59,7 @@ def add_parser(commands: Any) -> None:
 def run(options: argparse.Namespace) -> dict[str, Any]:
     """Return the seconds from the fault until all events are published, for each database and fault."""
     cases = [
-        Case(database, fault, options.source)
+        Case(database, fault)
         for fault in sorted(options.faults, key=lambda fault: fault in SHORT_FAULTS)  # Slow cases start first.
         for database in options.databases
         if fault != "pooler" or database == "postgres"
@@ -91,15 +89,14 @@ def run_round(case: Case, starting: AbstractContextManager[object]) -> float:
         with starting:
             url = stack.enter_context(fresh_database(case.database))
             broker = stack.enter_context(fresh_broker("database"))
-            install_tables(url, case.source)
+            install_tables(url)
             engine = create_engine(url, pool_size=1)
             stack.callback(engine.dispose)
             relay_url = stack.enter_context(own_pgbouncer(url)) if case.fault == "pooler" else url
             command = [sys.executable, "-m", "pillarbox", "relay", "--database", relay_url, "--broker", broker.url]
             count = 1 if case.fault == "restart" else 2
             relays = {name: stack.enter_context(_process([*command, "--relay-id", name])) for name in "ab"[:count]}
-            owners = 1 if case.source == "log" else count
-            _wait(lambda: _is_balanced(engine, count, owners))
+            _wait(lambda: _is_balanced(engine, count))
             _add_events(engine)
             _wait(lambda: _is_published(engine))
             victim = _scalar(engine, "SELECT owner FROM outbox_partition WHERE partition_no = 0")
@@ -159,10 +156,10 @@ def _add_events(engine: Engine, *, scheduled: bool = False) -> None:
             outbox.add(connection, event, to="bench", available_at=available_at)
 
 
-def _is_balanced(engine: Engine, relays: int, owners: int) -> bool:
+def _is_balanced(engine: Engine, relays: int) -> bool:
     shares = "SELECT COUNT(*) AS owned FROM outbox_partition WHERE owner <> '' GROUP BY owner"
-    balanced = _scalar(engine, f"SELECT COUNT(*) FROM ({shares}) s WHERE owned = {PARTITIONS // owners}")
-    return bool(balanced == owners and _scalar(engine, "SELECT COUNT(*) FROM outbox_relay") == relays)
+    balanced = _scalar(engine, f"SELECT COUNT(*) FROM ({shares}) s WHERE owned = {PARTITIONS // relays}")
+    return bool(balanced == relays and _scalar(engine, "SELECT COUNT(*) FROM outbox_relay") == relays)
 
 
 def _is_published(engine: Engine) -> bool:
@@ -184,7 +181,7 @@ def _wait(condition: Callable[[], bool]) -> None:
 
 def format_table(summary: dict[str, Any]) -> str:
     return "\n".join(
-        f"{row['database']:<10}{row['source']:<9}{FAULTS[row['fault']]:<45}"
+        f"{row['database']:<10}{FAULTS[row['fault']]:<45}"
         f"median {row['median_seconds']:5.1f} s, max {max(row['seconds']):5.1f} s"
         for row in summary["results"]
     )

@@ -86,7 +86,7 @@ def run_round(raw: ModuleType, side: Side, options: argparse.Namespace) -> dict[
             with raw.fresh_broker(url) as broker:
                 with engine.connect() as connection:
                     fill(connection, options.events, broker.destination, PAYLOAD_BYTES)
-                batch = RelaySettings().batch_size("polling")
+                batch = RelaySettings().batch_size
                 figures = drain.measure(Job(side, url, broker.url, broker.destination, batch, raw_module=raw.__name__))
                 verify(url, options.events)
                 wait_for_arrival(broker, options.events)

@@ -78,7 +78,6 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--delay", type=float, default=0, metavar="MS", help="network delay per round trip")
     parser.add_argument("--payload", type=int, default=300, metavar="BYTES")
     parser.add_argument("--rounds", type=int, default=1, help="the round with the median ratio is reported")
-    parser.add_argument("--source", choices=("polling", "log"), default="polling", help="log writes no ready row")
     parser.set_defaults(run=run, table=format_table)
 
 
@@ -92,7 +91,6 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         "database": options.database,
         "version": find_server(options.database).version,
         "transactions": options.transactions,
-        "source": options.source,
         "delay_ms": options.delay,
         "payload_bytes": options.payload,
         "p50_microseconds": {kind: round(value) for kind, value in medians.items()},
@@ -113,7 +111,7 @@ def _ratio(seconds: Durations, kind: str) -> float:
 def run_round(options: argparse.Namespace) -> tuple[Durations, Durations]:
     """Measure one round on a new database."""
     with fresh_database(options.database) as direct_url, delayed(direct_url, options.delay) as url:
-        install_tables(direct_url, options.source)
+        install_tables(direct_url)
         create = sqlite_engine if make_url(url).get_backend_name() == "sqlite" else create_engine
         plain_engine, outbox_engine = create(url), create(url)
         try:

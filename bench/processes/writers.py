@@ -20,15 +20,15 @@ from pillarbox.events.partitions import hash_of, partition_of
 WRITERS = 4
 COLUMNS = (
     "event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key, destination, content_type, payload,"
-    " occurred_at, recorded_at, log_key_hash"
+    " occurred_at, recorded_at"
 )
 EVENT = (
     f"INSERT INTO outbox_event ({COLUMNS}) VALUES (%s, 'order.created', 1, 'order', %s, %s, %s, 'application/json', %s"
 )
 READY = "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) "
-MYSQL_EVENT = EVENT + ", UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), %s)"
+MYSQL_EVENT = EVENT + ", UTC_TIMESTAMP(6), UTC_TIMESTAMP(6))"
 MYSQL_READY = READY + "VALUES (%s, %s, 0, %s)"
-PG_EVENT = EVENT + ", clock_timestamp(), clock_timestamp(), %s)"
+PG_EVENT = EVENT + ", clock_timestamp(), clock_timestamp())"
 PG_BOTH = f"WITH e AS ({PG_EVENT} RETURNING id) {READY}SELECT %s, id, 0, %s FROM e"
 PG_BOTH_AND_NOTIFY = f"{PG_BOTH} RETURNING {NOTIFY_SQL}"
 
@@ -39,12 +39,12 @@ def main(config: ChildConfig) -> None:
     """Run the writers.
 
     Config keys: database, destination, seconds; optionally rate (total per second, unlimited by default), writers,
-    payload, log_only, direct, and wake (if false, PostgreSQL writers do not notify).
+    payload, direct, and wake (if false, PostgreSQL writers do not notify).
     """
     count = config.get("writers", WRITERS)
     spacing = 1 / config["rate"] if "rate" in config else 0.0
-    payload, log_only = config.get("payload", 300), config.get("log_only", False)
-    writers = [Writer(config["database"], config["destination"], payload, log_only=log_only) for _ in range(count)]
+    payload = config.get("payload", 300)
+    writers = [Writer(config["database"], config["destination"], payload) for _ in range(count)]
     producer = _producer(config) if config.get("direct") else None
     for writer in writers:
         writer.producer, writer.notifies = producer, config.get("wake", True)
@@ -66,10 +66,9 @@ def main(config: ChildConfig) -> None:
 
 
 class Writer:
-    """Writes one event at a time over one connection. With ``log_only``, it writes no ready row."""
+    """Writes one event at a time over one connection."""
 
-    def __init__(self, url: str, destination: str, payload: int, *, log_only: bool = False) -> None:
-        self._log_only = log_only
+    def __init__(self, url: str, destination: str, payload: int) -> None:
         self._postgres = make_url(url).get_backend_name() == "postgresql"
         self._connection = _connect(url)
         self._cursor: Any = self._connection.cursor()
@@ -94,10 +93,8 @@ class Writer:
         event_id = str(uuid.uuid4())
         key = f"order-{hash((id(self), self._number)) % AGGREGATES:04d}"
         key_hash = hash_of(key)
-        event = (event_id, key, key, self._destination, self._payload, key_hash if self._log_only else None)
-        if self._log_only:
-            self._cursor.execute(PG_EVENT if self._postgres else MYSQL_EVENT, event)
-        elif self._postgres:
+        event = (event_id, key, key, self._destination, self._payload)
+        if self._postgres:
             sql = PG_BOTH_AND_NOTIFY if self.notifies else PG_BOTH
             self._cursor.execute(sql, (*event, partition_of(key_hash), key_hash), prepare=True)
         else:

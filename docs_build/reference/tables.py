@@ -32,7 +32,6 @@ GROUPS = {
     "Monitoring": "outbox_stats outbox_attempt outbox_incident",
     "Audit logs": "outbox_audit outbox_repair inbox_audit inbox_repair",
     "Only for external effects": "inbox_effect",
-    "Only for CDC": "outbox_cdc outbox_receipt_range",
     "Only for the database broker": (
         "outbox_broker_partition outbox_broker_message outbox_broker_offset outbox_broker_member"
     ),

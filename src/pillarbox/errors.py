@@ -413,7 +413,7 @@ class StatementRejectedError(DatabaseError, code="PB-157"):
 
 
 class LogMisconfiguredError(DatabaseError, code="PB-101"):
-    """The transaction log cannot be read with the current server settings or privileges."""
+    """Debezium cannot read the transaction log with the current server settings or privileges."""
 
     @classmethod
     def from_problems(cls, problems: dict[str, str]) -> LogMisconfiguredError:
@@ -431,16 +431,13 @@ class LogMisconfiguredError(DatabaseError, code="PB-101"):
 
 
 class LogPositionLostError(DatabaseError, code="PB-102"):
-    """Reading the transaction log cannot resume from the stored position without skipping events."""
+    """Debezium cannot resume from its position in the transaction log without skipping events."""
 
-    fix = (
-        "Run `pillarbox init --source log`. It queues every unpublished event from the table and stores a new log "
-        "position."
-    )
+    fix = "Run `pillarbox debezium register --snapshot`. It publishes every event that has no receipt."
 
 
-class SourceMismatchError(DatabaseError, code="PB-103"):
-    """The relay and the outbox disagree about how events are read, such as by polling or from the transaction log."""
+class PublisherMismatchError(DatabaseError, code="PB-103"):
+    """A relay runs while Debezium publishes the outbox, or `pillarbox debezium confirm` runs while relays do."""
 
 
 class SourceMissingError(BrokerError, code="PB-042"):
@@ -614,12 +611,6 @@ class ArchiveFailedError(OperationError, code="PB-071"):
     """The archive function raised an error, so pruning did not delete the events that were passed to it."""
 
     fix = "Fix the function. The next run passes it the same events again."
-
-
-class UnsupportedPartitioningError(OperationError, code="PB-072"):
-    """The tables are partitioned in a way that does not allow dropping whole partitions."""
-
-    fix = "Partition outbox_event and outbox_receipt by RANGE (id). See docs/operations/retention.md."
 
 
 class DeadlineExceededError(OperationError, code="PB-075"):

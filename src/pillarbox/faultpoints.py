@@ -2,7 +2,6 @@
 
 A fault point does nothing unless a hook is attached. Names have the form ``<component>.<step>``.
 
-Below, the "log" is the database's transaction log, and a "checkpoint" is the relay's stored position in that log.
 An "external effect" is a handler's call to another service.
 """
 
@@ -19,10 +18,6 @@ FAULT_POINTS: Final = (
     "relay.after-claim",  # The batch is recorded as in flight, and is not published yet.
     "relay.after-confirm",  # The broker has confirmed the batch, but the confirmation is not stored yet.
     "relay.after-settle",  # The batch's results are recorded in the database and committed.
-    "log.before-checkpoint",  # The broker has confirmed events from the log, but the checkpoint is not stored.
-    "log.after-checkpoint",  # The checkpoint is committed, but the position is not reported to the database server.
-    "log.after-enqueue",  # Events from the log are queued in the table outbox_ready, and are also still in memory.
-    "source.after-step",  # One step of switching between polling and the log (`init --source`) is committed.
     "prune.after-archive",  # The archive function has returned, and nothing is deleted yet.
     "prune.before-commit",  # The events are deleted, their rows in outbox_receipt are not, and nothing is committed.
     "prune.after-batch",  # The deletion of a batch is committed.

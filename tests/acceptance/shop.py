@@ -13,7 +13,7 @@ from pillarbox import Event, Outbox, install
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.inbox import parking
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.relay.store import FailureCause
 from pillarbox_lab.conformance.store_harness import ManualRelay, park
 
@@ -101,7 +101,7 @@ class Shop:
     def _relay(self) -> Iterator[ManualRelay]:
         """Yield a hand-driven relay that owns all partitions. Replayed events are made ready first."""
         engine = relay_engine(self.database, table_prefix=self.table_prefix)
-        relay = ManualRelay(PollingStore(engine, relay_id="by hand", lease=60.0)).enter()
+        relay = ManualRelay(SqlStore(engine, relay_id="by hand", lease=60.0)).enter()
         relay.store.move_due(relay.leases, 10_000)
         yield relay
         relay.leave()

@@ -63,7 +63,7 @@ def test_a_copy_runs_none_of_productions_unfinished_events(database_url: str, in
     shop.add_events(1)
     shop.dead_letter_all()
     shop.add_events(1)
-    shop.execute("DELETE FROM outbox_ready")  # Like an event that waits in the transaction log, it has no other row.
+    shop.execute("DELETE FROM outbox_ready")  # This makes the event an orphan.
     shop.add_events(1, available_at=datetime.now(UTC) + timedelta(days=1))
     shop.add_events(250)
     assert inline.run(*discard, "--confirm", "staging/shop", env=shop.env).code == 2

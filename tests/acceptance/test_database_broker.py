@@ -10,14 +10,12 @@ from types import ModuleType
 import pytest
 
 from pillarbox import Consumer, FailurePolicy, Received, relay_for
-from pillarbox.brokers.database import maintenance
 from pillarbox.brokers.registry import make_publisher, make_source
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
 from tests.deadlines import FOREVER
 from tests.docs.guides import write_files
 from tests.docs.test_guides import run_python
-from tests.integration.retention.test_partitions import partitioning_statements
 from tests.waiting import wait_until
 
 MESSAGES = "SELECT COUNT(*) FROM outbox_broker_message"
@@ -163,35 +161,6 @@ def test_a_running_relay_reports_a_recreated_broker(shop: Shop, tmp_path: Path) 
         wait_until(lambda: relay.stats.sent == 2)
     ((change,),) = shop.rows("SELECT detail FROM outbox_incident WHERE kind = 'broker-changed'")
     assert "has lost at least 1 message" in str(change)
-
-
-@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
-def test_dropping_table_partitions_also_prunes_the_broker(inline: Inline, database_url: str) -> None:
-    shop = Shop.create(database_url, "database")
-    for statement in partitioning_statements("PostgreSQL"):
-        shop.execute(statement)
-    Shop.create(database_url, "database").add_events(2)
-    relay_for(shop.database, shop.broker).run(until_empty=True)
-    maintenance.retire(f"database+{database_url}", "orders")
-    assert "would be removed too" in inline.run("prune", "--partitions", "--keep", "0", "--dry-run", env=shop.env).err
-    assert "2 broker messages" in inline.run("prune", "--partitions", "--keep", "0", env=shop.env).out
-
-
-def test_ctrl_c_stops_dropping_table_partitions(inline: Inline, shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    dropped = list[str]()
-
-    def drop_after_ctrl_c(*_: object, **__: object) -> list[object]:
-        signal.raise_signal(signal.SIGINT)
-        dropped.append("the next partition")
-        return []
-
-    monkeypatch.setattr("pillarbox.retention.partitions.drop_partitions", drop_after_ctrl_c)
-    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)  # An earlier test may have changed it.
-    try:
-        assert inline.run("prune", "--partitions", env=shop.env).code != 0
-    finally:
-        signal.signal(signal.SIGINT, previous_handler)
-    assert not dropped
 
 
 @pytest.mark.parametrize("as_publisher", [False, True])

@@ -127,18 +127,9 @@ def test_archive_table_is_created_if_it_is_missing(shop: Shop, inline: Inline) -
     assert [row[0] for row in shop.rows("SELECT event_id FROM outbox_archive ORDER BY id")] == ids[:-1]
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [["--partitions", "--once"], ["--partitions", "--archive", "table"], ["--partitions", "--keep-dead", "1d"]],
-)
-def test_incompatible_options_are_rejected(shop: Shop, inline: Inline, arguments: list[str]) -> None:
-    assert inline.run("prune", *arguments, env=shop.env).code == 2
-
-
-def test_bad_values_and_tables_without_partitions_are_refused(shop: Shop, inline: Inline) -> None:
+def test_bad_values_are_refused(shop: Shop, inline: Inline) -> None:
     inline.run("prune", "--keep", "soon", env=shop.env).assert_stderr("PB-001", "retention.keep")
     inline.run("prune", "--archive", "nowhere", env=shop.env).assert_stderr("PB-001", "retention.archive")
-    assert inline.run("prune", "--partitions", env=shop.env).assert_stderr("PB-072").code == 3
 
 
 @pytest.mark.long

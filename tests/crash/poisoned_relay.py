@@ -18,7 +18,7 @@ from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay, RelaySettings, crash_recovery
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 
 
 class CrashingPublisher(DatabasePublisher):
@@ -54,7 +54,7 @@ def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool
         poll_max=0.1,
         due_interval=0.05,
     )
-    store = PollingStore(relay_engine(database), relay_id=name, lease=lease)
+    store = SqlStore(relay_engine(database), relay_id=name, lease=lease)
     return Relay(store, crashing_publisher, settings, election=store.election)
 
 

@@ -84,9 +84,8 @@ def test_soak_finds_events_out_of_order_if_failed_events_do_not_hold_their_keys(
     assert {finding.kind for finding in result.verification.findings} == {"order"}, failure_report(result)
 
 
-def check_soak(name: str, source: str, folder: Path, *, seconds: int, min_seconds_of_kills: int) -> None:
-    """Kills are less frequent with the transaction log, because its single reader would otherwise barely run."""
-    kill_every = 0.5 if source == "polling" else 2.0
+def check_soak(name: str, folder: Path, *, seconds: int, min_seconds_of_kills: int) -> None:
+    kill_every = 0.5
     disturb_times = max(4, seconds // 60)
     with start_pair(name) as pair:
         options = SoakOptions(
@@ -97,7 +96,6 @@ def check_soak(name: str, source: str, folder: Path, *, seconds: int, min_second
             disturb=tuple(command.command for command in pair.commands),
             disturb_times=disturb_times,
             drain=300,
-            source=source,
             out=folder,
             **pair.options,
         )
@@ -111,16 +109,15 @@ def check_soak(name: str, source: str, folder: Path, *, seconds: int, min_second
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", PAIRS)
-@pytest.mark.parametrize("source", ["polling", "log"])
-def test_one_minute_of_kills_and_server_restarts(name: str, source: str, tmp_path: Path) -> None:
-    check_soak(name, source, tmp_path, seconds=60, min_seconds_of_kills=45)
+def test_one_minute_of_kills_and_server_restarts(name: str, tmp_path: Path) -> None:
+    check_soak(name, tmp_path, seconds=60, min_seconds_of_kills=45)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1500)
-@pytest.mark.parametrize(("name", "source"), [("mysql-kafka", "log"), ("postgres-database", "polling")])
-def test_ten_minutes_of_kills_and_server_restarts(name: str, source: str, tmp_path: Path) -> None:
-    check_soak(name, source, tmp_path, seconds=600, min_seconds_of_kills=500)
+@pytest.mark.parametrize("name", ["mysql-kafka", "postgres-database"])
+def test_ten_minutes_of_kills_and_server_restarts(name: str, tmp_path: Path) -> None:
+    check_soak(name, tmp_path, seconds=600, min_seconds_of_kills=500)
 
 
 # Verification of real rows -------------------------------------------------------------------------------------------

@@ -46,8 +46,4 @@ def test_relay_help_states_the_default_of_each_setting() -> None:
         default = getattr(RelaySettings(), name)
         formatted = f"{default:g}" if isinstance(default, float) else str(default)
         assert re.search(rf"\bdefault {formatted}\b|\b{formatted}\b.*\(default\)", helps[name]), name
-    defaults = RelaySettings()
-    assert (
-        f"default {defaults.batch_size('polling')}; {defaults.batch_size('log')} from the transaction log"
-        in helps["batch"]
-    )
+    assert f"default {RelaySettings().batch_size}" in helps["batch"]

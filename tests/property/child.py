@@ -10,12 +10,11 @@ from pathlib import Path
 from random import Random
 
 from pillarbox import faultpoints
-from pillarbox.cdc import reader
-from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.relay import RelaySettings
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.relay import Relay, housekeeping, leases, watermark
 from pillarbox.relay.sql import crash_detector
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.relay.wakeup.watcher import CommitWatcher
 from pillarbox_lab.processes.child import LabConnection, Task
 from tests.property.broker import FaultyPublisher, random_fault_rates
@@ -27,8 +26,6 @@ TIMING_CONSTANTS = {
     "CHECK_INTERVAL": crash_detector,
     "WATERMARK_INTERVAL": housekeeping,
     "TRANSACTION_LIST_DELAY": watermark,
-    "HEARTBEAT_SECONDS": reader,
-    "CHECKPOINT_SECONDS": reader,
 }
 """Timing constants and their modules. The test passes its own values for them to the relay process."""
 
@@ -70,7 +67,7 @@ def relay(task: Task, lab: LabConnection) -> None:
     random, broker = Random(task["seed"]), FileBroker(Path(task["path"]))
     settings = RelaySettings(**task["settings"])
     engine = relay_engine(task["url"])
-    store = ModeSwitchingStore(engine, relay_id=task["relay"], lease=settings.lease)
+    store = SqlStore(engine, relay_id=task["relay"], lease=settings.lease)
     injector = SelfKillingInjector(task["relay"], broker, random)
     faultpoints.attach(injector.boundary)
     publisher = FaultyPublisher(broker, injector, random_fault_rates(random), random)
@@ -78,7 +75,6 @@ def relay(task: Task, lab: LabConnection) -> None:
         store,
         publisher,
         settings,
-        transaction_log=store,
         create_watcher=partial(CommitWatcher, engine),
         crash_detector=store.crash_detector,
     )

@@ -17,7 +17,7 @@ from pillarbox.events.message import Message
 from pillarbox.events.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
 from pillarbox.ops.sql.repair import replay
 from pillarbox.outbox.sql import insert
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.relay.store import OrderingKey, Store
 from pillarbox_lab.memory_store.outbox import NEVER, MemoryOutbox, MemoryTransaction
 from pillarbox_lab.memory_store.store import MemoryStore
@@ -72,11 +72,9 @@ class Harness(Protocol):
 
     Attributes:
         lease: The lease in seconds. It is as short as a busy server allows.
-        interval_factor: A multiplier for the relays' polling intervals.
     """
 
     lease: float
-    interval_factor: int
 
     def empty(self) -> None:
         """Reset the outbox for the next round."""
@@ -115,7 +113,6 @@ class MemoryHarness:
     """An outbox in memory."""
 
     lease = 0.5
-    interval_factor = 1
 
     def __init__(self) -> None:
         self.empty()
@@ -188,7 +185,6 @@ class SqlHarness:
     """An outbox in its own database, which is reused for consecutive rounds."""
 
     lease = 1.0
-    interval_factor = 1
 
     def __init__(self, url: str) -> None:
         if url.startswith("mysql"):
@@ -232,7 +228,7 @@ class SqlHarness:
 
     def store(self, relay_id: str, lease: float) -> Store:
         self._relay_engines.append(relay_engine(self.url, pool_size=3))
-        return PollingStore(self._relay_engines[-1], relay_id=relay_id, lease=lease)
+        return SqlStore(self._relay_engines[-1], relay_id=relay_id, lease=lease)
 
     def cut(self) -> int:
         with self.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from random import Random
 from typing import cast
 
-from pillarbox.cdc.sources import get_log_source
 from pillarbox.config.relay import RelaySettings
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.processes.launcher import Launcher, modules_to_preload
@@ -22,9 +21,7 @@ SECONDS_PER_BOUNDARY = 0.008  # converts the boundary counts of threaded relays 
 
 def launcher_for(harness: SqlHarness) -> Launcher:
     """Return a launcher that preloads all modules that a relay imports."""
-    return Launcher(
-        child.__name__, [*modules_to_preload(harness.url, None), type(get_log_source(harness.engine)).__module__]
-    )
+    return Launcher(child.__name__, modules_to_preload(harness.url, None))
 
 
 class ProcessRelay:

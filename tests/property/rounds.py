@@ -8,19 +8,18 @@ import traceback
 from collections import Counter
 from collections.abc import Callable
 from random import Random
-from typing import Literal, NamedTuple, Protocol, cast
+from typing import Literal, NamedTuple, Protocol
 
 from pillarbox.config.relay import RelaySettings
 from pillarbox.config.retry import RetryPolicy
 from tests.property.broker import Broker
-from tests.property.cdc_harness import CdcRoundHarness
 from tests.property.checks import check_inbox_effects, find_unfinished, find_violations
 from tests.property.harnesses import Harness, SqlHarness
 from tests.property.writers import Writer
 
 TIMEOUT = 40.0
 
-FaultKind = Literal["kill", "stall", "suspend", "lost responses", "cut", "revoke", "stop", "join", "replay", "switch"]
+FaultKind = Literal["kill", "stall", "suspend", "lost responses", "cut", "revoke", "stop", "join", "replay"]
 FAULT_KINDS: tuple[FaultKind, ...] = (
     "kill",
     "kill",
@@ -106,8 +105,8 @@ class Round:
             retry=RetryPolicy(base=0.5, cap=0.5, max_attempts=6, jitter=False)
             if slow_retries
             else RetryPolicy(base=0.01, cap=0.05, max_attempts=self._random.choice((2, 6))),
-            poll_max=0.05 * harness.interval_factor,
-            due_interval=0.02 * harness.interval_factor,
+            poll_max=0.05,
+            due_interval=0.02,
             probe_interval=0.05,
             on_failure="skip" if self._skips else "hold",
         )
@@ -123,10 +122,7 @@ class Round:
         threads = [writer.start(rng.randint(3, 7)) for writer in writers]
         for _ in range(rng.randint(1, 4)):
             time.sleep(rng.random() * 0.25)
-            self._inject_fault(rng.choice(FAULT_KINDS + getattr(self._harness, "extra_faults", ())))
-        if isinstance(self._harness, CdcRoundHarness) and rng.random() < 0.5:  # give a new reader events too
-            time.sleep(self._settings.lease)
-            threads.append(writers[0].start(3))
+            self._inject_fault(rng.choice(FAULT_KINDS))
         for thread in threads:
             thread.join(60)
         self._faults["late commit"] += sum(writer.late for writer in writers)
@@ -169,8 +165,6 @@ class Round:
             self._add_relay()
         elif kind == "replay":
             self._harness.replay_dead()
-        elif kind == "switch":
-            self._faults[cast("CdcRoundHarness", self._harness).switch_source(rng)] += 1
         self._faults[kind] += 1
 
     def _replace(self, victim: RunningRelay) -> None:
@@ -204,7 +198,7 @@ class Round:
                 return [f"not done after {TIMEOUT} s: {item}" for item in remaining]
             if not any(relay.is_running for relay in self._all_relays):
                 self._add_relay()  # a delayed fault crashed the last relay
-            time.sleep(0.1 * self._harness.interval_factor)
+            time.sleep(0.1)
         return []
 
     def _check_invariants(self, violations: list[str], rolled_back: set[str]) -> RoundResult:

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.relay import RelaySettings
 from pillarbox.relay import Relay
 from pillarbox.relay.store import CrashDetector
@@ -45,23 +44,19 @@ class ThreadRelay:
         self._suspends = random.random() < 0.5
         publisher = FaultyPublisher(broker, self._injector, random_fault_rates(random), random)
         real_store = harness.store(name, settings.lease)
-        store, log = (
-            FaultyStore(real_store, self._injector),
-            real_store if isinstance(real_store, ModeSwitchingStore) else None,
-        )
+        store = FaultyStore(real_store, self._injector)
         clock = SuspendedClock(self._injector) if self._suspends else None
         detector = getattr(real_store, "crash_detector", None)
         if detector is not None:
             detector = KillableDetector(detector)
             self._injector.on_death = detector.stop  # The connections of a killed process close.
-        engine = getattr(getattr(real_store, "_polling_store", real_store), "_engine", None)  # None in memory
+        engine = getattr(real_store, "_engine", None)  # None in memory
         create_watcher = None if engine is None else partial(CommitWatcher, engine)
         self._relay = Relay(
             store,
             publisher,
             settings,
             clock=clock,
-            transaction_log=log,
             create_watcher=create_watcher,
             crash_detector=detector,
         )

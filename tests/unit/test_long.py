@@ -22,7 +22,7 @@ def test_every_test_belongs_to_exactly_one_part() -> None:
 def test_the_longest_prefix_decides() -> None:
     assert find_part("tests/crash/test_kill_points.py::test") == "crash"
     assert find_part("tests/crash/test_soak.py::test") == "soak"
-    assert find_part(f"tests/{long.SOAK}[log-mysql-kafka]") == "soak-log"
+    assert find_part("tests/crash/test_soak.py::test_ten_minutes_of_kills_and_server_restarts") == "soak-ten-minutes"
 
 
 def test_each_prefix_names_an_existing_folder_file_or_test() -> None:

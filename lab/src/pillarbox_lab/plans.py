@@ -66,7 +66,7 @@ class MatrixColumn:
 
     def _missing_requirement(self, fault: Fault, database: str, broker: str) -> str | None:
         if self.needs_transaction_log and database == "sqlite":
-            return gettext("SQLite has no transaction log that a relay can read. Pass --database.")
+            return gettext("SQLite has no transaction log that Debezium can read. Pass --database.")
         if self.required_broker == "rocketmq" and broker != "rocketmq":
             return gettext("Only RocketMQ has half messages. Pass --rocketmq.")
         if self.required_broker not in (None, broker):

@@ -15,9 +15,7 @@ from pillarbox.ops.facts import Facts, Finding
 from pillarbox.ops.status import Status
 
 _MINUTE: Final = timedelta(minutes=1)
-_CAUSES_BLOCKING_ALL_DESTINATIONS: Final = {
-    *("no-relay", "broker-unavailable", "lock", "crash-loop", "relay-stalled", "log-lost", "log-unreadable")
-}
+_CAUSES_BLOCKING_ALL_DESTINATIONS: Final = {*("no-relay", "broker-unavailable", "lock", "crash-loop", "relay-stalled")}
 _CAUSES_BLOCKING_ONE_DESTINATION: Final = {
     "destination-missing",
     "too-few-replicas",

@@ -12,7 +12,7 @@ from pillarbox.text.i18n import gettext, ngettext
 
 # The stage that each cause stops. Any other cause, such as a dead letter, belongs to the outbox.
 _CAUSES_BY_STAGE: Final = {
-    "relays": {"no-relay", "relay-stalled", "crash-loop", "backlog", "wrong-broker", "log-lost", "log-unreadable"},
+    "relays": {"no-relay", "relay-stalled", "crash-loop", "backlog", "wrong-broker", "debezium-unconfirmed"},
     "broker": {
         *("broker-unavailable", "broker-changed", "destination-missing", "destination-rejects", "too-few-replicas"),
         *("destination-unconsumed", "schema-registry", "queue-discards", "queue-unordered"),

@@ -23,6 +23,7 @@ log = get_logger("pillarbox.db")
 PROCEDURE: Final = "outbox_add"
 
 _UNAVAILABLE_ERRORS: Final = (1305, 1370)  # ER_SP_DOES_NOT_EXIST and ER_PROCACCESS_DENIED_ERROR
+_SIGNAL_ERROR: Final = 1644  # ER_SIGNAL_EXCEPTION
 
 
 def is_visible(connection: Connection) -> bool:
@@ -54,3 +55,8 @@ def is_unavailable(error: BaseException) -> bool:
     cause = getattr(error, "orig", None) or error
     # A trigger that the procedure's inserts fire can fail with the same codes, but names another routine.
     return mysql_error_code(error) in _UNAVAILABLE_ERRORS and PROCEDURE in str(cause)
+
+
+def is_refused_for_debezium(error: BaseException) -> bool:
+    """Return True if the procedure inserted nothing, because Debezium could not publish the event."""
+    return mysql_error_code(error) == _SIGNAL_ERROR and "PB-114" in str(getattr(error, "orig", None) or error)

@@ -7,15 +7,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from pillarbox.errors import (
-    AccessDeniedError,
-    BrokerError,
-    DatabaseError,
-    LogMisconfiguredError,
-    LogPositionLostError,
-    PillarboxError,
-    SourceMismatchError,
-)
+from pillarbox.errors import AccessDeniedError, BrokerError, DatabaseError, PillarboxError
 from pillarbox.text.masking import mask_text
 
 REMINDER_INTERVAL: Final = 300.0
@@ -23,13 +15,6 @@ REMINDER_INTERVAL: Final = 300.0
 
 MAX_RETRY_DELAY: Final = 15.0
 """The longest delay between attempts, in seconds. The end of an outage is noticed within this time."""
-
-_CAUSES: Final = {
-    AccessDeniedError: "access-denied",
-    LogMisconfiguredError: "log-unreadable",
-    SourceMismatchError: "log-unreadable",
-    LogPositionLostError: "log-lost",
-}
 
 
 def is_transient(error: BaseException) -> bool:
@@ -88,7 +73,7 @@ class OutageTracker:
                 self._started_at, self._attempts = now, 0
             self._attempts += 1
             self.reason = mask_text(str(error)) or type(error).__name__
-            self.cause = next((name for kind, name in _CAUSES.items() if isinstance(error, kind)), cause)
+            self.cause = "access-denied" if isinstance(error, AccessDeniedError) else cause
             duration = now - self._started_at
             # Log at once if the type of error changes during an outage. Otherwise log at most once per
             # REMINDER_INTERVAL, so that a series of short outages does not flood the log.

@@ -91,7 +91,7 @@ def _record(connection: Connection, action: audit_log.Action, count: int) -> int
 
 
 def _scan_unsent(transactions: Transactions) -> Iterator[list[DeliveryState]]:
-    """Read all events, because an orphan or an event that waits in the transaction log has no other row."""
+    """Read all events, because an orphan has no other row."""
     row_ids = transactions.read(partial(events.row_ids_between, since=None))
     return (found for _, found in events.scan_oldest_first(transactions, row_ids, _read_unsent))
 

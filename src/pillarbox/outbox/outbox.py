@@ -185,7 +185,7 @@ class Outbox:
                 if self._on_engine is not None:
                     self._on_engine(connection.engine)
                 rows = [draft.row(tables.partitions, due) for draft in drafts]
-                guards.write_plain(connection, rows, tables, self._limits, plain.state, may_be_due=may_be_due)
+                guards.write_plain(connection, rows, tables, self._limits, may_be_due=may_be_due)
             return [Queued(draft.id) for draft in drafts]
         connection = connection_of(session, self._bind, _SYNC_API)
         check_process(connection, self._inherited_connections)

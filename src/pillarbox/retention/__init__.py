@@ -6,7 +6,6 @@ The modules of this package:
 * `background` runs the pruner in a relay.
 * `selection` finds the events that can be deleted safely.
 * `archive` copies events to archive tables, or loads them for the application's own archive function.
-* `partitions` drops whole table partitions.
 * `inbox_pruner` deletes old inbox records, and the records of completed calls to external services.
 * `inbox_selection` and `redelivery` find out whether the database or the broker can still repeat an event.
 * `inbox_schedule` lets a consumer's processes take turns at pruning. `consumer/pruning.py` uses it.

@@ -14,17 +14,17 @@ from confluent_kafka import Producer
 from sqlalchemy import Engine, make_url, text
 
 from pillarbox import Event, ForeignMessage, Outbox, ParsedMessage, Received
-from pillarbox.cdc.debezium.connect import ConnectClient, Connector
 from pillarbox.consumer.consumer import runtime_of
+from pillarbox.debezium.connect import ConnectClient, Connector
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from tests.acceptance.conftest import inline as inline
 from tests.acceptance.processes import Inline
 from tests.conformance.shared_database import shared_database
-from tests.integration.cdc.debezium.harness import open_debezium_harness
 from tests.integration.consumer.commands import run_command
 from tests.integration.consumer.test_other_producers import TYPE, collect, consume, on_kafka, on_rabbitmq, replay_all
 from tests.integration.consumer.test_untrusted_headers import BODY, RawKafka, RawRabbit
 from tests.integration.consumer.test_untrusted_headers import broker as broker
+from tests.integration.debezium.harness import open_debezium_harness
 from tests.kafka_connect import kafka_connect
 from tests.servers import bootstrap_of
 

@@ -21,7 +21,7 @@ from pillarbox.errors import (
     TablesMissingError,
     UsedAfterForkError,
 )
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox_lab.conformance.store_harness import event, park
 from tests.deadlines import FOREVER
 from tests.sql_outbox import SqlOutbox
@@ -130,7 +130,7 @@ def test_check_schema_detects_missing_tables_and_a_wrong_version(outbox: SqlOutb
 
 
 def test_a_store_reports_missing_tables(tmp_path: Path) -> None:
-    store = PollingStore(relay_engine(f"sqlite:///{tmp_path / 'empty.db'}"), relay_id="a", lease=60.0)
+    store = SqlStore(relay_engine(f"sqlite:///{tmp_path / 'empty.db'}"), relay_id="a", lease=60.0)
     for _ in range(2):
         with pytest.raises(TablesMissingError):
             store.register(60.0)
@@ -143,7 +143,7 @@ def test_an_engine_at_another_isolation_level_is_refused(outbox: SqlOutbox) -> N
         return  # SQLite allows one writer at a time at every isolation level
     engine = create_engine(outbox.url, isolation_level="REPEATABLE READ")
     with pytest.raises(ConfigError, match="REPEATABLE READ"):
-        PollingStore(engine, relay_id="a", lease=60.0).register(60.0)
+        SqlStore(engine, relay_id="a", lease=60.0).register(60.0)
     engine.dispose()
 
 

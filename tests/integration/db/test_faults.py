@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.errors import DatabaseBusyError
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.relay.store import Delivery, PendingWork, Settlement, SettleResult, Span
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, park
 from pillarbox_lab.conformance.store_harness import event as message
@@ -67,7 +67,7 @@ class Harness:
     def __init__(self, outbox: SqlOutbox) -> None:
         self.outbox = outbox
         self.engine = relay_engine(outbox.url)
-        self.store = PollingStore(self.engine, relay_id="a", lease=60.0, pause=lambda _: None)
+        self.store = SqlStore(self.engine, relay_id="a", lease=60.0, pause=lambda _: None)
         self.relay = ManualRelay(self.store).enter()
         self.faults = FaultInjector(self.engine)
 
@@ -198,13 +198,13 @@ def release_and_acquire(relay: ManualRelay, numbers: list[int]) -> list[int]:
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_a_lock_conflict_is_retried_and_raises_database_busy_if_it_persists(outbox: SqlOutbox) -> None:
     engine = relay_engine(outbox.url, timeouts=Timeouts(lock=1))
-    store = PollingStore(engine, relay_id="a", lease=60.0, pause=lambda _: None)
+    store = SqlStore(engine, relay_id="a", lease=60.0, pause=lambda _: None)
     outbox.add([message(key="k")])
     relay = ManualRelay(store).enter()
     deliveries = relay.read()
     with outbox.engine.connect() as other:
         other.exec_driver_sql("UPDATE outbox_partition SET crashes = crashes")
-        unblocking_store = PollingStore(engine, relay_id="a", lease=60.0, pause=lambda _: other.rollback())
+        unblocking_store = SqlStore(engine, relay_id="a", lease=60.0, pause=lambda _: other.rollback())
         assert unblocking_store.settle(relay.settlement(sent=deliveries)) == SettleResult(1, 0)
         unblocking_store.database.close()
         other.exec_driver_sql("UPDATE outbox_partition SET crashes = crashes")

@@ -17,20 +17,17 @@ import pytest
 from sqlalchemy import Engine, create_engine, exc, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from pillarbox import install, relay_for
-from pillarbox.cdc.debezium.manager import identify_connector
-from pillarbox.cdc.debezium.settings import ConnectorOptions, connector_settings
-from pillarbox.cdc.mysql.source import as_pymysql_engine
-from pillarbox.cdc.switching import use_log
+from pillarbox import install
 from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.network_timeouts import copy_engine_with_timeouts
+from pillarbox.debezium.manager import identify_connector
+from pillarbox.debezium.settings import ConnectorOptions, connector_settings
 from pillarbox.errors import ConfigError
 from services.layout import user_for
 from tests.certificates import Authority
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.services
 CIPHER = "SHOW SESSION STATUS LIKE 'Ssl_cipher'"
@@ -112,17 +109,12 @@ def test_consumers_and_async_engines_refuse_postgres_without_tls(postgres_url: s
         first_row(relay_engine(engine))
 
 
-def test_the_replication_connection_and_debezium_get_the_tls_of_connect_args(certificates: Path) -> None:
+def test_debezium_gets_the_tls_of_connect_args(certificates: Path) -> None:
     files = {"ssl_cert_file": f"{certificates}/postgres.pem", "ssl_key_file": f"{certificates}/postgres.key"}
     tls = {"sslmode": "verify-ca", "sslrootcert": f"{certificates}/ca.pem"}
     with own_postgres(wal_level="logical", ssl="on", **files) as server:
         application = create_engine(server.url, connect_args=tls)
-        engine = relay_engine(application)
-        install(engine)
-        use_log(engine)
-        with relay_for(application, "memory:").started():
-            encrypted = "SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_replication USING (pid)"
-            wait_until(lambda: first_row(engine, encrypted)[0])
+        install(application)
 
         assert settings_for(application).items() >= {f"database.{name}": value for name, value in tls.items()}.items()
         assert settings_for(with_driver(server.url, "psycopg2", "sslmode=require"))["database.sslmode"] == "require"
@@ -219,17 +211,6 @@ def test_a_server_without_tls_is_asked_for_it_only_once(database_url: str, monke
     engine = relay_engine(database_url)
     assert [first_row(engine, CIPHER)[1] for _ in range(3)] == ["", "", ""]
     assert ["ssl" in call.kwargs for call in spy.call_args_list] == [True, False, False, False]
-
-
-def test_the_binlog_connection_keeps_the_tls_options_of_mysqlclient(
-    mysql_with_tls: str, certificates: Path, mysqldb: object
-) -> None:
-    url = with_driver(mysql_with_tls, "mysqldb")
-    trusting = create_engine(url, connect_args={"ssl": {"ca": f"{certificates}/ca.pem"}})
-    assert first_row(as_pymysql_engine(relay_engine(trusting)), CIPHER)[1]
-    distrusting = create_engine(url, connect_args={"ssl_ca": f"{certificates}/other/ca.pem"})
-    with pytest.raises(exc.OperationalError, match="CERTIFICATE_VERIFY_FAILED"):
-        first_row(as_pymysql_engine(relay_engine(distrusting)))
 
 
 @pytest.mark.parametrize("database_name", ["mariadb102"], indirect=True)  # MariaDB 11 generates a certificate.

@@ -24,7 +24,7 @@ from pillarbox.errors import (
     StatementRejectedError,
     UnorderedIdsError,
 )
-from tests.integration.cdc.harness import open_cdc_harness
+from tests.integration.relay.outbox_harness import open_outbox_harness
 from tests.waiting import wait_until
 
 
@@ -84,7 +84,7 @@ class WithoutTransactionFlag(pymysql.Connection):
 def test_an_event_is_not_reported_as_committed_when_the_transaction_flag_is_wrong(mysql_url: str) -> None:
     login = make_url(mysql_url).translate_connect_args(username="user")
     engine = create_engine(mysql_url, creator=lambda: WithoutTransactionFlag(**login))
-    with open_cdc_harness(mysql_url, log=False) as world:
+    with open_outbox_harness(mysql_url) as world:
         with (
             pytest.raises(ImplicitCommitError, match="rolled the transaction back; 0 of"),
             engine.begin() as connection,
@@ -105,7 +105,7 @@ def test_an_error_in_one_check_does_not_stop_the_doctor(mysql_url: str, rewrite_
 
 def test_a_cached_sequence_is_refused_by_init_writers_and_relays(postgres_url: str) -> None:
     refusal = r"PB-156.*ALTER SEQUENCE shop_outbox_event_id_seq CACHE 1"
-    with open_cdc_harness(postgres_url, log=False, prefix="shop_") as world:
+    with open_outbox_harness(postgres_url, prefix="shop_") as world:
         world.sql("ALTER SEQUENCE shop_outbox_event_id_seq CACHE 30000")
         with pytest.raises(UnorderedIdsError, match=refusal):
             world.add()
@@ -120,7 +120,7 @@ def test_a_cached_sequence_is_refused_by_init_writers_and_relays(postgres_url: s
 
 def test_a_running_relay_stops_while_the_sequence_is_cached(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_connection, "MAX_CONNECTION_AGE", 0.2)
-    with open_cdc_harness(postgres_url, log=False) as world, world.relay().started() as relay:
+    with open_outbox_harness(postgres_url) as world, world.relay().started() as relay:
         world.add()
         wait_until(lambda: world.arrived == [1])
         world.sql("ALTER SEQUENCE outbox_event_id_seq CACHE 30000")
@@ -131,7 +131,7 @@ def test_a_running_relay_stops_while_the_sequence_is_cached(postgres_url: str, m
 
 
 def test_a_server_that_identifies_as_tidb_needs_auto_id_cache_1(mysql_url: str, rewrite_sql: dict[str, str]) -> None:
-    with open_cdc_harness(mysql_url, log=False) as world:
+    with open_outbox_harness(mysql_url) as world:
         rewrite_sql["SELECT VERSION()"] = "SELECT '8.0.11-TiDB-v8.5.0'"
         # MySQL has no such table option, so a comment puts TiDB's text into SHOW CREATE TABLE.
         world.sql("ALTER TABLE outbox_event COMMENT '/*T![auto_id_cache] AUTO_ID_CACHE=100 */'")

@@ -103,7 +103,7 @@ def test_kafka_responses_are_dropped_on_the_network(mysql_url: str) -> None:
         run = run_lab(options)
     assert_expected_outcomes(run)
     cells = {cell.key.strategy: cell for cell in run.cells if cell.ran}
-    assert set(cells) == {"S1", "S2", "S3", "S4", "S5", "S6"}
+    assert set(cells) == {"S1", "S2", "S3", "S4", "S5"}
     assert cells["S1"].settings["fault"] == "LoseResponse"
     assert cells["S1"].count(Outcome.GHOST) == 3
 

@@ -10,7 +10,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.outbox.sql import insert
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox_lab.conformance.store_harness import ManualRelay, event, hold_on, park
 from tests.deadlines import FOREVER
 from tests.servers import DATABASES
@@ -52,7 +52,7 @@ def test_an_application_adds_events_while_any_transaction_of_a_relay_is_open(
 
     outbox.add([event(key=f"key-{n}") for n in range(100)])
     sqlalchemy_event.listen(engine, "before_cursor_execute", add_before_commit)
-    relay = ManualRelay(PollingStore(engine, relay_id="a", lease=60.0)).enter()
+    relay = ManualRelay(SqlStore(engine, relay_id="a", lease=60.0)).enter()
     first, second, *sent = relay.read()
     relay.settle(
         sent=sent, parked=[park(first, "RETRY", 0.0), park(second, "HELD")], holds=[hold_on(second, "backoff", 9.0)]
@@ -67,7 +67,7 @@ def test_an_application_adds_events_while_any_transaction_of_a_relay_is_open(
 def test_a_relay_does_not_wait_for_events_that_are_not_committed(outbox: SqlOutbox, business: Engine) -> None:
     """On a small table MySQL prefers a full scan, which would wait for each locked row."""
     publisher = MemoryPublisher()
-    store = PollingStore(
+    store = SqlStore(
         relay_engine(outbox.url, timeouts=Timeouts(lock=FOREVER, statement=FOREVER)), relay_id="r", lease=30.0
     )
     expected = 0

@@ -13,7 +13,7 @@ from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.outbox import Outbox
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.relay.store import Settlement
 from pillarbox_lab.conformance.store_harness import ManualRelay
 from tests.integration.shop import installed
@@ -101,7 +101,7 @@ def test_only_in_flight_events_under_a_valid_lease_are_processing(database_url: 
             for _ in range(4):
                 Outbox(engine).add(connection, Event({}, type="t", key="one"), to="orders")
         assert statuses() == ["PENDING"] * 4
-        relay = ManualRelay(PollingStore(relay_engine(database_url), relay_id="relay-1", lease=60.0)).enter()
+        relay = ManualRelay(SqlStore(relay_engine(database_url), relay_id="relay-1", lease=60.0)).enter()
         _, second, *_ = relay.read()
         assert statuses() == ["PENDING"] * 4, "the partition is leased, but no event is in flight"
         relay.store.settle(Settlement(relay.progress([second.key.partition_no], in_flight_max_id=second.key.id)))

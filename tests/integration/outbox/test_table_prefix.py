@@ -29,7 +29,7 @@ from pillarbox.errors import (
     TransactionAbortedError,
 )
 from pillarbox.ops.sql.facts import count_deliveries
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.retention.lock import create_prune_lock
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import ARCHIVE_TO_TABLE, Pruner, PruneSettings
@@ -195,7 +195,7 @@ def test_each_outbox_is_claimed_counted_archived_and_pruned_separately(engine: E
     add_events(engine, SHOP, "a", "b", "c")
     add_events(engine, BILLING, "d")
     shop_engine = with_table_prefix(engine, "shop_")
-    relay = ManualRelay(PollingStore(shop_engine, relay_id="r", lease=60.0)).enter()
+    relay = ManualRelay(SqlStore(shop_engine, relay_id="r", lease=60.0)).enter()
     assert relay.settle(sent=relay.read()).sent == 3
     billing_lock, shop_lock = create_prune_lock(with_table_prefix(engine, "billing_")), create_prune_lock(shop_engine)
     assert billing_lock.try_acquire()
@@ -243,7 +243,7 @@ def test_the_longest_prefix_works_from_install_to_prune(empty_engine: Engine) ->
     prefix = "a" * 32
     install(empty_engine, ["outbox"], table_prefix=prefix)
     add_events(empty_engine, Outbox(table_prefix=prefix), "a", "b")
-    relay = ManualRelay(PollingStore(with_table_prefix(empty_engine, prefix), relay_id="r", lease=60.0)).enter()
+    relay = ManualRelay(SqlStore(with_table_prefix(empty_engine, prefix), relay_id="r", lease=60.0)).enter()
     assert relay.settle(sent=relay.read()).sent == 2
     pruner = Pruner(
         with_table_prefix(empty_engine, prefix), PruneSettings(RetentionPeriods(sent=0.0), archive=ARCHIVE_TO_TABLE)

@@ -15,7 +15,7 @@ from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.relay.wakeup.watcher import CommitWatcher
 from tests.crash.relay_harness import RelayHarness
 
@@ -37,7 +37,7 @@ def running_relay(
     """Run a polling relay in a thread for the duration of the block."""
     relay_settings = settings(lease, **overrides)
     engine = relay_engine(url, timeouts=Timeouts(lock=locks))
-    store = PollingStore(engine, relay_id=name, lease=lease)
+    store = SqlStore(engine, relay_id=name, lease=lease)
     relay = Relay(
         store, publisher, relay_settings, journal=store.journal, create_watcher=partial(CommitWatcher, engine)
     )

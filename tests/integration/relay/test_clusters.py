@@ -5,7 +5,6 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from functools import partial
 from typing import Any
 from uuid import uuid4
 
@@ -13,22 +12,22 @@ import pytest
 from sqlalchemy import make_url
 from sqlalchemy.exc import OperationalError
 
-from pillarbox.cdc.switching import use_log
 from pillarbox.config import Config
+from pillarbox.debezium.mysql import Mariadb
 from pillarbox.doctor import Options, examine
 from pillarbox.errors import LogMisconfiguredError
 from pillarbox.relay import housekeeping
 from pillarbox.relay.sql import crash_detector
-from pillarbox.relay.sql.store import PollingStore
-from tests.integration.cdc.harness import CdcHarness, open_cdc_harness
+from pillarbox.relay.sql.store import SqlStore
 from tests.integration.relay.helpers import running
+from tests.integration.relay.outbox_harness import OutboxHarness, open_outbox_harness
 from tests.mysql_clusters import galera, group_replication
 from tests.own_mysql import OwnMySQL
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.services, pytest.mark.timeout(300)]
 
-Nodes = tuple[CdcHarness, CdcHarness]
+Nodes = tuple[OutboxHarness, OutboxHarness]
 
 
 @pytest.fixture(scope="module", params=[galera, group_replication])
@@ -43,11 +42,11 @@ def nodes(cluster: list[OwnMySQL]) -> Iterator[Nodes]:
     name = f"shop_{uuid4().hex}"
     cluster[0].execute(f"CREATE DATABASE {name}")
     urls = [make_url(server.url).set(database=name).render_as_string(hide_password=False) for server in cluster]
-    with open_cdc_harness(urls[0], log=False) as first:
+    with open_outbox_harness(urls[0]) as first:
         first.sql("ALTER TABLE outbox_event AUTO_INCREMENT = 1000000")  # Relays always read the lowest IDs.
         first.sql("CREATE TABLE orders (id INT PRIMARY KEY, version INT)", "INSERT INTO orders VALUES (1, 0)")
         tables = f"SELECT 1 FROM information_schema.tables WHERE table_schema = '{name}' AND table_name = 'orders'"
-        second, other_database = CdcHarness(urls[1]), CdcHarness(cluster[1].url)
+        second, other_database = OutboxHarness(urls[1]), OutboxHarness(cluster[1].url)
         wait_until(lambda: other_database.sql(tables) and second.count("orders"))
         second.broker = first.broker
         yield first, second
@@ -74,7 +73,7 @@ def test_a_transaction_that_stays_open_on_another_node_keeps_its_place_in_the_or
     first, second = nodes
     monkeypatch.setattr(housekeeping, "WATERMARK_INTERVAL", 0.05)
     monkeypatch.setattr(housekeeping, "IDLE_WATERMARK_INTERVAL", 0.05)
-    listings = count_calls(monkeypatch, PollingStore, "open_transactions")
+    listings = count_calls(monkeypatch, SqlStore, "open_transactions")
 
     def publish_more() -> bool:
         first.add(to="other")  # The key is the same, and so is the partition.
@@ -99,7 +98,7 @@ def test_relays_on_different_nodes_do_not_revoke_each_others_leases(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(crash_detector, "CHECK_INTERVAL", 0.01)
-    renewals = count_calls(monkeypatch, PollingStore, "renew")
+    renewals = count_calls(monkeypatch, SqlStore, "renew")
     with ExitStack() as stack:
         relays = [stack.enter_context(running(node.relay(lease=6.0), "node")) for node in nodes]
         wait_until(lambda: [relay.stats.partitions for relay in relays] == [8, 8])
@@ -114,7 +113,7 @@ def test_a_write_conflict_is_raised_as_the_drivers_error_and_a_retry_keeps_the_o
     conflicts: list[int] = []
     stopping = threading.Event()
 
-    def write(node: CdcHarness) -> None:
+    def write(node: OutboxHarness) -> None:
         try:
             while len(conflicts) < 500 and not stopping.is_set():
                 try:
@@ -144,15 +143,8 @@ def test_the_doctor_accepts_the_clusters_auto_increment_step(nodes: Nodes) -> No
 
 @pytest.mark.parametrize("cluster", [galera], indirect=True)
 def test_a_binary_log_without_the_events_of_other_nodes_is_refused(nodes: Nodes) -> None:
-    with pytest.raises(LogMisconfiguredError, match="log_slave_updates is OFF"):
-        use_log(nodes[0].engine)
-
-
-@pytest.mark.parametrize("cluster", [partial(galera, "--log-slave-updates")], ids=["galera"], indirect=True)
-def test_the_binary_log_of_one_node_publishes_the_events_of_another(nodes: Nodes) -> None:
-    first, second = nodes
-    use_log(first.engine)
-    wait_until(lambda: second.sql("SELECT mode FROM outbox_meta") == [("log",)])
-    with first.relay().started():
-        second.add(3)
-        wait_until(lambda: first.arrived == [1, 2, 3])
+    with (
+        pytest.raises(LogMisconfiguredError, match="log_slave_updates is OFF"),
+        nodes[0].engine.connect() as connection,
+    ):
+        Mariadb().check_server(connection)

@@ -8,7 +8,7 @@ import pytest
 
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.relay.sql.crash_detector import CHECK_INTERVAL, CHECKS_BEFORE_REVOKING, LockSession
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox_lab.proxy import FaultProxy
 from tests.crash.relay_harness import RelayHarness
 from tests.deadlines import FOREVER
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.matrix("each_case")
 class Member:
     """A registered relay that does nothing unless the test calls it."""
 
-    store: PollingStore
+    store: SqlStore
     session: LockSession
     renew_now: Mock
 
@@ -44,7 +44,7 @@ def join(harness: RelayHarness) -> Iterator[Join]:
     members: list[Member] = []
 
     def add(name: str, partition_no: int, lock_url: str = harness.url) -> Member:
-        store, renew_now = PollingStore(relay_engine(harness.url), relay_id=name, lease=FOREVER), Mock()
+        store, renew_now = SqlStore(relay_engine(harness.url), relay_id=name, lease=FOREVER), Mock()
         store.register(FOREVER)
         members.append(Member(store, LockSession(relay_engine(lock_url), name, Mock(), renew_now), renew_now))
         members[-1].check(1)

@@ -19,7 +19,7 @@ from pillarbox.brokers.publishing import Rejected
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.relay.helpers import find_delivery_problems, running, settings
 from tests.waiting import wait_until
@@ -73,7 +73,7 @@ def test_a_connection_killed_at_each_statement_loses_nothing(harness: RelayHarne
     broker.answer = reject_occasionally()
     engine = relay_engine(harness.database.url)
     killer = ConnectionKiller(harness, engine)
-    active_relay = Relay(PollingStore(engine, relay_id="a", lease=LEASE), broker, settings(LEASE))
+    active_relay = Relay(SqlStore(engine, relay_id="a", lease=LEASE), broker, settings(LEASE))
     with running(active_relay, "a"):
         with harness.load():
             wait_until(lambda: len(killer.killed) >= KILL_POINTS, 20, f"{KILL_POINTS} kills; so far: {killer.killed}")

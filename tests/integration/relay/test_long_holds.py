@@ -16,7 +16,7 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox.sql import insert
 from pillarbox.relay import Relay
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox_lab.conformance.store_harness import event
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.relay.helpers import find_delivery_problems, running_relay, settings
@@ -136,7 +136,7 @@ def test_thousand_events_are_parked_with_few_statements_of_limited_size(harness:
     sqlalchemy_event.listen(
         engine, "after_cursor_execute", lambda c, cursor, sql, *rest: parked.extend(park_statement_sizes(cursor, sql))
     )
-    Relay(PollingStore(engine, relay_id="a", lease=3.0), broker, settings()).run(until_empty=True)
+    Relay(SqlStore(engine, relay_id="a", lease=3.0), broker, settings()).run(until_empty=True)
     states = dict(harness.rows("SELECT state, COUNT(*) FROM outbox_parked GROUP BY state"))
     assert states == {"DEAD": LONG_ERRORS + 1, "HELD": EVENTS - LONG_ERRORS - 1}
     assert harness.scalar("SELECT MAX(CHAR_LENGTH(error)) FROM outbox_parked") >= 1_900

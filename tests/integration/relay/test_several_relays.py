@@ -10,7 +10,7 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.events.partitions import PARTITIONS
 from pillarbox.relay import Relay
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox_lab.conformance.store_harness import ManualRelay
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.relay.helpers import running_relay, settings
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.matrix("each_case")
 LEASE = 2.0
 
 
-def store(harness: RelayHarness, name: str, lease: float = 60.0) -> PollingStore:
-    return PollingStore(relay_engine(harness.database.url, pool_size=2), relay_id=name, lease=lease)
+def store(harness: RelayHarness, name: str, lease: float = 60.0) -> SqlStore:
+    return SqlStore(relay_engine(harness.database.url, pool_size=2), relay_id=name, lease=lease)
 
 
 def test_relay_restarted_with_the_same_id_takes_over_when_the_leases_expire(

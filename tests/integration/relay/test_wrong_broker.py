@@ -22,8 +22,8 @@ from pillarbox.ops import audit
 from pillarbox.ops.status import Monitor, acknowledge
 from pillarbox.relay import Relay
 from pillarbox_lab.proxy import FaultProxy
-from tests.integration.cdc.harness import FAST_SETTINGS, CdcHarness, findings, open_cdc_harness
 from tests.integration.relay.helpers import running
+from tests.integration.relay.outbox_harness import FAST_SETTINGS, OutboxHarness, findings, open_outbox_harness
 from tests.nats_server import Streams, own_nats
 from tests.servers import bootstrap_of
 from tests.waiting import wait_until
@@ -32,16 +32,16 @@ pytestmark = pytest.mark.matrix("each_case")
 
 
 @pytest.fixture
-def harness(sqlite_url: str) -> Iterator[CdcHarness]:
-    with open_cdc_harness(sqlite_url, log=False) as harness:
+def harness(sqlite_url: str) -> Iterator[OutboxHarness]:
+    with open_outbox_harness(sqlite_url) as harness:
         yield harness
 
 
-def make_relay(harness: CdcHarness, broker: str | Publisher) -> Relay:
+def make_relay(harness: OutboxHarness, broker: str | Publisher) -> Relay:
     return relay_for(harness.url, broker, RelaySettings(**FAST_SETTINGS), table_prefix=harness.prefix)
 
 
-def drain(harness: CdcHarness, broker: str | Publisher) -> None:
+def drain(harness: OutboxHarness, broker: str | Publisher) -> None:
     make_relay(harness, broker).run(until_empty=True)
 
 
@@ -50,7 +50,7 @@ def count_messages(path: Path) -> int:
         return len(topics.records("orders"))
 
 
-def add_to_many_partitions(harness: CdcHarness) -> None:
+def add_to_many_partitions(harness: OutboxHarness) -> None:
     with harness.app.begin() as connection:
         for number in range(40):
             harness.add(key=f"key-{number}", on=connection)
@@ -63,7 +63,7 @@ def proxy_for(url: str) -> Iterator[FaultProxy]:
         yield proxy
 
 
-def check_refusal_and_switch(harness: CdcHarness, folder: Path) -> None:
+def check_refusal_and_switch(harness: OutboxHarness, folder: Path) -> None:
     """A second relay with another broker gets no events until the outbox is switched, and then gets all of them."""
     old_path, new_path = folder / "old.db", folder / "new.db"
     with running(make_relay(harness, f"database+sqlite:///{old_path}"), "old") as old:
@@ -101,7 +101,7 @@ def check_refusal_and_switch(harness: CdcHarness, folder: Path) -> None:
 def test_a_relay_with_another_broker_publishes_nothing_until_the_outbox_is_switched(
     database_url: str, tmp_path: Path
 ) -> None:
-    with open_cdc_harness(database_url, log=False, prefix="shop_") as harness:
+    with open_outbox_harness(database_url, prefix="shop_") as harness:
         check_refusal_and_switch(harness, tmp_path)
 
 
@@ -118,11 +118,11 @@ def test_only_one_broker_is_recorded_when_relays_start_at_once(database_url: str
             return False
         return True
 
-    with open_cdc_harness(database_url, log=False) as harness, ThreadPoolExecutor(4) as pool:
+    with open_outbox_harness(database_url) as harness, ThreadPoolExecutor(4) as pool:
         assert sum(pool.map(is_accepted, range(4))) == 1
 
 
-def test_another_broker_type_is_refused_even_while_it_is_unreachable(harness: CdcHarness) -> None:
+def test_another_broker_type_is_refused_even_while_it_is_unreachable(harness: OutboxHarness) -> None:
     drain(harness, harness.broker)
     with pytest.raises(BrokerMismatchError, match=r"publishes to memory.*amqp at 127.0.0.1:1") as refusal:
         make_relay(harness, "amqp://user:s3cret@127.0.0.1:1/").run(until_empty=True, broker_timeout=1)
@@ -130,7 +130,7 @@ def test_another_broker_type_is_refused_even_while_it_is_unreachable(harness: Cd
 
 
 @pytest.mark.services
-def test_a_recreated_broker_is_used_and_reported_until_the_finding_is_closed(harness: CdcHarness) -> None:
+def test_a_recreated_broker_is_used_and_reported_until_the_finding_is_closed(harness: OutboxHarness) -> None:
     with own_nats("server_name: original") as original:
         drain(harness, original.url)
         original.kill()
@@ -146,7 +146,7 @@ def test_a_recreated_broker_is_used_and_reported_until_the_finding_is_closed(har
     assert "broker-changed" not in findings(harness)
 
 
-def test_kafka_is_recognized_by_its_cluster_id(harness: CdcHarness, kafka_url: str) -> None:
+def test_kafka_is_recognized_by_its_cluster_id(harness: OutboxHarness, kafka_url: str) -> None:
     first, second, _ = bootstrap_of(kafka_url).split(",")
     drain(harness, f"kafka://{first}")
     drain(harness, f"kafka://{second}")
@@ -156,7 +156,7 @@ def test_kafka_is_recognized_by_its_cluster_id(harness: CdcHarness, kafka_url: s
 
 
 def test_rabbitmq_is_recognized_behind_a_proxy_but_not_with_another_virtual_host(
-    harness: CdcHarness, rabbitmq_url: str
+    harness: OutboxHarness, rabbitmq_url: str
 ) -> None:
     drain(harness, f"{rabbitmq_url}?heartbeat=33")
     with proxy_for(rabbitmq_url) as proxy:
@@ -170,7 +170,7 @@ def test_rabbitmq_is_recognized_behind_a_proxy_but_not_with_another_virtual_host
 
 @pytest.mark.parametrize("is_same_broker", [True, False])
 def test_a_broker_that_is_unreachable_at_start_up_is_checked_before_the_first_publish(
-    harness: CdcHarness, rabbitmq_url: str, rabbitmq4_url: str, is_same_broker: bool
+    harness: OutboxHarness, rabbitmq_url: str, rabbitmq4_url: str, is_same_broker: bool
 ) -> None:
     """The two servers have the same cluster name, and both URLs have the same virtual host."""
     recorded, other = (f"{url.rpartition('/')[0]}/%2F" for url in (rabbitmq_url, rabbitmq4_url))
@@ -190,7 +190,7 @@ def test_a_broker_that_is_unreachable_at_start_up_is_checked_before_the_first_pu
             assert (harness.states(), harness.count("outbox_parked")) == ({"PENDING": 1}, 0)
 
 
-def test_nats_is_recognized_by_its_configured_name(harness: CdcHarness, nats_url: str) -> None:
+def test_nats_is_recognized_by_its_configured_name(harness: OutboxHarness, nats_url: str) -> None:
     drain(harness, nats_url)
     with proxy_for(nats_url) as proxy:
         drain(harness, proxy.through(nats_url))
@@ -198,7 +198,7 @@ def test_nats_is_recognized_by_its_configured_name(harness: CdcHarness, nats_url
         drain(harness, other.url)
 
 
-def test_celery_is_identified_by_its_broker_url(harness: CdcHarness, rabbitmq_url: str, rabbitmq4_url: str) -> None:
+def test_celery_is_identified_by_its_broker_url(harness: OutboxHarness, rabbitmq_url: str, rabbitmq4_url: str) -> None:
     def publisher(url: str, events: str | None = None) -> CeleryPublisher:
         return CeleryPublisher(Celery(broker=url, set_as_current=False), events=events)
 
@@ -213,13 +213,13 @@ def test_celery_is_identified_by_its_broker_url(harness: CdcHarness, rabbitmq_ur
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
 @pytest.mark.parametrize("beside_celery", [False, True])
 def test_a_database_broker_in_another_schema_is_refused(
-    harness: CdcHarness, database_url: str, beside_celery: bool
+    harness: OutboxHarness, database_url: str, beside_celery: bool
 ) -> None:
     def publisher(options: str = "") -> str | Publisher:
         url = f"database+{database_url}{options}"
         return CeleryPublisher(Celery(broker="memory://", set_as_current=False), events=url) if beside_celery else url
 
-    with open_cdc_harness(database_url, log=False) as broker:
+    with open_outbox_harness(database_url) as broker:
         broker.sql("CREATE SCHEMA staging")
         install(database_url, ["outbox"], schema="staging")
         harness.add(3)

@@ -17,7 +17,7 @@ from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.events.destination import Topic
 from pillarbox.outbox.sql import insert
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings
 from pillarbox_lab.conformance.store_harness import event
@@ -160,7 +160,7 @@ class Workload:
 
     def relay(self, name: str) -> Relay:
         settings = RelaySettings(batch=50, lease=30.0, broker_timeout=10.0, due_interval=0.1)
-        return Relay(PollingStore(self._engine(), relay_id=name, lease=30.0), self.publisher, settings)
+        return Relay(SqlStore(self._engine(), relay_id=name, lease=30.0), self.publisher, settings)
 
     def _relay(self, number: int) -> None:
         relay = self.relay(f"relay-{number}")

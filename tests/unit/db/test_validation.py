@@ -8,7 +8,7 @@ from pillarbox.db.connections.engines import relay_engine, sqlite_engine
 from pillarbox.db.inspection import capabilities_for
 from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.process.clock import FakeClock
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 
 
 @pytest.mark.parametrize(
@@ -46,13 +46,13 @@ def test_a_server_that_is_too_old_is_refused(server: str, text: str) -> None:
 @pytest.mark.parametrize("relay_id", ["", "x" * 65, "ünï", "a\nb"])
 def test_a_relay_id_that_cannot_be_stored_is_refused(relay_id: str) -> None:
     with pytest.raises(ConfigError, match="relay ID"):
-        PollingStore(sqlite_engine("sqlite://"), relay_id=relay_id, lease=60.0)
+        SqlStore(sqlite_engine("sqlite://"), relay_id=relay_id, lease=60.0)
 
 
 @pytest.mark.parametrize("lease", [0.0, -1.0, 86_401.0, float("nan")])
 def test_an_out_of_range_lease_is_refused(lease: float) -> None:
     with pytest.raises(ConfigError, match="lease"):
-        PollingStore(sqlite_engine("sqlite://"), relay_id="a", lease=lease)
+        SqlStore(sqlite_engine("sqlite://"), relay_id="a", lease=lease)
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def test_matrix_contains_exactly_the_selected_cells() -> None:
         CellKey("W2", "S3"),
     ]
     everything = plan_matrix(LabOptions())
-    assert len(everything) == 9 * 8 + 2 * 7
+    assert len(everything) == 9 * 7 + 2 * 7
     assert isinstance(everything[CellKey("W1", "S2")], Impossible)
     plan = everything[CellKey("W3", "S1")]
     assert isinstance(plan, Planned)

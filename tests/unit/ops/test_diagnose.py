@@ -81,7 +81,6 @@ CASES = {
         facts(relay("a", 1, "broker-outage", MISLEADING)),
         ["critical broker-unavailable"],
     ),
-    "unreadable log": (facts(relay("a", 1, "database-outage", "no", "log-unreadable")), ["critical log-unreadable"]),
 }
 
 

@@ -12,7 +12,7 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.failures.actions import BATCH_SIZE, apply, take_snapshot
 from pillarbox.ops.sql.relay_failures import FailureFilter
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox_lab.conformance.store_harness import ManualRelay, park
 
 
@@ -42,7 +42,7 @@ def dead_letters(tmp_path: Path) -> Iterator[DeadLetters]:
     engine = relay_engine(f"sqlite:///{tmp_path / 'a.db'}")
     install(engine)
     outbox = Outbox(bind=engine)
-    relay = ManualRelay(PollingStore(engine, relay_id="r", lease=60)).enter()
+    relay = ManualRelay(SqlStore(engine, relay_id="r", lease=60)).enter()
 
     def fail_all() -> None:
         relay.store.move_due(relay.leases, 1_000)

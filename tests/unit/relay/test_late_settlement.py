@@ -12,7 +12,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox.ops.sql.repair import replay
 from pillarbox.outbox.sql import insert
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.relay.store import Store
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, ordering_key_of, park
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
@@ -45,7 +45,7 @@ class SqliteHarness:
         install(self.engine, ["outbox"])
         with self.engine.begin() as connection:
             insert.insert(connection, [insert.build_row(HEAD)])
-        self.store: Store = PollingStore(self.engine, relay_id="a", lease=60.0)
+        self.store: Store = SqlStore(self.engine, relay_id="a", lease=60.0)
 
     def replay(self) -> None:
         with self.engine.begin() as connection:

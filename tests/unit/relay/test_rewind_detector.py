@@ -11,18 +11,15 @@ from pillarbox import Event, Outbox, install
 from pillarbox.relay.sql.lost_commits import RewindDetector, SeenEvent
 
 
-@pytest.mark.parametrize("was_published", [False, True])
-@pytest.mark.parametrize("reconnect_before_step", range(3))
+@pytest.mark.parametrize("reconnect_before_step", range(2))
 def test_nested_check_does_not_change_whether_a_missing_event_is_a_rewind(
-    sqlite_url: str, reconnect_before_step: int, was_published: bool
+    sqlite_url: str, reconnect_before_step: int
 ) -> None:
     engine, detector, steps = create_engine(sqlite_url), RewindDetector("relay"), count()
     install(engine, ["outbox"])
     with engine.begin() as connection:
-        first = Outbox().add(connection, Event(1, type="t"), "orders")
-    detector.note_published(1, str(first.id))
-    (detector.note_published if was_published else detector.note_buffered)(2, "missing")
-    missing: SeenEvent = detector.newest
+        Outbox().add(connection, Event(1, type="t"), "orders")
+    missing = detector.newest = SeenEvent(2, "missing")
 
     def run(work: Callable[[Connection], Any]) -> Any:
         if next(steps) == reconnect_before_step:
@@ -33,4 +30,4 @@ def test_nested_check_does_not_change_whether_a_missing_event_is_a_rewind(
     detector.check(run, after_error=False)
     engine.dispose()
     assert next(steps) > reconnect_before_step
-    assert (detector.lost, detector.newest.row_id) == ((missing, 0) if was_published else (None, 1))
+    assert (detector.lost, detector.newest.row_id) == (missing, 0)

@@ -83,12 +83,12 @@ def test_negative_retention_period_is_rejected(arguments: tuple[float, float | N
         RetentionPeriods(*arguments)
 
 
-@given(st.sets(st.integers(1, 2_000)), st.integers(1, 50))
-def test_id_ranges_cover_all_ids_and_few_others(ids: set[int], gap: int) -> None:
-    ranges = group_ids(sorted(ids), gap)
+@given(st.sets(st.integers(1, 2_000)))
+def test_id_ranges_cover_all_ids_and_few_others(ids: set[int]) -> None:
+    ranges = group_ids(sorted(ids))
     covered = [number for low, high in ranges for number in range(low, high + 1)]
     assert ids <= set(covered)
-    assert len(covered) == len(set(covered)) <= len(ids) * gap
+    assert len(covered) == len(set(covered)) <= len(ids) * 16
     assert all(low in ids and high in ids for low, high in ranges)
 
 

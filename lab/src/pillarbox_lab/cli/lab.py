@@ -36,7 +36,7 @@ RocketMQ = Annotated[
 Debezium = Annotated[
     Path | None,
     option(
-        "--debezium DIR", "A folder with Kafka's libs/ and Debezium in plugins/, for strategy S6d.", resolve_path=True
+        "--debezium DIR", "A folder with Kafka's libs/ and Debezium in plugins/, for strategy S6.", resolve_path=True
     ),
 ]
 Strategies = Annotated[

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from pillarbox.cli.command import CommandContext, Result, command
-from pillarbox.cli.commands.setup import Source
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option
 from pillarbox.cli.output import console
@@ -62,7 +61,6 @@ def soak(
         option("--drain SECONDS", "The time allowed for publishing and applying all events after the faults.", min=1),
     ] = 180.0,
     out: Annotated[Path | None, option("--out DIR", "Write soak.json, soak.md and the logs to this folder.")] = None,
-    source: Annotated[Source, option("--source", "How the relays read events.")] = Source.POLLING,
     destination: Annotated[
         str | None, option("--destination NAME", "An existing, empty topic or queue to use (default: a new name).")
     ] = None,
@@ -102,7 +100,6 @@ def soak(
         drain=drain,
         kafka_via=kafka_via,
         out=out,
-        source=source.value,
         destination=destination,
         consumer_options=_parse_consumer_options(consumer_options),
         unordered=unordered,

@@ -14,8 +14,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from pillarbox.cdc.switching import use_log
-from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import LogMisconfiguredError, PillarboxError
 from pillarbox_lab.clients import sender_settings
 from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID
@@ -45,7 +43,7 @@ from pillarbox_lab.plans import to_in_process_fault
 from pillarbox_lab.processes import Launcher
 from pillarbox_lab.sandboxes import BrokerSandbox, broker_sandbox, database_sandbox
 from pillarbox_lab.strategies import STRATEGY_BY_ID
-from pillarbox_lab.strategies.outbox import OUTBOX_CDC, OUTBOX_DEBEZIUM
+from pillarbox_lab.strategies.outbox import OUTBOX_DEBEZIUM
 from pillarbox_lab.verdict import judge
 from pillarbox_lab.windows import get_window
 
@@ -125,7 +123,7 @@ def _run_and_evaluate(cell: RunningCell) -> tuple[CellResult, ServerInfo]:
     error_message = None
     try:
         _send_and_consume(cell, consuming=consuming)
-    except LogMisconfiguredError:  # The server is not configured for CDC, so the cell is skipped.
+    except LogMisconfiguredError:  # The server is not configured for Debezium, so the cell is skipped.
         raise
     except PillarboxError as error:
         log_tail = cell.log_path.read_text(errors="replace")[-600:] if cell.log_path.exists() else ""
@@ -161,8 +159,6 @@ def _send_and_consume(cell: RunningCell, *, consuming: bool) -> None:
     if consuming:
         inject_consumer_faults(cell, strategy)
         return
-    if strategy == OUTBOX_CDC.id:
-        use_log(relay_engine(cell.database.shop_url))
     if strategy == OUTBOX_DEBEZIUM.id:
         inject_connector_faults(cell)
     elif cell.plan.fault.point.startswith("relay."):

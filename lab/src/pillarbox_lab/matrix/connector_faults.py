@@ -18,13 +18,12 @@ from typing import Final
 from sqlalchemy import Engine
 
 from pillarbox.brokers.registry import load_topic_reader_factory
-from pillarbox.cdc.debezium.connect import PLUGIN_CLASS, ConnectClient, Connector
-from pillarbox.cdc.debezium.manager import ConnectorManager
-from pillarbox.cdc.debezium.receipts import write_receipts
-from pillarbox.cdc.debezium.settings import NO_LOCK, NO_LOSS, ConnectorOptions, bootstrap_servers
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.queries.event_rows import read_highest_id
+from pillarbox.debezium.connect import PLUGIN_CLASS, ConnectClient, Connector
+from pillarbox.debezium.manager import ConnectorManager
+from pillarbox.debezium.receipts import write_receipts
+from pillarbox.debezium.settings import NO_LOCK, NO_LOSS, ConnectorOptions, bootstrap_servers
 from pillarbox.text.i18n import gettext
 from pillarbox_lab.connect_worker import LocalWorker
 from pillarbox_lab.errors import LabError
@@ -125,7 +124,7 @@ class _Workers:
         reader_factory = load_topic_reader_factory(url)
         assert reader_factory is not None
         with closing(reader_factory(url)) as reader:
-            write_receipts(transactions, reader, transactions.read(read_highest_id))
+            write_receipts(transactions, reader)
 
     def deliver(self, alarms: Sequence[ScheduledAlarm]) -> None:
         """Commit the alarms and wait until they are in Kafka."""

@@ -17,7 +17,6 @@ from typing import Any, Final
 from pillarbox import __version__
 from pillarbox.brokers.publishing import Outcome, Publisher, Unknown
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.connections.engines import relay_engine, sqlite_engine
 from pillarbox.events.destination import Destination
@@ -25,7 +24,7 @@ from pillarbox.events.message import Message
 from pillarbox.faultpoints import reach
 from pillarbox.outbox import Outbox
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.store import ReadResult
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.relay.wakeup.watcher import CommitWatcher
 from pillarbox.wiring.relays import new_relay_id
 from pillarbox_lab.alarms import Alarm, create_plain_engine
@@ -86,22 +85,10 @@ def run_relay(task: Task, lab: LabConnection) -> None:
     if "relay.stored" in task["pause_at"]:
         publisher = _AckDroppingPublisher(publisher)
     engine, host = relay_engine(task["shop_url"]), socket.gethostname()
-    store_class = _CatchingUpStore if task["pause_at"] else ModeSwitchingStore
-    store = store_class(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
-    relay = Relay(store, publisher, settings, transaction_log=store, create_watcher=partial(CommitWatcher, engine))
+    store = SqlStore(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
+    relay = Relay(store, publisher, settings, create_watcher=partial(CommitWatcher, engine))
     lab.on_stop_request(relay.stop)
     relay.run()
-
-
-class _CatchingUpStore(ModeSwitchingStore):
-    """Reads the transaction log to its end before each batch.
-
-    The batch then contains all committed events, as it does with polling, so one fault affects all of them.
-    """
-
-    def read(self, *args: Any, **kwargs: Any) -> ReadResult:
-        self.is_drained()  # Called for its side effect: it reads the transaction log to its end.
-        return super().read(*args, **kwargs)
 
 
 class _AckDroppingPublisher(Publisher):

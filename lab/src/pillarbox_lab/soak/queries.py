@@ -17,8 +17,6 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from pillarbox.db.connections.engines import BEGIN_OPTION, Timeouts, relay_engine
 from pillarbox.db.errors import translate_error
-from pillarbox.db.queries.ranges import estimate_log_backlog
-from pillarbox.db.status_view import range_column
 from pillarbox_lab.model import Model, NotVisible, Record
 from pillarbox_lab.soak.roles import KEY_HEADER, SEQUENCE_NUMBER_HEADER
 from pillarbox_lab.soak.verification import Call, KeyRecord, ServerRows
@@ -28,11 +26,7 @@ _OUTBOX_SQL = "SELECT event_id, id FROM outbox_event"
 # An unpublished event is either ready to publish, or parked: scheduled, failed, or behind a failed event of its key.
 _READY_SQL = "SELECT e.event_id, 'ready' FROM outbox_ready r JOIN outbox_event e ON e.id = r.id"
 _PARKED_SQL = "SELECT e.event_id, p.state FROM outbox_parked p JOIN outbox_event e ON e.id = p.id"
-# A published event has either its own receipt row or, with CDC, an outbox_receipt_range row that covers many events.
-_SENT_SQL = (
-    "SELECT e.event_id FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id UNION ALL"
-    f" SELECT e.event_id FROM outbox_event e WHERE {range_column('last_id')} IS NOT NULL"
-)
+_SENT_SQL = "SELECT e.event_id FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id"
 _INBOX_SQL = "SELECT event_id FROM inbox_event WHERE consumer = :consumer"
 _APPLIED_SQL = "SELECT event_id FROM lab_notification WHERE consumer = :consumer ORDER BY id"
 _CALLS_SQL = "SELECT event_id, process, called_at FROM soak_call ORDER BY id"
@@ -151,9 +145,8 @@ class ProgressMonitor:
 
 
 def _count_waiting(engine: Engine) -> int:
-    """Count the backlog. The transaction log is counted first, because events move from there into the tables."""
     with engine.connect().execution_options(**{BEGIN_OPTION: "DEFERRED"}) as connection:
-        return estimate_log_backlog(connection).events + int(connection.execute(text(_WAITING_SQL)).scalar_one())
+        return int(connection.execute(text(_WAITING_SQL)).scalar_one())
 
 
 def _fetch_int(engine: Engine, sql: str) -> int:

@@ -15,7 +15,6 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from pillarbox.cdc.switching import use_log
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.text.masking import mask_whole_url
 from pillarbox_lab.errors import LabError
@@ -127,8 +126,6 @@ def run_soak(options: SoakOptions, on_progress: ProgressCallback = lambda _: Non
         consumer = f"{broker.destination.name}.notifier" if broker.name in ("kafka", "rabbitmq") else "notifier"
         shop_engine = relay_engine(database.shop_url, pool_size=2)
         create_devices(shop_engine, options.keys)
-        if options.source == "log":
-            use_log(shop_engine)
         shop_engine.dispose()
         consumers_engine = relay_engine(database.consumers_url, pool_size=1)
         soak_call.create(consumers_engine)

@@ -49,7 +49,6 @@ class SoakOptions:
         kafka_via: An `advertised=real` pair of addresses for each Kafka broker. Network faults on Kafka require it,
             because the lab runs a proxy on the advertised address.
         out: A folder in which to keep the processes' logs.
-        source: Where relays find events: `"polling"` (the outbox tables) or `"log"` (the transaction log).
         destination: An existing topic or queue to publish to and to consume from. Defaults to a new name.
         consumer_options: The consumers' `broker_options`.
         unordered: Whether consumers may apply the events of one key in any order.
@@ -77,7 +76,6 @@ class SoakOptions:
     drain: float = 180.0
     kafka_via: str | None = None
     out: Path | None = None
-    source: str = "polling"
     destination: str | None = None
     consumer_options: Mapping[str, Any] = field(default_factory=dict)
     unordered: bool = False

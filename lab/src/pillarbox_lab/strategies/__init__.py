@@ -6,10 +6,10 @@ from typing import Final
 
 from pillarbox_lab.strategies.direct import DIRECT_STRATEGIES
 from pillarbox_lab.strategies.half_message import HALF_MESSAGE
-from pillarbox_lab.strategies.outbox import OUTBOX_CDC, OUTBOX_DEBEZIUM, OUTBOX_POLLING
+from pillarbox_lab.strategies.outbox import OUTBOX_DEBEZIUM, OUTBOX_POLLING
 from pillarbox_lab.strategies.strategy import Strategy
 
-STRATEGIES: Final = (*DIRECT_STRATEGIES, OUTBOX_POLLING, OUTBOX_CDC, OUTBOX_DEBEZIUM, HALF_MESSAGE)
+STRATEGIES: Final = (*DIRECT_STRATEGIES, OUTBOX_POLLING, OUTBOX_DEBEZIUM, HALF_MESSAGE)
 """All sending strategies, in the order in which reports show them."""
 
 STRATEGY_BY_ID: Final[dict[str, Strategy]] = {strategy.id: strategy for strategy in STRATEGIES}

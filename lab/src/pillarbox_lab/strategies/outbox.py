@@ -1,4 +1,4 @@
-"""Strategies S5, S6 and S6d: the application stores the event in an outbox, and a relay or connector publishes it.
+"""Strategies S5 and S6: the application stores the event in an outbox, and a relay or connector publishes it.
 
 The sample application stores device alarms. `reach()` marks a step at which the lab can inject a fault. The keys of
 `plans`, such as `W1`, are the failure scenarios in `pillarbox_lab.windows`. Each plan gives the fault to inject and the
@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 from pillarbox.faultpoints import reach
 from pillarbox.text.i18n import gettext
 from pillarbox_lab.alarms import Alarm, lab_alarm
-from pillarbox_lab.model import Fail, Freeze, Kill, LoseResponse, Outcome, Plan
+from pillarbox_lab.model import Fail, Freeze, Kill, LoseResponse, Outcome
 from pillarbox_lab.plans import planned
 from pillarbox_lab.strategies.strategy import NO_BROKER_TRANSACTION, Application, Strategy
 
@@ -83,33 +83,21 @@ OUTBOX_POLLING: Final = Strategy(
 
 _ONLY_COMMITTED: Final = gettext("Only committed events are read from the transaction log.")
 _ALL_COMMITTED: Final = gettext("The committed event is in the transaction log, whatever happens to the application.")
-_CDC_PLANS: Final[dict[str, Plan]] = {
-    "W1": planned(Fail("s5.added"), why=_ONLY_COMMITTED),
-    "W2": planned(Kill("s5.committed"), why=_ALL_COMMITTED),
-    "B1": planned(Kill("s5.added"), why=_ONLY_COMMITTED),
-    "B2": planned(LoseResponse("outbox.before-commit", "database"), why=_ALL_COMMITTED),
-    "B4": NO_BROKER_TRANSACTION,
-}
 
-OUTBOX_CDC: Final = Strategy(
-    id="S6",
-    name=gettext("outbox with CDC"),
-    summary=gettext("INSERT the alarm and the event, COMMIT; a relay reads the transaction log and publishes."),
-    program=_add_to_outbox,
-    needs_relay=True,
-    needs_transaction_log=True,
-    plans={**OUTBOX_POLLING.plans, **_CDC_PLANS},
-)
 
 OUTBOX_DEBEZIUM: Final = Strategy(
-    id="S6d",
+    id="S6",
     name=gettext("outbox with Debezium"),
     summary=gettext("INSERT the alarm and the event, COMMIT; Debezium reads the transaction log and publishes."),
     program=_add_to_outbox,
     needs_relay=True,
     needs_transaction_log=True,
     plans={
-        **_CDC_PLANS,
+        "W1": planned(Fail("s5.added"), why=_ONLY_COMMITTED),
+        "W2": planned(Kill("s5.committed"), why=_ALL_COMMITTED),
+        "B1": planned(Kill("s5.added"), why=_ONLY_COMMITTED),
+        "B2": planned(LoseResponse("outbox.before-commit", "database"), why=_ALL_COMMITTED),
+        "B4": NO_BROKER_TRANSACTION,
         "W3": planned(
             LoseResponse("connector.sending", "broker"),
             why=gettext("The connector's idempotent producer keeps retrying, and the broker discards the duplicates."),

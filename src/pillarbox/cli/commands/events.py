@@ -50,8 +50,7 @@ def redirect(
     """Publish unsent events to another destination.
 
     This includes scheduled events and dead letters. They keep their IDs, routing keys and order. Correct the
-    application first, because events that it adds later are not redirected. Relays can keep running. With CDC, they
-    must run, because an event is found only after a relay has read it from the transaction log.
+    application first, because events that it adds later are not redirected. Relays can keep running.
     """
     from pillarbox.ops.redirect import Redirect
     from pillarbox.wiring.databases import open_tables

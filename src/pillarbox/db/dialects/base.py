@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -69,15 +68,6 @@ class KeyIndex(NamedTuple):
         return f"({', '.join(self.columns)}) IN ({values_list(keys)})"
 
 
-class TablePartition(NamedTuple):
-    """A partition of a table that is partitioned by RANGE (id). It has the rows with ``low <= id < high``."""
-
-    table: str
-    name: str
-    low: int
-    high: int
-
-
 def values_list(keys: Keys) -> str:
     return "VALUES " + ", ".join(f"({', '.join(map(str, key))})" for key in keys)
 
@@ -100,7 +90,7 @@ class Dialect(ABC):
             row which is newer than its snapshot.
         version_query: The query for the server's version.
         has_server: False if the database is a file that the process opens itself. Such a database has one isolation
-            level, no failover, and no transaction log that a relay could read.
+            level and no failover.
         has_row_locks: False if a writer locks the whole database, so that there is only one writer at a time.
         has_transactional_ddl: False if DDL statements commit the open transaction.
         has_binary_log: Whether the server can write row changes to a MySQL binary log.
@@ -301,20 +291,3 @@ class Dialect(ABC):
         markers = ", ".join("?" * len(event_ids))
         sql = f"DELETE FROM inbox_event WHERE consumer = ? AND event_id IN ({markers}) AND applied_at < {before}"
         return connection.exec_driver_sql(sql, (consumer, *event_ids)).rowcount
-
-    # Table partitions (the database's own partitioning, which is unrelated to the outbox's partitions)
-
-    def list_table_partitions(self, connection: Connection, table: str) -> list[TablePartition]:
-        """Return the partitions of a table that is partitioned by RANGE (id), lowest first.
-
-        A partition without an upper bound is left out. The list is empty if the table is not partitioned in this way.
-        """
-        return []
-
-    def lock_table(self, connection: Connection, table: str) -> AbstractContextManager[None]:
-        """Lock a partitioned table exclusively, at least until the end of the ``with`` block."""
-        raise NotImplementedError(f"{self.name} has no table partitions")
-
-    def drop_table_partition(self, partition: TablePartition) -> str:
-        """Return the statement that drops a table partition and its rows."""
-        raise NotImplementedError(f"{self.name} has no table partitions")

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
 from sqlalchemy import Connection, Executable, Table
 from sqlalchemy.dialects.mysql import insert
 
-from pillarbox.db.dialects.base import AdvisoryLock, Dialect, KeyIndex, Keys, Merge, TablePartition, TimeoutStatements
+from pillarbox.db.dialects.base import AdvisoryLock, Dialect, KeyIndex, Keys, Merge, TimeoutStatements
 from pillarbox.db.naming import Naming
-from pillarbox.db.raw_sql import fetch
 
 
 class MysqlDialect(Dialect):
@@ -99,32 +97,6 @@ class MysqlDialect(Dialect):
             f" ON e.consumer = %s AND e.event_id = k.event_id WHERE e.applied_at < {before}"
         )
         return connection.exec_driver_sql(sql, (*event_ids, consumer)).rowcount
-
-    def list_table_partitions(self, connection: Connection, table: str) -> list[TablePartition]:
-        rows = fetch(
-            connection,
-            "SELECT partition_name, partition_description FROM information_schema.partitions"
-            f" WHERE table_schema = DATABASE() AND table_name = '{table}' AND partition_method = 'RANGE'"
-            " AND partition_expression IN ('id', '`id`') ORDER BY partition_ordinal_position",
-        )
-        partitions, low = [], 0
-        for name, high in rows:
-            if not str(high).isdecimal():  # Omit the last partition (MAXVALUE), which receives the new rows.
-                break
-            partitions.append(TablePartition(table, name, low, int(high)))
-            low = int(high)
-        return partitions
-
-    @contextmanager
-    def lock_table(self, connection: Connection, table: str) -> Iterator[None]:
-        connection.exec_driver_sql(f"LOCK TABLES {table} WRITE")
-        try:
-            yield
-        finally:
-            connection.exec_driver_sql("UNLOCK TABLES")
-
-    def drop_table_partition(self, partition: TablePartition) -> str:
-        return f"ALTER TABLE {partition.table} DROP PARTITION `{partition.name}`"
 
 
 def _join_from_keys(index: KeyIndex, keys: Keys) -> str:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -17,12 +15,10 @@ from pillarbox.db.dialects.base import (
     KeyIndex,
     Keys,
     Merge,
-    TablePartition,
     TimeoutStatements,
     values_list,
 )
 from pillarbox.db.naming import Naming
-from pillarbox.db.raw_sql import fetch
 
 # Without JIT, because the cost that PostgreSQL assigns to a disabled plan type would trigger it.
 _PREFER_INDEXES = ", ".join(
@@ -140,26 +136,3 @@ class PostgresDialect(Dialect):
             f" AND applied_at < {before}"
         )
         return connection.exec_driver_sql(sql, (consumer, list(event_ids))).rowcount
-
-    def list_table_partitions(self, connection: Connection, table: str) -> list[TablePartition]:
-        rows = fetch(
-            connection,
-            "SELECT i.inhrelid::regclass::text, pg_get_expr(c.relpartbound, c.oid) FROM pg_inherits i"
-            " JOIN pg_class c ON c.oid = i.inhrelid JOIN pg_partitioned_table p ON p.partrelid = i.inhparent"
-            f" WHERE i.inhparent = '{table}'::regclass AND p.partstrat = 'r'"
-            " AND pg_get_partkeydef(i.inhparent) = 'RANGE (id)'",
-        )
-        partitions = [
-            TablePartition(table, name, 0 if match[1] == "MINVALUE" else int(match[1]), int(match[2]))
-            for name, bounds in rows
-            if (match := re.fullmatch(r"FOR VALUES FROM \('?(\d+|MINVALUE)'?\) TO \('?(\d+)'?\)", bounds))
-        ]
-        return sorted(partitions, key=lambda partition: partition.low)
-
-    @contextmanager
-    def lock_table(self, connection: Connection, table: str) -> Iterator[None]:
-        connection.exec_driver_sql(f"LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE")
-        yield  # The lock lasts until the transaction ends.
-
-    def drop_table_partition(self, partition: TablePartition) -> str:
-        return f"DROP TABLE {partition.name}"

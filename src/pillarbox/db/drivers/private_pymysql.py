@@ -20,13 +20,7 @@ def set_socket_timeouts(connection: Any, *, read: float, write: float) -> None:
         connection._read_timeout, connection._write_timeout = read, write
 
 
-@private_api("PyMySQL", "read the binary log")
-def send_command(connection: Any, command: int, body: bytes) -> None:
-    """Send a protocol command that PyMySQL has no method for, without reading the response."""
-    connection._execute_command(command, body)
-
-
-@private_api("PyMySQL", "read the binary log or detect an unreachable database host")
+@private_api("PyMySQL", "detect an unreachable database host")
 def get_socket(connection: Any) -> socket:
     raw_socket: socket = connection._sock
     return raw_socket

@@ -79,7 +79,7 @@ def delete_old_entries(connection: Connection, table: Table) -> None:
 
 
 def delete_old_repairs(connection: Connection) -> None:
-    """Delete expired rows of ``outbox_repair`` that have outlived their events, as after dropping a table partition."""
+    """Delete expired rows of ``outbox_repair`` whose events were deleted by hand."""
     sql = (
         "SELECT r.seq FROM (SELECT seq, id, acted_at FROM outbox_repair ORDER BY seq LIMIT 5000) r"
         f" WHERE r.acted_at < {clock.after(connection, str(-HISTORY_SECONDS))}"

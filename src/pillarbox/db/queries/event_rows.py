@@ -1,4 +1,4 @@
-"""Look up, lock and delete events by row ID. The pruner, the relay and the CDC reader share these queries."""
+"""Look up, lock and delete events by row ID. The pruner, the relay and the operators' tools share these queries."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ DEAD_STATES: Final = ("DEAD", "DISCARDED", "CANCELED")
 ERASED_CONTENT_TYPE: Final = "application/x-pillarbox-erased"
 """The content type of an event whose payload was erased. Such an event must never be published."""
 
+_MAX_GAP: Final = 16
 _EVENTS: Final = KeyIndex("outbox_event", ("id",))
 _RECEIPTS: Final = KeyIndex("outbox_receipt", ("id", "destination_no"))
 _ATTEMPTS: Final = KeyIndex("outbox_attempt", ("id",))
@@ -103,13 +104,6 @@ def find_queued_ids(
     return queued.intersection(ids)
 
 
-def has_queued_ids(connection: Connection, first: int, last: int, partitions: int) -> bool:
-    """Return True if any row ID from ``first`` to ``last`` has a ready row or a parked row."""
-    states = quote_states(WAITING_STATES + DEAD_STATES)
-    sql = dialect_of(connection).select_queued_ids([(first, last)], partitions, states)
-    return bool(fetch(connection, f"{sql} LIMIT 1"))
-
-
 def delete_events(connection: Connection, ids: Sequence[int]) -> int:
     """Delete events together with their replay and attempt history. Return the number of deleted events."""
     if not ids:
@@ -152,10 +146,10 @@ def count_destinations(more_destinations: str | None) -> int:
     return 1 + len(destinations) if isinstance(destinations, list) else 0
 
 
-def group_ids(ids: Sequence[int], gap: int = 16) -> list[tuple[int, int]]:
-    """Group ascending IDs into inclusive ranges. A new range starts when two IDs differ by ``gap`` or more.
+def group_ids(ids: Sequence[int]) -> list[tuple[int, int]]:
+    """Group ascending IDs into inclusive ranges. A new range starts when two IDs differ by `_MAX_GAP` or more.
 
-    The default keeps the number of ranges small without including many unrelated rows.
+    This keeps the number of ranges small without including many unrelated rows.
 
     >>> group_ids([1, 2, 5, 100])
     [(1, 5), (100, 100)]
@@ -164,7 +158,7 @@ def group_ids(ids: Sequence[int], gap: int = 16) -> list[tuple[int, int]]:
         return [(ids[0], ids[-1])]
     ranges: list[tuple[int, int]] = []
     for row_id in ids:
-        if ranges and row_id - ranges[-1][1] < gap:
+        if ranges and row_id - ranges[-1][1] < _MAX_GAP:
             ranges[-1] = (ranges[-1][0], row_id)
         else:
             ranges.append((row_id, row_id))

@@ -121,7 +121,7 @@ def replicas(context: CheckContext) -> Iterator[Evidence]:
     elif is_synchronous:
         yield passed(f"commits wait for a replica: {', '.join(replica_names[:5])}")
     elif outbox.dialect == "mysql" and len(replica_names) == 1 and outbox.query_tables(read_mode) != modes.POLLING:
-        yield unknown(f"the binary log has one reader, {replica_names[0]}, which is probably a relay or a connector")
+        yield unknown(f"the binary log has one reader, {replica_names[0]}, which is probably the Debezium connector")
     else:
         text = f"commits do not wait for any replica: {', '.join(replica_names[:5])}"
         yield warned(text, _synchronous_replication_fix(outbox, standby_names))

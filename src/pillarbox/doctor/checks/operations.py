@@ -62,11 +62,11 @@ DEAD_LETTER_ALERT: Final = ExpectedAlert(
 def backlog(context: CheckContext) -> Iterator[Evidence]:
     """Report why `pillarbox status` finds events waiting. With --prometheus, also look for an alert."""
     status = context.read_status("mode", "relays", "partitions", "backlog", "holds", "dead letters")
-    if status.facts.mode == modes.DEBEZIUM:
-        yield unknown("the backlog is in the transaction log and cannot be read from a table", "pillarbox status")
-    elif findings := [finding for finding in list_findings(status, *_BACKLOG_CAUSES) if finding.events]:
+    if findings := [finding for finding in list_findings(status, *_BACKLOG_CAUSES) if finding.events]:
         for finding in findings:
             yield warned(f"{finding.title}: {counted(finding.events or 0, 'event')} affected", "pillarbox status")
+    elif status.facts.mode == modes.DEBEZIUM:
+        yield unknown("only the connector knows which events it has published", "pillarbox debezium check")
     elif status.oldest_age is None:
         yield passed("no events are waiting")
     else:

@@ -44,9 +44,6 @@ def unique_event_id(context: CheckContext) -> Iterator[Evidence]:
     keys = context.outbox.query_tables(tables.unique_keys, "outbox_event")
     if ("event_id",) in keys:
         yield passed(f"{table} has a unique key on event_id")
-    elif ("event_id", "id") in keys:
-        text = f"{table} is unique only on (event_id, id), as table partitioning requires"
-        yield warned(text, "Do not pass Event(id=...); let Pillarbox generate the IDs.")
     else:
         fix = f"CREATE UNIQUE INDEX {table}_event_id ON {table} (event_id);"
         yield failed(f"{table} has no unique key on event_id", fix)

@@ -1,5 +1,5 @@
 """The relay's SQL: leases, reading, settling, the journal and crash detection.
 
-``store.py`` implements the ``Store`` protocol by polling. The log reader in ``cdc/`` uses it for leases and failed
-events. The SQL that is specific to one database is in ``mysql.py``, ``postgres.py`` and ``sqlite.py``.
+``store.py`` implements the ``Store`` protocol. The SQL that is specific to one database is in
+``mysql.py``, ``postgres.py`` and ``sqlite.py``.
 """

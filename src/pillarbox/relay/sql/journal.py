@@ -176,8 +176,7 @@ class DatabaseJournal:
 def prune_journal(connection: Connection) -> None:
     """Delete expired statistics and history, resolved reports about orphans, and attempts without an event.
 
-    Such attempts exist if the event's table partition was dropped, or if the event was deleted before the journal
-    wrote the attempt.
+    Such attempts exist if the event was deleted before the journal wrote the attempt.
     """
     backlog.delete_old_stats(connection)
     audit_log.delete_old_entries(connection, outbox_audit)

@@ -50,25 +50,13 @@ class RewindDetector:
         self.last_receipt: DeliveryKey | None = None
         self.lost: SeenEvent | None = None
         self._owner = owner
-        # The newest event that may have reached the broker. Unlike ``newest``, it is never one that is only buffered.
-        self._newest_maybe_published = SeenEvent()
 
     def note_read(self, result: ReadResult) -> None:
         """Note deliveries that were read for publishing. From now on, they count as possibly published."""
-        row_id, event_id, _ = self._newest_maybe_published
+        row_id, event_id, _ = self.newest
         for delivery in result.deliveries:
             if delivery.key.id > row_id:
                 row_id, event_id = delivery.key.id, delivery.message.event_id
-        self.note_published(row_id, event_id)
-
-    def note_published(self, row_id: int, event_id: str) -> None:
-        """Note an event that the broker has received, or may have received."""
-        if row_id > self._newest_maybe_published.row_id:
-            self._newest_maybe_published = SeenEvent(row_id, event_id, time.monotonic())
-        self.note_buffered(row_id, event_id)
-
-    def note_buffered(self, row_id: int, event_id: str) -> None:
-        """Note an event that was read from the transaction log and is waiting in memory."""
         if row_id > self.newest.row_id:
             self.newest = SeenEvent(row_id, event_id, time.monotonic())
 
@@ -117,10 +105,6 @@ class RewindDetector:
             return False
         run(lambda connection: end_leases(connection, self._owner))
         row_id, event_id, _ = self.newest
-        if not after_error and run(self._only_unpublished_are_missing):
-            log.warning("event %s in row %d was deleted before it was published", event_id, row_id)
-            self.newest = self._newest_maybe_published
-            return True
         if self.newest.row_id < checked_row_id:
             return True  # `run` opened a new connection, whose own check has dealt with the same missing event.
         if is_certain:
@@ -132,16 +116,8 @@ class RewindDetector:
                 event_id,
                 row_id,
             )
-        self.newest, self._newest_maybe_published, self.last_receipt = SeenEvent(), SeenEvent(), None
+        self.newest, self.last_receipt = SeenEvent(), None
         return True
-
-    def _only_unpublished_are_missing(self, connection: Connection) -> bool:
-        """Return True if only a buffered, unpublished event is missing. An operator has probably deleted it."""
-        row_id, event_id, _ = self._newest_maybe_published
-        if row_id == self.newest.row_id:
-            return False
-        sql = f"SELECT event_id FROM outbox_event WHERE id IN ({row_id:d}, {self.newest.row_id:d})"
-        return [row[0] for row in fetch(connection, sql)] == ([event_id] if row_id else [])
 
     def _detect_rewind(self, connection: Connection, after_error: bool) -> tuple[bool, bool]:
         """Return whether a rewind is certain, and whether one is possible."""

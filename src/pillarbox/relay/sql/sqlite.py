@@ -1,4 +1,4 @@
-"""The SQL with which a polling relay reads events and records their results on SQLite.
+"""The SQL with which a relay reads events and records their results on SQLite.
 
 Statements handle one row or ID range at a time. SQLite runs in-process, so batching would not save any network calls.
 Row locks are not needed, because a writing transaction locks the whole database.

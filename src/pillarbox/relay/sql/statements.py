@@ -100,7 +100,7 @@ SizedRow = tuple[Delivery | PartialDelivery, int]
 
 
 class Statements(ABC):
-    """The polling store's SQL for one kind of database. Each store has its own instance.
+    """The store's SQL for one kind of database. Each store has its own instance.
 
     Attributes:
         dialect: The SQL fragments that the rest of Pillarbox shares.

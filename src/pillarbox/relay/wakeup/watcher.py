@@ -41,8 +41,8 @@ class CommitWatcher:
 
     It uses the process's listener if the database sends notifications, and otherwise a connection of its own.
 
-    The watcher works only while the relay waits for events. A busy relay, a relay without partitions and a relay that
-    reads the transaction log do not need it.
+    The watcher works only while the relay waits for events. A busy relay and a relay without partitions do not
+    need it.
 
     Args:
         engine: The relay's engine.

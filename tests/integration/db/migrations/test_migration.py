@@ -26,7 +26,7 @@ from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.outbox import Outbox
 from pillarbox.relay import Relay
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from tests.integration.db.migrations import comparison
 from tests.integration.db.migrations.revisions import (
     ADDED_COLUMNS,
@@ -126,7 +126,7 @@ def states(engine: Engine) -> dict[str, set[str]]:
 def run_relay(engine: Engine) -> list[str]:
     """Run a relay until the outbox is empty, and return the IDs of the published events."""
     publisher = MemoryPublisher()
-    Relay(PollingStore(engine, relay_id="new", lease=60.0), publisher).run(until_empty=True)
+    Relay(SqlStore(engine, relay_id="new", lease=60.0), publisher).run(until_empty=True)
     return sorted(message.event_id for message in publisher.arrived)
 
 

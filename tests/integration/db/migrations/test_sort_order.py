@@ -11,7 +11,7 @@ from sqlalchemy import Engine, create_engine, text
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.inbox import Inbox
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from tests.integration.db.migrations.test_migration import execute, insert_ready_event, scalar
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
@@ -46,7 +46,7 @@ def count_new_events(engine: Engine, *consumers: str) -> int:
 
 
 def register_relay(engine: Engine, relay_id: str) -> None:
-    store = PollingStore(relay_engine(engine.url), relay_id=relay_id, lease=60.0)
+    store = SqlStore(relay_engine(engine.url), relay_id=relay_id, lease=60.0)
     store.register(60.0)
     store.close()
 

@@ -5,7 +5,7 @@ from random import Random
 from unittest.mock import patch
 
 from pillarbox.db.connections.engines import relay_engine
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.relay.store import Span
 from pillarbox_lab.conformance.store_harness import PARTITIONS, ManualRelay
 
@@ -21,7 +21,7 @@ def drain(url: str, name: str, skew: float) -> list[str]:
 
     The clock of this process is off by ``skew`` seconds.
     """
-    store = PollingStore(relay_engine(url), relay_id=name, lease=60.0)
+    store = SqlStore(relay_engine(url), relay_id=name, lease=60.0)
     rng, event_ids, real_time = Random(name), list[str](), time.time
     with patch("time.time", lambda: real_time() + skew):
         while store.has_work(ALL_PARTITIONS).ready:

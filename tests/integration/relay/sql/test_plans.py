@@ -13,7 +13,7 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.partitions import hash_of
 from pillarbox.relay.sql.parked import SCAN_PAGE_SIZE
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox.relay.store import Span
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, ordering_key_of, park
 from pillarbox_lab.conformance.store_harness import event as message
@@ -37,7 +37,7 @@ class LargeOutbox:
         self.engine = relay_engine(url)
         with self.outbox.engine.begin() as connection:
             fill_tables(connection)
-        self.store = PollingStore(self.engine, relay_id="a", lease=600.0)
+        self.store = SqlStore(self.engine, relay_id="a", lease=600.0)
         self.relay = ManualRelay(self.store, 600.0).enter()
         self.spans = [Span(number, 0) for number in range(16)]
         self.store.read(self.spans, BATCH, 10**7, ())
@@ -162,7 +162,7 @@ def test_no_statement_examines_more_rows_than_it_needs(large_outbox: LargeOutbox
 def test_a_plan_for_a_nearly_empty_outbox_looks_up_each_event_by_its_id(postgres_url: str, statistics: str) -> None:
     """PostgreSQL keeps that plan. If it compared each ready row with every event, a later backlog would be slow."""
     engine = relay_engine(postgres_url)
-    with closing(SqlOutbox(postgres_url)) as outbox, closing(PollingStore(engine, relay_id="a", lease=600.0)) as store:
+    with closing(SqlOutbox(postgres_url)) as outbox, closing(SqlStore(engine, relay_id="a", lease=600.0)) as store:
         ManualRelay(store, 600.0).enter()
         outbox.add([message(key="one")])
         with outbox.engine.begin() as connection:

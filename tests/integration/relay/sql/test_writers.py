@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.outbox.sql import insert
-from pillarbox.relay.sql.store import PollingStore
+from pillarbox.relay.sql.store import SqlStore
 from pillarbox_lab.conformance.store_harness import event
 from tests.servers import DATABASES, unique
 from tests.sql_outbox import SqlOutbox
@@ -104,7 +104,7 @@ def test_a_relay_that_cannot_list_transactions_warns(outbox: SqlOutbox, caplog: 
     outbox.run(f"CREATE USER {user} IDENTIFIED BY 'relay'", f"GRANT SELECT ON outbox_meta TO {user}")
     engine = relay_engine(outbox.engine.url.set(username=user, password="relay"))
     try:
-        with closing(PollingStore(engine, relay_id="a", lease=60.0, host="here", version="1.2.3")) as store:
+        with closing(SqlStore(engine, relay_id="a", lease=60.0, host="here", version="1.2.3")) as store:
             assert store.open_transactions() is None
     finally:
         engine.dispose()

@@ -1,1 +1,0 @@
-"""Read the binary log of MySQL and MariaDB, using PyMySQL."""

@@ -1,1 +1,0 @@
-"""Read PostgreSQL's write-ahead log through logical replication, using pgoutput and psycopg 3."""

@@ -1,0 +1,1 @@
+"""Let a Debezium connector publish the outbox instead of the relays. `manager` implements `pillarbox debezium`."""

@@ -1,0 +1,23 @@
+"""A relay needs no privileges on the statistics tables."""
+
+from sqlalchemy import make_url
+
+from tests.integration.relay.outbox_harness import open_outbox_harness
+from tests.waiting import wait_until
+
+
+def test_relay_with_minimal_privileges_survives_a_reconnect(postgres_url: str) -> None:
+    url = make_url(postgres_url)
+    user = f"relay_{url.database}"
+    tables = "outbox_meta, outbox_event, outbox_ready, outbox_parked, outbox_partition, outbox_hold, outbox_relay"
+    with open_outbox_harness(postgres_url) as harness:
+        harness.sql(f"CREATE ROLE {user} LOGIN", f"GRANT ALL ON {tables}, outbox_receipt, outbox_state TO {user}")
+        harness.url = str(url.set(username=user))
+        with harness.relay().started() as relay:
+            harness.add()
+            wait_until(lambda: relay.stats.sent == 1)
+
+            harness.sql(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{user}'")
+            harness.add()
+
+            wait_until(lambda: 2 in harness.arrived)
