@@ -4,21 +4,17 @@ import json
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import make_dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-import confluent_kafka
 import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, text_format, timestamp_pb2
-from packaging.version import Version
 
-from pillarbox import AvroCodec, ProtobufCodec, event_type
+from pillarbox import AvroCodec, ProtobufCodec, SchemaRegistry, event_type
 
-needs_registry_client = pytest.mark.skipif(
-    Version(confluent_kafka.__version__) < Version("2.16"), reason="the schema-registry extra needs a newer client"
-)
+pytest.importorskip("confluent_kafka", "2.16", reason="the schema-registry extra needs a newer client")
 
 
 def record(name: str = "OrderCreated", **types: Any) -> dict[str, Any]:
@@ -28,19 +24,6 @@ def record(name: str = "OrderCreated", **types: Any) -> dict[str, Any]:
 
 SCHEMA_V1 = record(cents="long")
 SCHEMA_V2 = {**SCHEMA_V1, "fields": [*SCHEMA_V1["fields"], {"name": "currency", "type": "string", "default": "EUR"}]}
-
-
-@event_type("order.created", codec=AvroCodec(SCHEMA_V1, registry=True))
-@dataclass
-class OrderCreated:
-    cents: int
-
-
-@event_type("order.created", codec=AvroCodec(SCHEMA_V2, registry=True))
-@dataclass
-class OrderCreatedV2:
-    cents: int
-    currency: str
 
 
 _MONEY_FILE = """
@@ -59,24 +42,25 @@ _ORDERS_FILE = """
     }
 """
 _SINGLE_FILE = """
-    name: "shop/refunds.proto" package: "shop" syntax: "proto3"
+    name: "shop/refunds.proto" package: "shop"
     message_type { name: "Other" field { name: "note" number: 1 type: TYPE_STRING label: LABEL_OPTIONAL } }
-    message_type { name: "OrderRefunded" field { name: "cents" number: 1 type: TYPE_INT64 label: LABEL_OPTIONAL } }
+    message_type { name: "OrderRefunded" field { name: "cents" number: 1 type: TYPE_INT64 label: LABEL_REQUIRED } }
 """
-_pool = descriptor_pool.DescriptorPool()
-_pool.AddSerializedFile(timestamp_pb2.DESCRIPTOR.serialized_pb)
-for _file in (_MONEY_FILE, _ORDERS_FILE, _SINGLE_FILE):
-    _pool.AddSerializedFile(text_format.Parse(_file, descriptor_pb2.FileDescriptorProto()).SerializeToString())
 
 
-def _declare(name: str, message_name: str, *, registry: bool) -> Any:
-    message_class = message_factory.GetMessageClass(_pool.FindMessageTypeByName(message_name))
-    return event_type(name, codec=ProtobufCodec(registry=registry))(message_class)
+def declare_avro(registry: SchemaRegistry, schema: dict[str, Any] = SCHEMA_V1, version: int = 1, **options: Any) -> Any:
+    cls = make_dataclass(schema["name"], [(field["name"], Any) for field in schema["fields"]])
+    return event_type("order.created", version=version, codec=AvroCodec(schema, registry, **options))(cls)
 
 
-OrderPaid = _declare("order.paid", "shop.OrderPaid", registry=True)  # Its file imports two others.
-OrderRefunded = _declare("order.refunded", "shop.OrderRefunded", registry=True)
-OrderShipped = _declare("order.shipped", "shop.OrderShipped", registry=False)
+def declare_protobuf(registry: SchemaRegistry, name: str, **options: Any) -> Any:
+    """The file of ``OrderPaid`` imports two others. ``OrderRefunded`` has a required field."""
+    pool = descriptor_pool.DescriptorPool()
+    pool.AddSerializedFile(timestamp_pb2.DESCRIPTOR.serialized_pb)
+    for file in (_MONEY_FILE, _ORDERS_FILE, _SINGLE_FILE):
+        pool.AddSerializedFile(text_format.Parse(file, descriptor_pb2.FileDescriptorProto()).SerializeToString())
+    cls = message_factory.GetMessageClass(pool.FindMessageTypeByName(f"shop.{name}"))
+    return event_type(name, codec=ProtobufCodec(registry, **options))(cls)
 
 
 class SmallRegistry(ThreadingHTTPServer):
@@ -91,6 +75,9 @@ class SmallRegistry(ThreadingHTTPServer):
         self.responding.set()
         self._schemas: list[dict[str, Any]] = []
         self._subjects: dict[str, list[dict[str, Any]]] = {}
+
+    def handle_error(self, *_: object) -> None:
+        """A client that has timed out has closed its connection."""
 
     def answer(self, path: list[str], schema: dict[str, Any] | None) -> tuple[int, dict[str, Any]]:
         if self.error:
@@ -136,4 +123,5 @@ def small_registry() -> Iterator[SmallRegistry]:
         try:
             yield server
         finally:
+            server.responding.set()
             server.shutdown()

@@ -255,16 +255,16 @@ class NewerSchemaVersionError(DeserializationError, code="PB-017"):
     fix = "Update the consumer and replay the dead letter, or set FailurePolicy(on_newer_version=...)."
 
 
-class SchemaRegistryUnavailableError(EventError, code="PB-190"):
-    """The schema registry cannot be used at the moment. Events wait, and the wait does not count as an attempt."""
+class SchemaLookupError(EventError, code="PB-190"):
+    """The schema registry is unavailable, denies access, or lacks or rejects a schema. A consumer retries the event."""
 
-    fix = "Check that the registry is running and that the schema_registry URL is correct."
+    fix = "Check that the registry is running, that it has the schema, and that the credentials allow reading it."
 
 
-class SchemaRejectedError(EventError, code="PB-191"):
-    """The schema registry rejected an event's schema, or does not know its schema ID. This counts as an attempt."""
+class UnresolvedSchemaError(EventError, code="PB-191"):
+    """The event's codec needs a schema ID, which the process has not fetched from the schema registry."""
 
-    fix = "Correct the schema or the registry, and replay the dead letter."
+    fix = "Call SchemaRegistry.resolve_schemas with the event's class when the process starts."
 
 
 class UnsupportedWithDebeziumError(EventError, code="PB-114"):

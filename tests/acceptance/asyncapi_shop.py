@@ -9,8 +9,9 @@ from typing import Literal
 
 import msgspec
 import pydantic
+from google.protobuf.wrappers_pb2 import Int64Value
 
-from pillarbox import AvroCodec, Event, Exchange, Pillarbox, Received, event_type
+from pillarbox import Event, Exchange, Pillarbox, ProtobufCodec, Received, event_type
 
 
 class Size(enum.Enum):
@@ -60,12 +61,7 @@ class Shipped(pydantic.BaseModel):
     method: Post | Pickup = pydantic.Field(discriminator="kind")
 
 
-@event_type(
-    "contract/已称重", codec=AvroCodec({"type": "record", "name": "W", "fields": [{"name": "grams", "type": "long"}]})
-)
-@dataclass
-class Weighed:
-    grams: int
+Weighed = event_type("contract/已称重", codec=ProtobufCodec())(Int64Value)
 
 
 @event_type("contract.unrouted")

@@ -9,7 +9,7 @@ from pillarbox.consumer.runtime import ConsumerRuntime
 
 class _IsolatedRuntime(ConsumerRuntime):
     def load_config(self) -> Config:
-        return Config(schema_registry=self._schema_registry_url)
+        return Config()
 
 
 class IsolatedConsumer(Consumer):

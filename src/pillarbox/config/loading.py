@@ -165,7 +165,7 @@ def _describe_source(layer: str, key: str) -> str:
 
 def _mask(key: str, value: object) -> object:
     name = key.rpartition(".")[2]
-    if name in ("database", "broker", "schema_registry") and value is not None:
+    if name in ("database", "broker") and value is not None:
         return describe_location(value)
     return mask_text(value) if isinstance(value, str) else value
 

@@ -94,7 +94,7 @@ class Job(msgspec.Struct, eq=False):
         parked: Its stored state, if it was read from the parked events.
         failure: A failure that is not stored yet, because an earlier event of its key failed in the same batch.
         needs_ack: False once the message is acknowledged or revoked.
-        waits: How often it was postponed because of a deadlock or an unavailable schema registry.
+        waits: How often it was postponed because of a deadlock or an internal error.
         problem: The error for which its latest attempt was postponed, if any.
         isolated: True if it needs a transaction of its own, for example because it made a batch fail.
         due: The monotonic time before which it must not run. 0 means that it can run immediately.

@@ -20,7 +20,6 @@ _CAUSES_BLOCKING_ONE_DESTINATION: Final = {
     "destination-missing",
     "too-few-replicas",
     "destination-rejects",
-    "schema-registry",
     "access-denied",
 }
 

@@ -15,7 +15,7 @@ _CAUSES_BY_STAGE: Final = {
     "relays": {"no-relay", "relay-stalled", "crash-loop", "backlog", "wrong-broker", "debezium-unconfirmed"},
     "broker": {
         *("broker-unavailable", "broker-changed", "destination-missing", "destination-rejects", "too-few-replicas"),
-        *("destination-unconsumed", "schema-registry", "queue-discards", "queue-unordered"),
+        *("destination-unconsumed", "queue-discards", "queue-unordered"),
     },
     "consumers": {"consumer-down", "consumer-shared", "consumer-behind", "consumer-missed-events"},
     "handlers": {

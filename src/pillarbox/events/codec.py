@@ -20,7 +20,7 @@ from uuid import UUID
 
 import msgspec
 
-from pillarbox.errors import DeserializationError, InvalidEventError, SerializationError
+from pillarbox.errors import DeserializationError, InvalidEventError, PillarboxError, SerializationError
 from pillarbox.events.types import Codec, find_declared_type
 
 JSON = "application/json"
@@ -121,10 +121,11 @@ def encode_with_codec(payload: object, codec: Codec, content_type: str | None, *
             fix="Leave the event's content_type out, and give the codec a content type that is not JSON.",
         )
     fix = "Make the class's fields and values match the codec's schema."
-    is_same = getattr(codec, "_is_same_value", is_same_value)
     try:
         body = bytes(codec.encode(payload))
-        path = find_difference(payload, codec.decode(body, type(payload)), is_same)
+        path = find_difference(payload, codec.decode(body, type(payload)))
+    except PillarboxError:
+        raise
     except Exception as error:  # A codec can raise anything.
         raise SerializationError(
             f"{type(codec).__name__} cannot encode and decode the payload of {event_type!r}: {_describe_error(error)}.",
@@ -355,7 +356,7 @@ def walk(value: object, path: tuple[object, ...] = ()) -> Iterator[tuple[tuple[o
         yield from walk(child, (*path, name))
 
 
-def is_same_value(sent: Any, received: Any) -> bool:
+def _is_same_value(sent: Any, received: Any) -> bool:
     if isinstance(sent, datetime) and isinstance(received, datetime) and sent.tzinfo and received.tzinfo:
         # During the hour that repeats when daylight saving time ends, == reports that the same instant in two time
         # zones differs. Subtraction gives the right answer.
@@ -363,24 +364,22 @@ def is_same_value(sent: Any, received: Any) -> bool:
     return bool(sent == received)
 
 
-def find_difference(
-    sent: Any, received: Any, is_same: Callable[[Any, Any], bool] = is_same_value
-) -> tuple[object, ...] | None:
+def find_difference(sent: Any, received: Any) -> tuple[object, ...] | None:
     """Return the path of the first value that differs, or None if the two are equal. ``()`` means the whole value.
 
     Objects are compared field by field, because their own ``==`` may skip fields or compare identity.
     """
     expected = get_children(sent)
     if expected is None or not _is_same_kind(sent, received):
-        return None if is_same(sent, received) else ()
+        return None if _is_same_value(sent, received) else ()
     actual = get_children(received) or {}
     if expected.keys() != actual.keys():
         return (next(iter(expected.keys() ^ actual.keys())),)
     for name, value in expected.items():
         if type(value) in _SCALARS:
-            if value != actual[name] and not is_same(value, actual[name]):
+            if value != actual[name]:
                 return (name,)
-        elif (path := find_difference(value, actual[name], is_same)) is not None:
+        elif (path := find_difference(value, actual[name])) is not None:
             return (name, *path)
     return None
 

@@ -109,7 +109,7 @@ def assign_event_id(fields: dict[str, str], key: str | None, source: str) -> Non
 def detect_json(content_type: str, body: bytes) -> str:
     """Return the content type of a payload. Spring labels any string as plain text and any bytes as binary data."""
     is_generic = content_type.partition(";")[0] in ("", "text/plain", _BINARY)
-    return JSON if is_generic and _is_json_document(body) else content_type
+    return JSON if is_generic and is_json_document(body) else content_type
 
 
 def _normalize_name(name: str) -> str:
@@ -139,7 +139,7 @@ def _unwrap_structured_cloudevent(headers: dict[str, str], body: bytes) -> tuple
 def _unwrap_connect_value(value: bytes) -> bytes:
     """Undo Kafka Connect's JsonConverter, which adds a schema, and writes a JSON column as one string."""
     value = _remove_connect_schema(value)
-    return text if value.startswith(b'"') and _is_json_document(text := _unquote(value)) else value
+    return text if value.startswith(b'"') and is_json_document(text := _unquote(value)) else value
 
 
 def _unwrap_connect_key(key: str) -> str | None:
@@ -160,7 +160,7 @@ def _unquote(value: bytes) -> bytes:
     return value if text is None else text.encode()
 
 
-def _is_json_document(body: bytes) -> bool:
+def is_json_document(body: bytes) -> bool:
     return body.lstrip().startswith((b"{", b"[")) and _read_json(body, msgspec.Raw) is not None
 
 

@@ -1,7 +1,7 @@
-"""Cache the schema registry's answers, and limit how long and how often callers wait for it.
+"""Look up schemas for a consumer, without letting the registry delay its other events.
 
-Requests run in a background thread, one lookup at a time. A registry that does not respond therefore delays neither the
-relay's other events nor a consumer's other handlers for more than a moment.
+Confluent's deserializer calls its client in the caller's thread, and repeats a failed request for every record. It gets
+a `SchemaLookups` instead, which runs each request in a background thread and waits for it only briefly.
 """
 
 from __future__ import annotations
@@ -9,116 +9,103 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Hashable
-from typing import Any, Final, TypeVar, cast
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final
 
 from sqlalchemy.util.concurrency import await_only, in_greenlet
 
-from pillarbox.db.outages import OutageTracker
-from pillarbox.errors import PillarboxError, SchemaRegistryUnavailableError
+from pillarbox.errors import SchemaLookupError
 from pillarbox.process.background_work import create_thread
-from pillarbox.text.logs import get_logger
 
-_log = get_logger("pillarbox.schemas")
-
-T = TypeVar("T")
-
-MAX_RESULTS: Final = 1_000
-ERROR_SECONDS: Final = 1.0
-"""How long a failed lookup is not repeated."""
-MAX_ERRORS: Final = 20
-"""No lookup starts while this many have failed within `ERROR_SECONDS`, so random schema IDs cannot flood a registry."""
-WAIT_SECONDS: Final = 2.0
-WAIT_SECONDS_IN_OUTAGE: Final = 0.25
-ABANDON_SECONDS: Final = 120.0
-"""Each request has a timeout, but a server can send a response very slowly. After this time, another lookup starts."""
+WAIT_SECONDS: Final = 1.0
+"""How long after the start of a lookup callers wait for it. The lookup itself continues."""
+FAILURE_SECONDS: Final = 5.0
+"""After a failure, that lookup is not repeated for this long, and no caller waits for any lookup."""
+MAX_RUNNING: Final = 4
+ABANDON_SECONDS: Final = 60.0
+"""A server can evade the client's timeout by responding very slowly. After this time, another lookup may start."""
 _ASYNC_CHECK_SECONDS: Final = 0.005
 
+Request = tuple[Any, ...]
+"""The name of a method of Confluent's client, and its arguments."""
 
-class Lookups:
-    """A thread-safe cache of lookups. ``name`` describes the registry in error messages."""
 
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._results: dict[Hashable, Any] = {}
-        self._errors: dict[Hashable, tuple[PillarboxError, float]] = {}  # Each error and when it expires.
-        self._changed = threading.Condition()
-        self._busy_until = self._wait_until = 0.0
-        self._outage_error: PillarboxError | None = None
-        self._outage = OutageTracker(_log, "an event", "the schema registry", time.monotonic)
+@dataclass(slots=True)
+class _Lookup:
+    wait_until: float
+    expires_at: float
+    problem: str = "it has not answered yet"
+    finished: threading.Event = field(default_factory=threading.Event)
 
-    def find(self, key: Hashable) -> Any:
-        """Return the cached result, or None."""
-        return self._results.get(key)
 
-    def get(self, key: Hashable, look_up: Callable[[], T]) -> T:
-        """Return the cached result of ``look_up``, which must raise only PillarboxErrors.
+class SchemaLookups:
+    """The methods of Confluent's client that its deserializer calls. They are thread-safe, and raise PB-190."""
 
-        Raises:
-            SchemaRegistryUnavailableError: There is no answer yet (PB-190).
-            PillarboxError: The error of a recent call of ``look_up``.
-        """
-        if (cached := self.find(key)) is not None:
-            return cast("T", cached)
-        with self._changed:
-            self._wait_for_lookup(key)
+    def __init__(self, get_client: Callable[[], Any]) -> None:
+        self._get_client = get_client
+        self._answers: dict[Request, Any] = {}  # Schemas never change, so at most all of the registry's are kept.
+        self._lookups: dict[Request, _Lookup] = {}  # The running and the recently failed ones.
+        self._no_waiting_until = 0.0
+        self._lock = threading.Lock()
+
+    def add_schema(self, schema_id: int, schema: Any) -> None:
+        self._answers["get_schema", schema_id] = schema
+
+    def get_schema(self, schema_id: int, *_: object, **__: object) -> Any:
+        return self._get(("get_schema", schema_id))
+
+    def get_schema_by_guid(self, guid: str, *_: object, **__: object) -> Any:
+        return self._get(("get_schema_by_guid", guid))
+
+    def get_version(self, subject_name: str, version: int, deleted: bool = False, *_: object, **__: object) -> Any:
+        return self._get(("get_version", subject_name, version, deleted))
+
+    def _get(self, request: Request) -> Any:
+        problem = "too many other lookups are running"
+        if request not in self._answers and (lookup := self._find_or_start(request)):
+            self._wait_for(lookup)
+            problem = lookup.problem
+        if request not in self._answers:
+            raise SchemaLookupError(f"The registry did not return the schema {request[1]!r:.200}: {problem}.")
+        return self._answers[request]
+
+    def _find_or_start(self, request: Request) -> _Lookup | None:
+        with self._lock:
             now = time.monotonic()
-            self._errors = {other: failure for other, failure in self._errors.items() if failure[1] > now}
-            if not self._has_answer(key) and now >= self._busy_until and len(self._errors) < MAX_ERRORS:
-                self._start_lookup(key, look_up)
-                self._busy_until = now + ABANDON_SECONDS
-                self._wait_until = now + (WAIT_SECONDS_IN_OUTAGE if self._outage_error else WAIT_SECONDS)
-                self._wait_for_lookup(key)
-            result: T | None = self.find(key)
-            if result is not None:
-                return result
-            error = self._errors[key][0] if key in self._errors else self._outage_error
-        if error is None:
-            raise SchemaRegistryUnavailableError(f"{self._name} has not answered yet.")
-        raise type(error)(error.message, fix=error.fix)  # A shared exception would accumulate tracebacks.
+            self._lookups = {other: lookup for other, lookup in self._lookups.items() if lookup.expires_at > now}
+            running = sum(not lookup.finished.is_set() for lookup in self._lookups.values())
+            if request not in self._lookups and running < MAX_RUNNING:
+                lookup = _Lookup(now + WAIT_SECONDS, now + ABANDON_SECONDS)
+                create_thread(target=self._run, args=(request, lookup), name="pillarbox-registry", daemon=True).start()
+                self._lookups[request] = lookup
+            return self._lookups.get(request)
 
-    def _start_lookup(self, key: Hashable, look_up: Callable[[], object]) -> None:
-        try:
-            create_thread(target=self._run, args=(key, look_up), name="pillarbox-registry", daemon=True).start()
-        except RuntimeError as error:  # Callers would blame the event for any other error, and dead-letter it.
-            raise SchemaRegistryUnavailableError(
-                f"{self._name} was not contacted: {error}.",
-                fix="Unless the process is exiting, raise its limit on threads or memory.",
-            ) from error
-
-    def _has_answer(self, key: Hashable) -> bool:
-        return key in self._results or key in self._errors
-
-    def _wait_for_lookup(self, key: Hashable) -> None:
-        """Wait for the running lookup. The caller holds the lock, which is released during the wait."""
-        deadline = self._wait_until
-        while self._busy_until and not self._has_answer(key) and (timeout := deadline - time.monotonic()) > 0:
-            if not in_greenlet():
-                self._changed.wait(timeout)
-                continue
-            self._changed.release()  # The caller is an async consumer, whose event loop must keep running.
-            try:
+    def _wait_for(self, lookup: _Lookup) -> None:
+        """Wait only while the registry works. Otherwise a thousand unknown IDs would occupy every worker in turn."""
+        while not lookup.finished.is_set() and (now := time.monotonic()) >= self._no_waiting_until:
+            if now >= lookup.wait_until:
+                self._no_waiting_until = now + FAILURE_SECONDS
+            elif in_greenlet():  # The caller is an async consumer, whose event loop must keep running.
                 await_only(asyncio.sleep(_ASYNC_CHECK_SECONDS))
-            finally:
-                self._changed.acquire()
+            else:
+                lookup.finished.wait(lookup.wait_until - now)
 
-    def _run(self, key: Hashable, look_up: Callable[[], object]) -> None:
-        result, failure = None, None
+    def _run(self, request: Request, lookup: _Lookup) -> None:
+        method, *arguments = request
         try:
-            result = look_up()
-        except PillarboxError as error:
-            failure = error
-        with self._changed:
-            if failure is not None:
-                self._errors[key] = failure, time.monotonic() + ERROR_SECONDS
-            else:
-                if len(self._results) >= MAX_RESULTS:
-                    del self._results[next(iter(self._results))]
-                self._results[key] = result
-            self._outage_error = failure if isinstance(failure, SchemaRegistryUnavailableError) else None
-            if self._outage_error is None:
-                self._outage.record_success()
-            else:
-                self._outage.record_failure(self._outage_error, 0.0)
-            self._busy_until = 0.0
-            self._changed.notify_all()
+            client = self._get_client()
+            answer = getattr(client, method)(*arguments)
+            if not getattr(answer, "schema", answer).schema_str:
+                client.clear_caches()  # It would return the same response forever.
+                raise ValueError("the response contains no schema")
+            self._answers[request] = answer
+        except Exception as error:  # noqa: BLE001 - `_get` raises it. The client passes on the HTTP library's errors.
+            lookup.problem = describe_error(error)
+            lookup.expires_at = self._no_waiting_until = time.monotonic() + FAILURE_SECONDS
+        lookup.finished.set()
+
+
+def describe_error(error: Exception) -> str:
+    status = getattr(error, "http_status_code", None)  # The client puts it last, where a long message would lose it.
+    return f"{f'HTTP {status}' if status else type(error).__name__}: {error!s:.300}".rstrip(".")

@@ -19,7 +19,7 @@ from django.core.management import call_command
 from pillarbox import Consumer, Pillarbox, Relay, RelaySettings, RetryPolicy, relay_for, sqlite_engine
 from pillarbox.cli import main
 from pillarbox.config import Config
-from pillarbox.consumer.handling.handlers import HandlerRegistry
+from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.wiring import relays
 
 URL = "sqlite:///shop.db"
@@ -80,10 +80,10 @@ def relay_settings_of(start: Callable[[], object]) -> dict[str, Any]:
     return found
 
 
-def registry_of(start: Callable[[], object]) -> object:
-    with mock.patch.object(HandlerRegistry, "use_schema_registry") as use_schema_registry:
+def file_setting_of(start: Callable[[], object]) -> object:
+    with mock.patch.object(ConsumerRuntime, "_use_outbox") as use_outbox:
         start()
-    return use_schema_registry.call_args.args[0]
+    return use_outbox.call_args.args[0].retention.keep_dead
 
 
 RELAYS: dict[str, Callable[[], object]] = {
@@ -107,6 +107,6 @@ app.install()
 result = {
     "shown": json.loads(run_command("--app", "__main__:app", "config", "show", "--json"))["settings"],
     "relays": {name: relay_settings_of(start) for name, start in RELAYS.items()},
-    "consumers": {name: registry_of(start) for name, start in CONSUMERS.items()},
+    "consumers": {name: file_setting_of(start) for name, start in CONSUMERS.items()},
 }
 json.dump(result, sys.stdout)

@@ -9,14 +9,12 @@ from operator import getitem
 from pathlib import Path
 from typing import Any
 
-REGISTRY, OTHER_REGISTRY = "http://127.0.0.1:1", "http://127.0.0.1:2"
-FILE = f"""
-schema_registry = "{REGISTRY}"
+FILE = """
 [relay]
 batch = 1
 lease = 11
 broker_timeout = 11
-retry = {{ cap = 11, max_attempts = 11 }}
+retry = { cap = 11, max_attempts = 11 }
 [retention]
 keep_dead = "1d"
 """
@@ -28,7 +26,6 @@ ENVIRONMENT = {
 }
 EXPECTED = {
     # From the file:
-    "schema_registry": REGISTRY,
     "relay.broker_timeout": 11,
     "relay.retry.cap": 11,
     "retention.keep_dead": 86_400,
@@ -44,7 +41,7 @@ EXPECTED = {
 
 def test_all_entry_points_apply_the_same_settings_in_the_same_order(tmp_path: Path) -> None:
     (tmp_path / "pillarbox.toml").write_text(FILE)
-    (tmp_path / "other.toml").write_text(f'schema_registry = "{OTHER_REGISTRY}"')
+    (tmp_path / "other.toml").write_text('retention.keep_dead = "2d"')
     command = [sys.executable, "-P", str(Path(__file__).with_name("entry_points.py"))]
     result = json.loads(subprocess.check_output(command, cwd=tmp_path, env=os.environ | ENVIRONMENT, timeout=100))
 
@@ -61,6 +58,6 @@ def test_all_entry_points_apply_the_same_settings_in_the_same_order(tmp_path: Pa
         "pillarbox": shown | without_application,
     }
     assert result["consumers"] == {
-        **dict.fromkeys(["pillarbox --app", "Pillarbox", "Consumer", "Django"], REGISTRY),
-        "--config": OTHER_REGISTRY,
+        **dict.fromkeys(["pillarbox --app", "Pillarbox", "Consumer", "Django"], 86_400),
+        "--config": 2 * 86_400,
     }

@@ -5,22 +5,12 @@ from pathlib import Path
 import pytest
 from confluent_kafka.schema_registry import SchemaRegistryClient
 
-from pillarbox import RetryPolicy
 from pillarbox_lab.ports import free_port
 from services.apicurio import PORT, Apicurio
 from services.layout import Layout
-from tests.acceptance.conftest import inline  # noqa: F401 - a fixture
 from tests.schemas import small_registry
 
 ON_APICURIO = (pytest.mark.long, pytest.mark.timeout(2_400))
-
-
-@pytest.fixture(autouse=True)
-def _short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", RetryPolicy(base=0.02, cap=0.1))
-    monkeypatch.setattr("pillarbox.relay.outages.MIN_PROBE_DELAY", 0.1)
-    monkeypatch.setattr("pillarbox.relay.outages.MAX_PROBE_DELAY", 0.2)
-    monkeypatch.setattr("pillarbox.schemas.lookups.ERROR_SECONDS", 0.1)
 
 
 @pytest.fixture(scope="session")

@@ -6,10 +6,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, ConsumerSettings, Event, Pillarbox, Received, relay_for, sqlite_engine
-from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.consumer import runtime_of
-from pillarbox.consumer.jobs import Mode
+from pillarbox import ConsumerSettings, Event, Pillarbox, Received, relay_for, sqlite_engine
 from pillarbox.consumer.settings import DEFAULT_BATCH, broker_prefetch
 
 
@@ -55,17 +52,6 @@ def test_other_types_share_a_transaction_only_on_request(tmp_path: Path, batch: 
         running.wait_until(lambda: consumer.stats.applied == 40, 60)
     assert max(sizes) > 1
     assert (max(calls.values()) > 1) == is_shared
-
-
-@pytest.mark.parametrize("atomic", [True, False])
-def test_a_message_without_a_type_header_is_batched_if_that_suits_every_handler(atomic: bool) -> None:
-    """Only the schema registry knows the type of such a message, and the polling thread must not wait for it."""
-    consumer = Consumer("sales", database="sqlite://", broker="kafka://kafka", sources=["orders"])
-    message = IncomingMessage("orders", {}, b"", None, 0, redelivered=False)
-    consumer.on_batch("sold", atomic=atomic)(lambda events: None)
-    assert runtime_of(consumer).handlers.mode_of(message) == Mode(atomic, shares_batch=True)
-    consumer.on("paid", atomic=atomic)(lambda event: None)
-    assert runtime_of(consumer).handlers.mode_of(message) == Mode(atomic, shares_batch=False)
 
 
 def test_the_default_batch_does_not_multiply_the_prefetch_of_many_workers() -> None:

@@ -37,7 +37,7 @@ def refusing(reason: str, name: str = "orders", cause: str = "destination-reject
     return facts(relay(), oldest_age=None, holds=[HoldFacts("outage", name, 1, ago(9), reason, None, cause)])
 
 
-MISLEADING = "[PB-008] [PB-101] [PB-190] authorization failed: no topic, no leader"
+MISLEADING = "[PB-008] [PB-101] authorization failed: no topic, no leader"
 SENT = [MinuteStats(ago(60), "orders", 0, 0, 6000, 0)]
 CASES = {
     "idle relay between renewals": (facts(relay(last_seen=19), oldest_age=None), []),

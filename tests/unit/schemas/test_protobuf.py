@@ -1,80 +1,89 @@
-"""A handler never gets a Protobuf field's default value in place of a value that could not be read."""
+"""Plain Protobuf and custom codecs need no registry, and never get a body that has another format."""
 
 import math
-from dataclasses import make_dataclass
+import subprocess
+import sys
+from datetime import UTC, datetime
 from typing import Any
+from uuid import uuid4
 
+import msgspec
 import pytest
-from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, struct_pb2, text_format
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, text_format
 
-from pillarbox import ProtobufCodec, event_type
+from pillarbox import Event, ProtobufCodec, Topic, event_type
 from pillarbox.consumer.handling.decoding import decode_payload
 from pillarbox.errors import DeserializationError, InvalidEventError
-from tests.unit.schemas.test_codecs import encode
+from pillarbox.events.event import to_message
+from pillarbox.events.message import Message
 
 
-def declare(*fields: str, registry: bool = False) -> Any:
-    """Create a proto2 message with these fields, and with a list of itself in the field `parts`."""
-    text = f"""
-        name: "test.proto"
-        enum_type {{ name: "State" value {{ name: "UNKNOWN" number: 0 }} }}
-        message_type {{
-            name: "Order"
-            field {{ name: "parts" number: 15 type: TYPE_MESSAGE type_name: ".Order" label: LABEL_REPEATED }}
-            {" ".join(f"field {{ number: {number} {field} }}" for number, field in enumerate(fields, 1))}
-        }}
-    """
+def encode(payload: object, **options: Any) -> Message:
+    """Return the message that `add` stores."""
+    return to_message(Event(payload, **options), Topic("orders"), event_id=uuid4(), occurred_at=datetime.now(UTC))
+
+
+def declare(kind: str = "INT64", label: str = "OPTIONAL") -> Any:
+    field = f'name: "total" number: 1 type: TYPE_{kind} label: LABEL_{label}'
+    text = f'name: "test.proto" message_type {{ name: "Order" field {{ {field} }} }}'
     pool = descriptor_pool.DescriptorPool()
     pool.AddSerializedFile(text_format.Parse(text, descriptor_pb2.FileDescriptorProto()).SerializeToString())
     cls = message_factory.GetMessageClass(pool.FindMessageTypeByName("Order"))
-    return event_type("order", codec=ProtobufCodec(registry=registry))(cls)
+    return event_type("order", codec=ProtobufCodec())(cls)
 
 
-def field(name: str, kind: str, label: str = "OPTIONAL") -> str:
-    return f'name: "{name}" type: TYPE_{kind} label: LABEL_{label}'
+def test_plain_protobuf_is_exactly_the_serialized_message() -> None:
+    cls = declare()
+    for payload in (cls(total=7), cls()):
+        message = encode(payload)
+        assert (message.content_type, message.payload) == ("application/x-protobuf", payload.SerializeToString())
+        assert decode_payload(message, cls) == payload
 
 
-@pytest.mark.parametrize("prefix", [b"", b"\0\0\0\0\1\0"], ids=["plain", "schema ID"])
-@pytest.mark.parametrize("values", [{"total": 1250}, {"parts": [{"total": 1250}]}], ids=["top level", "nested"])
-def test_a_field_that_was_written_with_another_type_is_rejected(prefix: bytes, values: Any) -> None:
-    message = encode(declare(field("total", "INT64"))(**values))
-    with pytest.raises(DeserializationError, match=r"Order\.total was written with another type"):
-        decode_payload(message._replace(payload=prefix + message.payload), declare(field("total", "DOUBLE")))
+def test_plain_protobuf_does_not_need_confluent_kafka() -> None:
+    program = """
+import sys; sys.modules["confluent_kafka"] = None
+from google.protobuf.duration_pb2 import Duration
+from pillarbox import ProtobufCodec
+assert ProtobufCodec().decode(ProtobufCodec().encode(Duration(seconds=3)), Duration).seconds == 3
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
 def test_a_missing_required_field_is_rejected() -> None:
     with pytest.raises(DeserializationError, match="required fields total"):
-        decode_payload(encode(declare()()), declare(field("total", "INT64", "REQUIRED")))
+        decode_payload(encode(declare()()), declare(label="REQUIRED"))
 
 
-def test_new_fields_and_new_enum_values_are_accepted() -> None:
-    message = encode(declare(field("state", "INT32"), field("note", "STRING"))(state=7, note="new"))
-    assert decode_payload(message, declare(field("state", "ENUM") + ' type_name: ".State"')).state == 0
-
-
-def test_maps_and_well_known_types_are_read() -> None:
-    value = struct_pb2.Struct()
-    value.update({"lines": [{"count": 1}, None], "note": "a"})
-    assert ProtobufCodec().decode(value.SerializeToString(), struct_pb2.Struct) == value
-
-
-@pytest.mark.parametrize("value", [52.52, 1 / 3, math.nan])
+@pytest.mark.parametrize("value", [52.52, math.nan])
 def test_add_accepts_any_float(value: float) -> None:
-    cls = declare(field("weight", "FLOAT"))
-    assert decode_payload(encode(cls(weight=value)), cls).weight == pytest.approx(value, nan_ok=True)
+    cls = declare("FLOAT")
+    assert decode_payload(encode(cls(total=value)), cls).total == pytest.approx(value, nan_ok=True)
 
 
 def test_a_body_in_another_format_is_rejected_even_if_it_is_valid_protobuf() -> None:
-    cls = declare(field("total", "INT64"))
+    cls = declare()
     message = encode(cls(total=1))
-    assert decode_payload(message._replace(content_type="application/vnd.google.protobuf"), cls).total == 1
-    with pytest.raises(DeserializationError, match="reads application/x-protobuf"):
+    # A message without a content type gets that of JSON.
+    for content_type in ("application/vnd.google.protobuf", "application/octet-stream", "application/json"):
+        assert decode_payload(message._replace(content_type=content_type), cls).total == 1
+    with pytest.raises(DeserializationError, match="application/msgpack"):
         decode_payload(message._replace(content_type="application/msgpack"), cls)
+    with pytest.raises(DeserializationError):  # Kafka's tombstone
+        decode_payload(message._replace(content_type="application/json", payload=b""), cls)
 
 
-def test_an_unusable_class_is_rejected_when_it_is_declared(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(InvalidEventError, match="not a Protobuf message"):
-        event_type("order", codec=ProtobufCodec())(make_dataclass("Order", ["total"]))
-    monkeypatch.setattr("pillarbox.schemas.stored.MAX_SCHEMA_BYTES", 10)
-    with pytest.raises(InvalidEventError, match="the limit is 10"):
-        declare(registry=True)
+def test_a_custom_codec_decodes_only_its_own_format() -> None:
+    class MessagePack:
+        content_type = "application/msgpack"
+        encode = staticmethod(msgspec.msgpack.encode)
+
+        def decode(self, body: bytes, into: Any) -> Any:
+            return msgspec.msgpack.decode(body, type=into)
+
+    with pytest.raises(InvalidEventError, match="Pass an instance"):
+        event_type("t", codec=MessagePack)
+    cls = event_type("t", codec=MessagePack())(msgspec.defstruct("Payload", ["n"]))
+    assert decode_payload(encode(cls(1)), cls) == cls(1)
+    with pytest.raises(DeserializationError, match="image/png"):
+        decode_payload(encode(cls(1))._replace(content_type="image/png"), cls)

@@ -30,7 +30,6 @@ from pillarbox.events import ids
 from pillarbox.events.codec import decode
 from pillarbox.events.message import RESERVED_HEADERS, from_wire
 from pillarbox.ops.failures.reading import reason_id
-from pillarbox.schemas import protobuf
 from pillarbox.text.i18n import gettext
 from pillarbox.text.logs import get_logger
 from pillarbox.text.masking import MAX_TEXT, mask_text, mask_whole_url, printable_json
@@ -75,7 +74,6 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
         ("a",),
     ),
     "ID and key": (lambda text: (ids.is_uuid(text), ids.is_derived_id(text), ids.escape_key(text)), ("a", "a~")),
-    "Protobuf schema": (protobuf._PROTO_TOKEN.findall, ("/*a", '"\\', "'\\")),
     "suggested command": (adapt_commands, (": pillarbox a", "`pillarbox failures ", "a")),
     "grant pattern": (lambda text: _matches_like_pattern("%a" * 30 + "b", text[:64]), ("a",)),
 }

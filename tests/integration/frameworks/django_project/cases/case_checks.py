@@ -30,7 +30,6 @@ class Checks(TestCase):
             ({"BROKER": "memory:", "DATABASES": "default"}, "Use a value of type list"),
             ({"BROKER": "memory:", "DATABASES": ["main"]}, "no database 'main'"),
             ({"BROKER": "memory:", "RELAY": {"leese": 5}}, "Did you mean `relay.lease`?"),
-            ({"BROKER": "memory:", "SCHEMA_REGISTRY": "registry:8081"}, "The schema registry URL"),
         ]:
             with override_settings(PILLARBOX=settings):
                 assert expected in check_output(), check_output()
