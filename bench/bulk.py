@@ -14,7 +14,7 @@ from bench.fill import AGGREGATES, ANALYZE
 from pillarbox.events.partitions import hash_of, partition_of
 
 CHUNK = 200_000
-TABLES = ("outbox_event", "outbox_ready", "outbox_receipt")
+TABLES = ("pillarbox_event", "pillarbox_ready", "pillarbox_receipt")
 # The IDs increase, like version 7 UUIDs. With random IDs, updating the index would be the slowest part of the fill.
 EVENT_ID = {
     "postgresql": "'0198f3a0-0000-7000-8000-' || lpad(to_hex({n}), 12, '0')",
@@ -74,10 +74,11 @@ def make_ready(url: str) -> None:
 
 
 READY = (
-    "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) SELECT k.partition_no, e.id, 0, k.key_hash"
+    "INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash)"
+    " SELECT k.partition_no, e.id, 0, k.key_hash"
     " FROM {source} JOIN bench_key k ON k.name = e.event_key {where} ORDER BY e.id"
 )
-PENDING_EVENTS = "bench_pending p CROSS JOIN outbox_event e"
+PENDING_EVENTS = "bench_pending p CROSS JOIN pillarbox_event e"
 
 
 class Filler:
@@ -95,7 +96,7 @@ class Filler:
         for start in range(self._spec.after + 1, total + 1, self._spec.chunk):
             self._insert_chunk(start, min(start + self._spec.chunk - 1, total))
         if self._dialect == "postgresql":
-            self._execute(f"SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), {total + 1})")
+            self._execute(f"SELECT setval(pg_get_serial_sequence('pillarbox_event', 'id'), {total + 1})")
         for table in TABLES:
             self._execute(ANALYZE[self._connection.dialect.name].format(table))
         self._connection.commit()
@@ -127,7 +128,7 @@ class Filler:
         now = NOW[self._dialect]
         numbers = self._numbers(first, last)
         self._execute(
-            "INSERT INTO outbox_event (id, event_id, event_type, schema_version, aggregate_type, aggregate_id,"
+            "INSERT INTO pillarbox_event (id, event_id, event_type, schema_version, aggregate_type, aggregate_id,"
             " event_key, destination, content_type, payload, occurred_at, recorded_at)"
             f" SELECT g.n, {event_id}, 'order.created', 1, 'order', k.name, k.name,"
             f" '{self._spec.destination}', 'application/json', {payload}, {now}, {now}"
@@ -136,14 +137,16 @@ class Filler:
         sent_to = min(last, self._spec.sent)
         if first <= sent_to:
             self._execute(
-                "INSERT INTO outbox_receipt"
+                "INSERT INTO pillarbox_receipt"
                 " (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
-                " SELECT id, 0, recorded_at, 'long ago', 1, 0, id FROM outbox_event"
+                " SELECT id, 0, recorded_at, 'long ago', 1, 0, id FROM pillarbox_event"
                 f" WHERE id BETWEEN {first} AND {sent_to}"
             )
         if last > sent_to and self._spec.ready:
             self._execute(
-                READY.format(source="outbox_event e", where=f"WHERE e.id BETWEEN {max(first, sent_to + 1)} AND {last}")
+                READY.format(
+                    source="pillarbox_event e", where=f"WHERE e.id BETWEEN {max(first, sent_to + 1)} AND {last}"
+                )
             )
         self._connection.commit()
 
@@ -178,10 +181,10 @@ def insert_hold(url: str, destination: str, *, event_id: int = 1) -> None:
             now = NOW["mysql" if connection.dialect.name == "mariadb" else connection.dialect.name]
             hashes = {"no": partition_of(key_hash), "key": key_hash, "destination_hash": destination_hash}
             parameters = hashes | {"id": event_id, "to": destination}
-            connection.execute(text("DELETE FROM outbox_receipt WHERE id = :id"), parameters)
+            connection.execute(text("DELETE FROM pillarbox_receipt WHERE id = :id"), parameters)
             connection.execute(
                 text(
-                    "INSERT INTO outbox_parked"
+                    "INSERT INTO pillarbox_parked"
                     " (partition_no, key_hash, id, destination_no, state, attempts, destination_hash, error, error_at)"
                     f" VALUES (:no, :key, :id, 0, 'DEAD', 1, :destination_hash, 'for the bench', {now})"
                 ),
@@ -189,7 +192,7 @@ def insert_hold(url: str, destination: str, *, event_id: int = 1) -> None:
             )
             connection.execute(
                 text(
-                    "INSERT INTO outbox_hold"
+                    "INSERT INTO pillarbox_hold"
                     " (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
                     f" VALUES (:no, :key, :destination_hash, 'dead', :id, {now}, :to, 'for the bench')"
                 ),

@@ -28,14 +28,14 @@ MYSQL_STATEMENTS = text(
 )
 MYSQL_EVENTS_READ = text(
     "SELECT coalesce(sum(count_fetch), 0) FROM performance_schema.table_io_waits_summary_by_table"
-    " WHERE object_schema = DATABASE() AND object_name = 'outbox_event'"
+    " WHERE object_schema = DATABASE() AND object_name = 'pillarbox_event'"
 )
 SESSION_THREADS = {
     "postgresql": "SELECT pid FROM pg_stat_activity"
     " WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()",
     "mysql": "SELECT thread_os_id FROM performance_schema.threads WHERE processlist_user = :user",
 }
-HOT_TABLE = "outbox_ready"
+HOT_TABLE = "pillarbox_ready"
 
 
 @contextmanager
@@ -115,7 +115,7 @@ def difference(after: Counts, before: Counts) -> dict[str, int]:
 
 
 def per_event(counts: Counts, events: int) -> dict[str, float]:
-    """Divide the counters by ``events``. ``rows_examined`` covers only reads of ``outbox_ready``."""
+    """Divide the counters by ``events``. ``rows_examined`` covers only reads of ``pillarbox_ready``."""
     names = ("commits", "rows_written", "rows_inserted", "rows_updated", "rows_deleted", "rows_examined")
     return {name: round(counts[name] / events, 4) for name in names} if counts else {}
 

@@ -58,7 +58,7 @@ def payload_of(size: int) -> bytes:
 
 
 def event_rows(ids: range, destination: str, payload: bytes, keys: int) -> Iterator[Row]:
-    """Yield ``outbox_event`` rows that cycle through ``keys`` aggregates."""
+    """Yield ``pillarbox_event`` rows that cycle through ``keys`` aggregates."""
     new_id = EventIdGenerator().new
     now = datetime.now(UTC)
     for number in ids:
@@ -80,7 +80,7 @@ def event_rows(ids: range, destination: str, payload: bytes, keys: int) -> Itera
 
 
 def ready_row(event: Row, *, ordered: bool) -> Row:
-    """Return the ``outbox_ready`` row for an ``outbox_event`` row."""
+    """Return the ``pillarbox_ready`` row for an ``pillarbox_event`` row."""
     key_hash = key_hash_of(event["event_key"], event["event_id"], ordered=ordered)
     return {"partition_no": partition_of(key_hash), "id": event["id"], "destination_no": 0, "key_hash": key_hash}
 

@@ -25,29 +25,29 @@ SUBTRACT_SECONDS = {
     "sqlite": "strftime('%Y-%m-%d %H:%M:%f', {column}, '-{seconds} seconds')",
 }
 TABLES = (
-    "outbox_ready",
-    "outbox_parked",
-    "outbox_receipt",
-    "outbox_repair",
-    "outbox_event",
-    "outbox_hold",
-    "outbox_relay",
-    "outbox_stats",
-    "outbox_attempt",
-    "outbox_incident",
-    "outbox_audit",
-    "outbox_state",
-    "outbox_broker_partition",
-    "outbox_broker_message",
-    "outbox_broker_offset",
-    "outbox_broker_member",
+    "pillarbox_ready",
+    "pillarbox_parked",
+    "pillarbox_receipt",
+    "pillarbox_repair",
+    "pillarbox_event",
+    "pillarbox_hold",
+    "pillarbox_relay",
+    "pillarbox_stats",
+    "pillarbox_attempt",
+    "pillarbox_incident",
+    "pillarbox_audit",
+    "pillarbox_state",
+    "pillarbox_broker_partition",
+    "pillarbox_broker_message",
+    "pillarbox_broker_offset",
+    "pillarbox_broker_member",
 )
 """The tables that are empty after `init`."""
 DEADLINE_COLUMNS = {
-    "outbox_partition": "leased_until",
-    "outbox_relay": "alive_until",
-    "outbox_parked": "due_at",
-    "outbox_hold": "due_at",
+    "pillarbox_partition": "leased_until",
+    "pillarbox_relay": "alive_until",
+    "pillarbox_parked": "due_at",
+    "pillarbox_hold": "due_at",
 }
 
 
@@ -80,7 +80,7 @@ class SqlOutbox:
         """Reset the tables to their state after `install`, which is faster than creating a new database."""
         self._close_stores()
         with self.engine.begin() as connection:
-            for table in (*TABLES, "outbox_partition"):
+            for table in (*TABLES, "pillarbox_partition"):
                 connection.execute(text(f"DELETE FROM {table}"))
 
     def _close_stores(self) -> None:
@@ -119,19 +119,21 @@ class SqlOutbox:
 
     def states(self) -> dict[tuple[int, int], str]:
         rows = self.rows(
-            "SELECT id, destination_no, 'SENT' FROM outbox_receipt"
-            " UNION ALL SELECT id, destination_no, state FROM outbox_parked"
-            " UNION ALL SELECT id, destination_no, 'PENDING' FROM outbox_ready"
+            "SELECT id, destination_no, 'SENT' FROM pillarbox_receipt"
+            " UNION ALL SELECT id, destination_no, state FROM pillarbox_parked"
+            " UNION ALL SELECT id, destination_no, 'PENDING' FROM pillarbox_ready"
         )
         return {(row[0], row[1]): row[2] for row in rows}
 
     def receipts(self) -> dict[tuple[int, int], StoredReceipt]:
-        rows = self.rows("SELECT id, destination_no, relay, token, broker_partition, broker_offset FROM outbox_receipt")
+        rows = self.rows(
+            "SELECT id, destination_no, relay, token, broker_partition, broker_offset FROM pillarbox_receipt"
+        )
         return {(row[0], row[1]): StoredReceipt(*row[2:]) for row in rows}
 
     def parked(self) -> dict[tuple[int, int], tuple[str, int, str]]:
         rows = self.rows(
-            "SELECT id, destination_no, state, attempts, error FROM outbox_parked ORDER BY id, destination_no"
+            "SELECT id, destination_no, state, attempts, error FROM pillarbox_parked ORDER BY id, destination_no"
         )
         return {(row[0], row[1]): (row[2], row[3], row[4]) for row in rows}
 
@@ -153,36 +155,36 @@ class SqlOutbox:
             self.run(f"UPDATE {table} SET {column} = {earlier} WHERE {column} > '1971-01-01'")
 
     def delete_event_row(self, number: int) -> None:
-        self.run(f"DELETE FROM outbox_event WHERE id = {number}")
+        self.run(f"DELETE FROM pillarbox_event WHERE id = {number}")
 
     def delete_ready_row(self, key: DeliveryKey) -> None:
         self.run(
-            "DELETE FROM outbox_ready WHERE "
+            "DELETE FROM pillarbox_ready WHERE "
             + " AND ".join(f"{name} = {value}" for name, value in key._asdict().items())
         )
 
     def restore_ready_row(self, delivery: Delivery) -> None:
         values = ", ".join(map(str, (*delivery.key, delivery.key_hash)))
-        self.run(f"INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES ({values})")
+        self.run(f"INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash) VALUES ({values})")
 
     def edit_partition(self, number: int, **columns: int) -> None:
         changes = ", ".join(f"{name} = {value:d}" for name, value in columns.items())
-        self.run(f"UPDATE outbox_partition SET {changes} WHERE partition_no = {number}")
+        self.run(f"UPDATE pillarbox_partition SET {changes} WHERE partition_no = {number}")
 
     def set_lease_duration(self, number: int, seconds: float) -> None:
         with self.engine.begin() as connection:
             until = after(connection, str(seconds))
             connection.execute(
-                text(f"UPDATE outbox_partition SET leased_until = {until} WHERE partition_no = {number}")
+                text(f"UPDATE pillarbox_partition SET leased_until = {until} WHERE partition_no = {number}")
             )
 
     def delete_partition_rows(self) -> None:
-        self.run("DELETE FROM outbox_partition")
+        self.run("DELETE FROM pillarbox_partition")
 
     def set_mode(self, ordering_key: OrderingKey, mode: str) -> None:
         number, key_hash, destination_hash = ordering_key
         self.run(
-            f"UPDATE outbox_hold SET mode = '{mode}', due_at = NULL"
+            f"UPDATE pillarbox_hold SET mode = '{mode}', due_at = NULL"
             f" WHERE partition_no = {number} AND key_hash = {key_hash} AND destination_hash = {destination_hash}"
         )
 
@@ -195,15 +197,15 @@ class SqlOutbox:
 
     @contextmanager
     def broken_receipts(self) -> Iterator[None]:
-        self._rename("outbox_receipt", "outbox_receipt_gone")
+        self._rename("pillarbox_receipt", "pillarbox_receipt_gone")
         try:
             yield
         finally:
-            self._rename("outbox_receipt_gone", "outbox_receipt")
+            self._rename("pillarbox_receipt_gone", "pillarbox_receipt")
 
     def _rename(self, old: str, new: str) -> None:
         # The view would either follow the table to its new name or block the rename.
-        self.run("DROP VIEW IF EXISTS outbox_status", f"ALTER TABLE {old} RENAME TO {new}")
+        self.run("DROP VIEW IF EXISTS pillarbox_status", f"ALTER TABLE {old} RENAME TO {new}")
 
 
 class Writer:

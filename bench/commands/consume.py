@@ -117,7 +117,7 @@ def measure(side: Callable[[Subscription], None], subscription: Subscription) ->
         ends.append((time.perf_counter(), time.process_time()))
 
     with subscription.engine.begin() as connection:
-        for table in ("inbox_event", EFFECT.name):
+        for table in ("pillarbox_inbox_event", EFFECT.name):
             connection.execute(text(f"TRUNCATE TABLE {table}"))
     side(replace(subscription, handler=timed_handler))
     with subscription.engine.connect() as connection:

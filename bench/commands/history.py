@@ -61,7 +61,7 @@ def measure_with_history(options: argparse.Namespace, sent: int) -> dict[str, An
         if options.database == "postgres":
             # Otherwise the server would do this work for the whole history during the measurement.
             with create_engine(url, poolclass=NullPool, isolation_level="AUTOCOMMIT").connect() as connection:
-                connection.exec_driver_sql("VACUUM outbox_event, outbox_receipt, outbox_ready")
+                connection.exec_driver_sql("VACUUM pillarbox_event, pillarbox_receipt, pillarbox_ready")
                 connection.exec_driver_sql("CHECKPOINT")
         filled = time.monotonic() - start
         log_progress(f"{sent:,} sent and {options.pending:,} pending on {options.database}: {filled:.0f} s")

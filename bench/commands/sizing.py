@@ -33,7 +33,11 @@ from tests.waiting import wait_until
 EVENTS_PER_DAY = 800_000
 RATE = EVENTS_PER_DAY / 86_400
 CONSUMERS = ("stock", "billing", "mailer")
-TABLES = {"outbox": ("outbox_event", "outbox_receipt"), "broker": ("outbox_broker_message",), "inbox": ("inbox_event",)}
+TABLES = {
+    "outbox": ("pillarbox_event", "pillarbox_receipt"),
+    "broker": ("pillarbox_broker_message",),
+    "inbox": ("pillarbox_inbox_event",),
+}
 # In a short run, one checkpoint or one run of autovacuum would distort the size of the log.
 _POSTGRES_OPTIONS: dict[str, Any] = {"wal_level": "replica", "full_page_writes": "off", "autovacuum": "off"}
 _STATISTICS_DELAY = 11.0  # An idle PostgreSQL session reports its row counts within 10 seconds.
@@ -97,7 +101,9 @@ def measure_traffic(engine: Engine, events: int, *, with_session: bool) -> dict[
         command = [sys.executable, "-m", "pillarbox", "prune", "--database", url, "--keep", "0s", *options]
         subprocess.run(command, check=True, capture_output=True, timeout=120)
     with engine.connect() as connection:
-        if connection.scalar(text("SELECT COUNT(*) + (SELECT COUNT(*) FROM inbox_event) FROM outbox_broker_message")):
+        if connection.scalar(
+            text("SELECT COUNT(*) + (SELECT COUNT(*) FROM pillarbox_inbox_event) FROM pillarbox_broker_message")
+        ):
             raise RuntimeError("Pruning left rows behind, so the counts would be too low.")
     time.sleep(1)
     counts = difference(_read_counters(engine), before) | {"round_trips": trips}

@@ -99,7 +99,7 @@ def run_round(case: Case, starting: AbstractContextManager[object]) -> float:
             _wait(lambda: _is_balanced(engine, count))
             _add_events(engine)
             _wait(lambda: _is_published(engine))
-            victim = _scalar(engine, "SELECT owner FROM outbox_partition WHERE partition_no = 0")
+            victim = _scalar(engine, "SELECT owner FROM pillarbox_partition WHERE partition_no = 0")
             if case.fault == "freeze-in-transaction":
                 _freeze_in_transaction(relays[victim], engine)
             else:
@@ -108,7 +108,7 @@ def run_round(case: Case, starting: AbstractContextManager[object]) -> float:
             _add_events(engine)
             if case.fault == "restart":
                 stack.enter_context(_process(command))
-                _wait(lambda: _scalar(engine, "SELECT COUNT(*) FROM outbox_relay") == 2)
+                _wait(lambda: _scalar(engine, "SELECT COUNT(*) FROM pillarbox_relay") == 2)
                 started_at = time.monotonic()
             if case.fault in SHORT_FAULTS:  # Starting another round now would take CPU time from the measurement.
                 _wait(lambda: _is_published(engine))
@@ -129,7 +129,7 @@ def _process(command: list[str]) -> Iterator[subprocess.Popen[bytes]]:
 
 def _freeze_in_transaction(relay: subprocess.Popen[bytes], engine: Engine) -> None:
     """Freeze the relay while it has locked partition 0. Holding that lock first makes the relay wait for it."""
-    lock = "SELECT 1 FROM outbox_partition WHERE partition_no = 0 FOR UPDATE"
+    lock = "SELECT 1 FROM pillarbox_partition WHERE partition_no = 0 FOR UPDATE"
     blocker = create_engine(engine.url, poolclass=NullPool)
 
     def try_to_freeze() -> bool:
@@ -157,13 +157,13 @@ def _add_events(engine: Engine, *, scheduled: bool = False) -> None:
 
 
 def _is_balanced(engine: Engine, relays: int) -> bool:
-    shares = "SELECT COUNT(*) AS owned FROM outbox_partition WHERE owner <> '' GROUP BY owner"
+    shares = "SELECT COUNT(*) AS owned FROM pillarbox_partition WHERE owner <> '' GROUP BY owner"
     balanced = _scalar(engine, f"SELECT COUNT(*) FROM ({shares}) s WHERE owned = {PARTITIONS // relays}")
-    return bool(balanced == relays and _scalar(engine, "SELECT COUNT(*) FROM outbox_relay") == relays)
+    return bool(balanced == relays and _scalar(engine, "SELECT COUNT(*) FROM pillarbox_relay") == relays)
 
 
 def _is_published(engine: Engine) -> bool:
-    return not _scalar(engine, "SELECT COUNT(*) FROM outbox_status WHERE status <> 'SENT'")
+    return not _scalar(engine, "SELECT COUNT(*) FROM pillarbox_status WHERE status <> 'SENT'")
 
 
 def _scalar(engine: Engine, sql: str) -> Any:

@@ -43,7 +43,7 @@ VARIANTS = ("steady none", "steady separate", "steady embedded", "backlog separa
 
 _SELECT_EVENT_LATENCY = text(
     "SELECT 1000 * percentile_cont(0.5) WITHIN GROUP (ORDER BY extract(epoch FROM sent_at - recorded_at))"
-    " FROM outbox_receipt JOIN outbox_event USING (id)"
+    " FROM pillarbox_receipt JOIN pillarbox_event USING (id)"
 )
 
 
@@ -77,8 +77,8 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         connection = stack.enter_context(create_engine(url, poolclass=NullPool).connect())
         bulk(url, BulkSpec(0, options.events, broker.destination))
         connection.execution_options(isolation_level="AUTOCOMMIT")
-        connection.execute(text("CREATE TABLE backlog AS SELECT * FROM outbox_ready"))
-        connection.execute(text("VACUUM outbox_event"))
+        connection.execute(text("CREATE TABLE backlog AS SELECT * FROM pillarbox_ready"))
+        connection.execute(text("VACUUM pillarbox_event"))
         variables = {"PILLARBOX_DATABASE": url, "PILLARBOX_BROKER": broker.url, "BENCH_DESTINATION": broker.destination}
         benchmark = Benchmark(options, connection, variables)
         results = {framework: benchmark.measure_framework(framework) for framework in options.frameworks}
@@ -118,10 +118,10 @@ class Benchmark:
 
     def _measure_variant(self, port: int, variant: str, seed: int) -> Round:
         load, relay = variant.split()
-        self.connection.execute(text("TRUNCATE outbox_ready, outbox_receipt, outbox_broker_message"))
+        self.connection.execute(text("TRUNCATE pillarbox_ready, pillarbox_receipt, pillarbox_broker_message"))
         if load == "backlog":
-            self.connection.execute(text("INSERT INTO outbox_ready SELECT * FROM backlog"))
-            self.connection.execute(text("UPDATE outbox_partition SET low_watermark = 0"))
+            self.connection.execute(text("INSERT INTO pillarbox_ready SELECT * FROM backlog"))
+            self.connection.execute(text("UPDATE pillarbox_partition SET low_watermark = 0"))
         with ExitStack() as stack:
             if relay == "separate":
                 stack.enter_context(self._running("pillarbox relay"))
@@ -139,7 +139,7 @@ class Benchmark:
         return Round(latencies, (published - before) / seconds, event_latency or 0.0)
 
     def _count_published(self) -> int:
-        return int(self.connection.scalar(text("SELECT count(*) FROM outbox_receipt")))
+        return int(self.connection.scalar(text("SELECT count(*) FROM pillarbox_receipt")))
 
     @contextmanager
     def _running(self, module_and_arguments: str, *descriptors: int) -> Iterator[None]:

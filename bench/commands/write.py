@@ -126,7 +126,8 @@ def measure(plain_engine: Engine, outbox_engine: Engine, options: argparse.Names
     """Return the elapsed time and the CPU time of each transaction. The first tenth is dropped as warm-up."""
     outbox, payload = Outbox(bind=outbox_engine), {"text": "x" * max(0, options.payload - 11)}
     plain_insert = with_paramstyle(
-        f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({PLACEHOLDERS}, ?)", plain_engine.dialect.paramstyle
+        f"INSERT INTO pillarbox_event ({COLUMNS}, recorded_at) VALUES ({PLACEHOLDERS}, ?)",
+        plain_engine.dialect.paramstyle,
     )
     at, body = "2026-01-01 00:00:00", b"x" * options.payload
     row = ("order.created", 1, "order", "1", "1", at, None, "application/json", body, "orders", None, None, at)

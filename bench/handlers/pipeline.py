@@ -69,7 +69,7 @@ class Pipeline:
     def park(self, count: int) -> None:
         """Add events that fail, each with its own key, and wait until all of them wait for a retry."""
         self.writer.request((-count, count, count, 0), TIMEOUT)
-        query = "SELECT count(*) FROM inbox_parked WHERE state = 'RETRY'"
+        query = "SELECT count(*) FROM pillarbox_inbox_parked WHERE state = 'RETRY'"
         self._wait_until(lambda: self._query(query) == (count,), interval=0.2)
 
     def verify(self, case: Case) -> None:

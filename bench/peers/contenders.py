@@ -54,7 +54,7 @@ def _tune_txoutbox(batch: int, *, ordered: bool, workers: int = 1) -> Settings:
     }
 
 
-PILLARBOX = Contender("Pillarbox", "pillarbox", "outbox_ready")
+PILLARBOX = Contender("Pillarbox", "pillarbox", "pillarbox_ready")
 PILLARBOX_ON_MYSQL = PILLARBOX._replace(name="Pillarbox on MySQL", server="mysql")
 PEERS = (
     Contender(

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import Event, Pillarbox
 
-QUERIES = [text("SELECT count(*) FROM outbox_meta")] * 4
+QUERIES = [text("SELECT count(*) FROM pillarbox_meta")] * 4
 
 
 class Shop:

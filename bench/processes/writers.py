@@ -23,9 +23,10 @@ COLUMNS = (
     " occurred_at, recorded_at"
 )
 EVENT = (
-    f"INSERT INTO outbox_event ({COLUMNS}) VALUES (%s, 'order.created', 1, 'order', %s, %s, %s, 'application/json', %s"
+    f"INSERT INTO pillarbox_event ({COLUMNS})"
+    " VALUES (%s, 'order.created', 1, 'order', %s, %s, %s, 'application/json', %s"
 )
-READY = "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) "
+READY = "INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash) "
 MYSQL_EVENT = EVENT + ", UTC_TIMESTAMP(6), UTC_TIMESTAMP(6))"
 MYSQL_READY = READY + "VALUES (%s, %s, 0, %s)"
 PG_EVENT = EVENT + ", clock_timestamp(), clock_timestamp())"

@@ -23,10 +23,10 @@ from sqlalchemy.orm import Session
 from tests.servers import bootstrap_of
 
 INBOX_RECORDS_POSTGRES = (
-    "INSERT INTO inbox_event (consumer, event_id, applied_at) SELECT %s, id, clock_timestamp()"
+    "INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at) SELECT %s, id, clock_timestamp()"
     " FROM unnest(%s::varchar[]) AS id ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id"
 )
-INBOX_RECORDS_MYSQL = "INSERT INTO inbox_event (consumer, event_id, applied_at) VALUES "
+INBOX_RECORDS_MYSQL = "INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at) VALUES "
 FETCH_TIMEOUT = 60.0
 
 Handler = Callable[[Sequence[tuple[str, Any]], Session], None]

@@ -21,7 +21,7 @@ from pillarbox.brokers.database.topics import PARTITIONS, Topics, lock_partition
 TITLE = "Database broker"
 TOPIC = "orders"
 PREFETCH = 100
-SELECT_PARTITIONS = "SELECT id, next_offset FROM outbox_broker_partition ORDER BY partition_no"
+SELECT_PARTITIONS = "SELECT id, next_offset FROM pillarbox_broker_partition ORDER BY partition_no"
 
 
 @contextmanager
@@ -29,7 +29,7 @@ def fresh_broker(database: str) -> Iterator[Broker]:
     url = f"database+{database}"
     with Topics(url) as topics:
         topics.database.write(lambda connection: lock_partitions(connection, TOPIC, [0]))  # This creates the topic.
-        yield Broker(url, TOPIC, lambda: topics.database.query("SELECT COUNT(*) FROM outbox_broker_message")[0][0])
+        yield Broker(url, TOPIC, lambda: topics.database.query("SELECT COUNT(*) FROM pillarbox_broker_message")[0][0])
 
 
 def _connect(broker: str) -> psycopg.Connection[Any]:
@@ -56,7 +56,7 @@ class RawPublisher:
         positions: list[Position] = []
         now = datetime.now(UTC)
         with self._connection.transaction(), self._connection.cursor() as cursor:
-            with cursor.copy("COPY outbox_broker_message FROM STDIN (FORMAT BINARY)") as copy:
+            with cursor.copy("COPY pillarbox_broker_message FROM STDIN (FORMAT BINARY)") as copy:
                 copy.set_types(["int8", "int8", "text", "text", "bytea", "timestamptz"])
                 for row in rows:
                     number = row[0] % PARTITIONS
@@ -66,7 +66,7 @@ class RawPublisher:
                     key, headers = json.dumps(row[7]), json.dumps(headers_of(row))
                     copy.write_row((self._ids[number], offset, key, headers, row[11], now))
             cursor.execute(
-                "UPDATE outbox_broker_partition p SET next_offset = v.next_offset"
+                "UPDATE pillarbox_broker_partition p SET next_offset = v.next_offset"
                 " FROM unnest(%s::bigint[], %s::bigint[]) AS v(id, next_offset) WHERE p.id = v.id",
                 (self._ids, self._next),
             )
@@ -85,11 +85,11 @@ def open_publisher(job: Job) -> RawPublisher:
 def consume(subscription: Subscription) -> None:
     """Read one partition after the other, and store the offset after each fetch."""
     select = (
-        "SELECT headers, payload FROM outbox_broker_message"
+        "SELECT headers, payload FROM pillarbox_broker_message"
         " WHERE partition_id = %s AND message_offset >= %s AND message_offset < %s ORDER BY message_offset"
     )
     commit = (
-        "INSERT INTO outbox_broker_offset VALUES (%s, %s, %s, '')"
+        "INSERT INTO pillarbox_broker_offset VALUES (%s, %s, %s, '')"
         " ON CONFLICT (partition_id, consumer) DO UPDATE SET next_offset = excluded.next_offset"
     )
     count, remaining = max(PREFETCH, subscription.batch), subscription.events

@@ -193,5 +193,5 @@ def last_ids(rows: Sequence[Row]) -> dict[int, int]:
 
 
 def partition_values(token: int, nonce: int) -> str:
-    """Return the SQL VALUES that assign every row of ``outbox_partition`` to the raw loop."""
+    """Return the SQL VALUES that assign every row of ``pillarbox_partition`` to the raw loop."""
     return ", ".join(f"({no}, '{OWNER}', {token}, {nonce})" for no in range(PARTITIONS))

@@ -22,7 +22,7 @@ from bench.raw.loop import (
 )
 
 RECEIPTS = (
-    "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset) VALUES "
+    "INSERT INTO pillarbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset) VALUES "
 )
 
 
@@ -35,7 +35,7 @@ class RawMySQL:
         self._token, self._nonce = 1, time.time_ns()
         self._reader = PartitionReader(self._read, self._read_all, ahead)
         self._cursor.execute(
-            "INSERT INTO outbox_partition (partition_no, owner, token, nonce)"
+            "INSERT INTO pillarbox_partition (partition_no, owner, token, nonce)"
             f" VALUES {partition_values(self._token, self._nonce)}"
             " ON DUPLICATE KEY UPDATE owner = VALUES(owner), token = VALUES(token), nonce = VALUES(nonce)"
         )
@@ -52,7 +52,7 @@ class RawMySQL:
     def _select(self, clauses: str) -> Sequence[Row]:
         self._cursor.execute(
             f"SELECT STRAIGHT_JOIN r.partition_no, r.id, {EVENT}, CONCAT(e.occurred_at, '+00:00'), {REST}"
-            f" FROM outbox_ready r JOIN outbox_event e ON e.id = r.id {clauses}"
+            f" FROM pillarbox_ready r JOIN pillarbox_event e ON e.id = r.id {clauses}"
         )
         return self._cursor.fetchall()
 
@@ -63,7 +63,7 @@ class RawMySQL:
         execute = self._cursor.execute
         execute("BEGIN")
         check_row_count(execute(self._fence(last_ids(rows))), len(ids))
-        delete = "DELETE FROM outbox_ready WHERE partition_no = {} AND destination_no = 0 AND id IN ({})"
+        delete = "DELETE FROM pillarbox_ready WHERE partition_no = {} AND destination_no = 0 AND id IN ({})"
         deleted = sum(execute(delete.format(no, ",".join(row_ids))) for no, row_ids in ids.items())
         check_row_count(deleted, len(rows))
         execute(receipts(rows, positions, self._token))
@@ -72,7 +72,7 @@ class RawMySQL:
     def _fence(self, last: dict[int, int]) -> str:
         cases = " ".join(f"WHEN {no} THEN {number}" for no, number in last.items())
         return (
-            f"UPDATE outbox_partition SET leased_until = UTC_TIMESTAMP(6) + INTERVAL {LEASE_SECONDS} SECOND,"
+            f"UPDATE pillarbox_partition SET leased_until = UTC_TIMESTAMP(6) + INTERVAL {LEASE_SECONDS} SECOND,"
             f" in_flight_max_id = CASE partition_no {cases} END WHERE partition_no IN ({','.join(map(str, last))})"
             f" AND owner = '{OWNER}' AND token = {self._token} AND nonce = {self._nonce}"
         )

@@ -37,18 +37,18 @@ class RawPostgres:
 
     READ = (
         f'SELECT r.partition_no, r.id, {EVENT}, to_char(e.occurred_at, \'YYYY-MM-DD"T"HH24:MI:SS.US"Z"\'), {REST},'
-        " r.at::text FROM (SELECT ctid AS at, partition_no, id FROM outbox_ready {} LIMIT %s) r"
-        " JOIN outbox_event e ON e.id = r.id"
+        " r.at::text FROM (SELECT ctid AS at, partition_no, id FROM pillarbox_ready {} LIMIT %s) r"
+        " JOIN pillarbox_event e ON e.id = r.id"
     )
     ONE = READ.format("WHERE partition_no = %s AND id > %s ORDER BY id")
     ALL = READ.format("ORDER BY partition_no, id")
     SETTLE = (
-        f"WITH fence AS (UPDATE outbox_partition p SET leased_until = clock_timestamp() + interval '{LEASE_SECONDS} s',"
-        " in_flight_max_id = s.last FROM unnest(%s::smallint[], %s::bigint[]) AS s(no, last)"
+        "WITH fence AS (UPDATE pillarbox_partition p SET leased_until = clock_timestamp() + interval"
+        f" '{LEASE_SECONDS} s', in_flight_max_id = s.last FROM unnest(%s::smallint[], %s::bigint[]) AS s(no, last)"
         f" WHERE p.partition_no = s.no AND p.owner = '{OWNER}' AND p.token = %s AND p.nonce = %s RETURNING 1),"
-        " gone AS (DELETE FROM outbox_ready d USING unnest(%s::tid[], %s::bigint[]) AS k(at, id)"
+        " gone AS (DELETE FROM pillarbox_ready d USING unnest(%s::tid[], %s::bigint[]) AS k(at, id)"
         " WHERE d.ctid = k.at AND d.id = k.id RETURNING 1)"
-        " INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
+        " INSERT INTO pillarbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
         f" SELECT k.id, 0, clock_timestamp(), '{OWNER}', %s, k.at_partition, k.at_offset"
         " FROM unnest(%s::bigint[], %s::int[], %s::bigint[]) AS k(id, at_partition, at_offset)"
         " WHERE 1 / (SELECT (count(*) = %s)::int FROM gone) = 1 AND 1 / (SELECT (count(*) = %s)::int FROM fence) = 1"
@@ -59,7 +59,7 @@ class RawPostgres:
         self._token, self._nonce = 1, time.time_ns()
         self._reader = PartitionReader(self._read, self._read_all, ahead)
         self._cursor.execute(
-            "INSERT INTO outbox_partition (partition_no, owner, token, nonce)"
+            "INSERT INTO pillarbox_partition (partition_no, owner, token, nonce)"
             f" VALUES {partition_values(self._token, self._nonce)}"
             " ON CONFLICT (partition_no) DO UPDATE"
             " SET owner = excluded.owner, token = excluded.token, nonce = excluded.nonce"

@@ -21,7 +21,7 @@ from bench.raw.loop import (
     partition_values,
 )
 
-RECEIPT = f"INSERT INTO outbox_receipt VALUES (?, 0, strftime('%Y-%m-%d %H:%M:%f', 'now'), '{OWNER}', ?, ?, ?)"
+RECEIPT = f"INSERT INTO pillarbox_receipt VALUES (?, 0, strftime('%Y-%m-%d %H:%M:%f', 'now'), '{OWNER}', ?, ?, ?)"
 
 
 class RawSQLite:
@@ -32,7 +32,7 @@ class RawSQLite:
         self._token, self._nonce = 1, time.time_ns()
         self._reader = PartitionReader(self._read, self._read_all, ahead)
         self._connection.execute(
-            "INSERT OR REPLACE INTO outbox_partition (partition_no, owner, token, nonce)"
+            "INSERT OR REPLACE INTO pillarbox_partition (partition_no, owner, token, nonce)"
             f" VALUES {partition_values(self._token, self._nonce)}"
         )
 
@@ -48,14 +48,14 @@ class RawSQLite:
     def _select(self, clauses: str, *parameters: int) -> Sequence[Row]:
         sql = (
             f"SELECT r.partition_no, r.id, {EVENT}, replace(e.occurred_at, ' ', 'T') || 'Z', {REST}"
-            f" FROM outbox_ready r CROSS JOIN outbox_event e ON e.id = r.id {clauses} LIMIT ?"
+            f" FROM pillarbox_ready r CROSS JOIN pillarbox_event e ON e.id = r.id {clauses} LIMIT ?"
         )
         return self._connection.execute(sql, parameters).fetchall()
 
     def settle(self, rows: Sequence[Row], positions: Sequence[Position]) -> None:
         execute_many = self._connection.executemany
         fence = (
-            "UPDATE outbox_partition"
+            "UPDATE pillarbox_partition"
             f" SET leased_until = strftime('%Y-%m-%d %H:%M:%f', 'now', '+{LEASE_SECONDS} seconds'),"
             f" in_flight_max_id = ? WHERE partition_no = ? AND owner = '{OWNER}' AND token = ? AND nonce = ?"
         )
@@ -63,7 +63,7 @@ class RawSQLite:
         self._connection.execute("BEGIN IMMEDIATE")
         fenced = execute_many(fence, [(number, no, self._token, self._nonce) for no, number in last.items()]).rowcount
         check_row_count(fenced, len(last))
-        delete = "DELETE FROM outbox_ready WHERE partition_no = ? AND id = ? AND destination_no = 0"
+        delete = "DELETE FROM pillarbox_ready WHERE partition_no = ? AND id = ? AND destination_no = 0"
         check_row_count(execute_many(delete, [row[:2] for row in rows]).rowcount, len(rows))
         pairs = zip(rows, positions, strict=True)
         execute_many(RECEIPT, [(row[1], self._token, *position) for row, position in pairs])

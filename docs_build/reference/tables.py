@@ -23,19 +23,21 @@ VIEW_STATES = {name: text for name, text in STATE_DESCRIPTIONS.items() if name !
 }
 
 GROUPS = {
-    "Publishing events": "outbox_event outbox_ready outbox_receipt",
-    "Scheduled and failed events": "outbox_parked outbox_hold",
-    "Coordination of relays": "outbox_partition outbox_relay outbox_meta outbox_state",
-    "Skipping duplicates": "inbox_event inbox_pruning",
-    "Failed events of consumers": "inbox_parked inbox_hold inbox_erasure",
-    "Coordination of consumers": "inbox_consumer inbox_lease inbox_subscription inbox_event_type",
-    "Monitoring": "outbox_stats outbox_attempt outbox_incident",
-    "Audit logs": "outbox_audit outbox_repair inbox_audit inbox_repair",
-    "Only for external effects": "inbox_effect",
-    "Only for the database broker": (
-        "outbox_broker_partition outbox_broker_message outbox_broker_offset outbox_broker_member"
+    "Publishing events": "pillarbox_event pillarbox_ready pillarbox_receipt",
+    "Scheduled and failed events": "pillarbox_parked pillarbox_hold",
+    "Coordination of relays": "pillarbox_partition pillarbox_relay pillarbox_meta pillarbox_state",
+    "Skipping duplicates": "pillarbox_inbox_event pillarbox_inbox_pruning",
+    "Failed events of consumers": "pillarbox_inbox_parked pillarbox_inbox_hold pillarbox_inbox_erasure",
+    "Coordination of consumers": (
+        "pillarbox_inbox_consumer pillarbox_inbox_lease pillarbox_inbox_subscription pillarbox_inbox_event_type"
     ),
-    "Only for the archive, created on first use": "outbox_archive outbox_archive_delivery",
+    "Monitoring": "pillarbox_stats pillarbox_attempt pillarbox_incident",
+    "Audit logs": "pillarbox_audit pillarbox_repair pillarbox_inbox_audit pillarbox_inbox_repair",
+    "Only for external effects": "pillarbox_inbox_effect",
+    "Only for the database broker": (
+        "pillarbox_broker_partition pillarbox_broker_message pillarbox_broker_offset pillarbox_broker_member"
+    ),
+    "Only for the archive, created on first use": "pillarbox_archive pillarbox_archive_delivery",
 }
 
 

@@ -16,7 +16,7 @@ MAX_SAMPLES = 10_000
 
 def waiting(engine: Engine, prefix: str = "") -> int:
     """Count the unpublished events in the outbox with this table prefix."""
-    sql = f"SELECT (SELECT COUNT(*) FROM {prefix}outbox_ready) + (SELECT COUNT(*) FROM {prefix}outbox_parked)"
+    sql = f"SELECT (SELECT COUNT(*) FROM pillarbox_{prefix}ready) + (SELECT COUNT(*) FROM pillarbox_{prefix}parked)"
     with engine.connect() as connection:
         return int(connection.execute(text(sql)).scalar_one())
 

@@ -43,11 +43,13 @@ def audit(orders: Engine, stock: Engine, initial_stock: int) -> AuditResult:
     """Compare the two databases. ``initial_stock`` is the total number of items at the start."""
     with orders.connect() as orders_db:
         states = _pairs(orders_db, "SELECT number, state FROM orders")
-        events = _pairs(orders_db, "SELECT aggregate_id, event_id FROM outbox_event")
+        events = _pairs(orders_db, "SELECT aggregate_id, event_id FROM pillarbox_event")
     with stock.connect() as stock_db:
-        received = list(stock_db.execute(text("SELECT event_id FROM inbox_event WHERE consumer = 'stock'")).scalars())
+        received = list(
+            stock_db.execute(text("SELECT event_id FROM pillarbox_inbox_event WHERE consumer = 'stock'")).scalars()
+        )
         reserved = list(stock_db.execute(text("SELECT number FROM reservations")).scalars())
-        answered = list(stock_db.execute(text("SELECT aggregate_id FROM outbox_event")).scalars())
+        answered = list(stock_db.execute(text("SELECT aggregate_id FROM pillarbox_event")).scalars())
         on_shelves = _number(stock_db, "SELECT SUM(free) FROM shelves")
     placed, applied = ([events.get(number, number) for number in numbers] for numbers in (states, answered))
     decisions = tally_outcomes(placed, len(events), received, applied, None)

@@ -146,9 +146,9 @@ class UsedAfterForkError(SetupError, code="PB-028"):
 
 
 class InvalidTablePrefixError(SetupError, code="PB-033"):
-    """The table prefix is too long, or contains characters that require quoting in SQL."""
+    """The table prefix is too long, does not end with an underscore, or contains a reserved word or character."""
 
-    fix = 'Use at most 32 characters from a-z, 0-9 and _, starting with a letter: table_prefix = "shop_".'
+    fix = 'Use at most 30 characters from a-z, 0-9 and _. Start with a letter and end with _: table_prefix = "shop_".'
 
 
 class DuplicateRelayIdError(SetupError, code="PB-034"):
@@ -385,10 +385,7 @@ class TablesMissingError(DatabaseError, code="PB-006"):
 
 
 class SchemaMismatchError(DatabaseError, code="PB-007"):
-    """The tables have a schema version that this release does not support, or belong to another program.
-
-    If your application already has a table such as ``outbox_event``, set ``table_prefix``.
-    """
+    """The tables have a schema version that this release does not support."""
 
     fix = "Run `pillarbox init --database URL` with the newest release in use. It migrates the tables in place."
 

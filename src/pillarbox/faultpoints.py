@@ -19,7 +19,7 @@ FAULT_POINTS: Final = (
     "relay.after-confirm",  # The broker has confirmed the batch, but the confirmation is not stored yet.
     "relay.after-settle",  # The batch's results are recorded in the database and committed.
     "prune.after-archive",  # The archive function has returned, and nothing is deleted yet.
-    "prune.before-commit",  # The events are deleted, their rows in outbox_receipt are not, and nothing is committed.
+    "prune.before-commit",  # The events are deleted, their rows in pillarbox_receipt are not, and nothing is committed.
     "prune.after-batch",  # The deletion of a batch is committed.
     "consumer.received",  # The broker has delivered a message, which is not processed yet.
     "consumer.after-handler",  # The handler has returned, and its transaction is not committed.

@@ -112,7 +112,7 @@ class ConsumerDeployment(Deployment):
             f"SELECT event_id FROM handled WHERE consumer = '{self.name}'"
         )
         assert len(rows) == len(set(rows))
-        return {*self.shop.rows("SELECT event_id FROM outbox_event")} <= {*rows}
+        return {*self.shop.rows("SELECT event_id FROM pillarbox_event")} <= {*rows}
 
     def _clean_up_kafka(self) -> None:
         if self.kafka:
@@ -145,7 +145,7 @@ def misspelled_source(deployment: ConsumerDeployment) -> Incident:
         deployment.create_source(source)
     billing = deployment.start_consumer(NAME=name, SOURCE=source[:-1])
     deployment.add(30)
-    until(lambda: deployment.count(f"inbox_consumer WHERE consumer = '{name}'"), "the second consumer")
+    until(lambda: deployment.count(f"pillarbox_inbox_consumer WHERE consumer = '{name}'"), "the second consumer")
 
     def fix() -> None:
         stop(billing)
@@ -165,7 +165,7 @@ def migration_behind_an_open_transaction(deployment: ConsumerDeployment) -> Inci
 
     def migrate() -> None:
         with engine.begin() as connection:
-            connection.exec_driver_sql("ALTER TABLE outbox_event ADD COLUMN note TEXT")
+            connection.exec_driver_sql("ALTER TABLE pillarbox_event ADD COLUMN note TEXT")
 
     threading.Thread(target=migrate, daemon=True).start()
     return Incident("lock", "idle in transaction")
@@ -191,19 +191,25 @@ def inbox_pruned_too_soon(deployment: ConsumerDeployment) -> None:
     run = partial(deployment.cli.run, env=deployment.shop.env)
     run("prune", "--part", "inbox", "--keep", "1s").assert_stderr("may be delivered again", "--force")
     stop(deployment.consumer)
-    deployment.shop.execute("DELETE FROM outbox_receipt")
+    deployment.shop.execute("DELETE FROM pillarbox_receipt")
     assert run("requeue", "--json").json["requeued"] == 20
     deployment.restart_consumer()
-    until(lambda: deployment.count("inbox_consumer WHERE report::json->>'duplicates' = '20'"), "the duplicates")
+    until(
+        lambda: deployment.count("pillarbox_inbox_consumer WHERE report::json->>'duplicates' = '20'"), "the duplicates"
+    )
 
 
 def nobody_prunes(deployment: ConsumerDeployment) -> Incident:
-    for table, column in ("outbox_receipt", "sent_at"), ("outbox_event", "recorded_at"), ("inbox_event", "applied_at"):
+    for table, column in (
+        ("pillarbox_receipt", "sent_at"),
+        ("pillarbox_event", "recorded_at"),
+        ("pillarbox_inbox_event", "applied_at"),
+    ):
         deployment.shop.execute(f"UPDATE {table} SET {column} = {column} - interval '400 days'")
     deployment.add(5)
 
     def fix() -> None:
-        until(lambda: deployment.count("outbox_event") == 5, "the relay to prune the outbox")
+        until(lambda: deployment.count("pillarbox_event") == 5, "the relay to prune the outbox")
         if deployment.kafka:  # after 400 days, the broker would have deleted them
             delete_messages(deployment)
 
@@ -217,7 +223,7 @@ def staging_shares_the_consumer(deployment: ConsumerDeployment) -> Incident:
 
     def fix() -> None:
         stop(staging)
-        recent = "outbox_receipt WHERE sent_at > clock_timestamp() - interval '5 seconds'"
+        recent = "pillarbox_receipt WHERE sent_at > clock_timestamp() - interval '5 seconds'"
         until(lambda: not deployment.count(recent), "the end of `reconcile --grace 5`")
 
     return Incident("consumer-shared", "another environment", fix)
@@ -227,7 +233,7 @@ def failing_handler(deployment: ConsumerDeployment) -> Incident:
     deployment.add(6, "poison")
 
     def fix() -> None:
-        until(lambda: deployment.count("inbox_parked WHERE state = 'RETRY'") == 6, "all failures")
+        until(lambda: deployment.count("pillarbox_inbox_parked WHERE state = 'RETRY'") == 6, "all failures")
         deployment.fix_handler()
 
     return Incident("consumer-failing", "no such article", fix)
@@ -246,7 +252,7 @@ def event_that_kills_the_consumer(deployment: ConsumerDeployment) -> Incident:
         # After each crash, the claim must expire, and the next process must have run for long enough.
         lease = ConsumerSettings().lease
         waiting = sum(max(lease, required_uptime(count + 1, lease)) for count in range(CRASHES_BEFORE_DEAD_LETTER))
-        dead = "inbox_parked WHERE state = 'DEAD'"
+        dead = "pillarbox_inbox_parked WHERE state = 'DEAD'"
         until(lambda: deployment.supervise() or deployment.count(dead), "the dead letter", waiting + 120)
         deployment.fix_handler()
 

@@ -132,7 +132,7 @@ class Deployment:
 
     def send(self, count: int) -> None:
         self.add(count)
-        until(lambda: not self.count("outbox_ready"), "the events to be sent")
+        until(lambda: not self.count("pillarbox_ready"), "the events to be sent")
 
     def start_working_relay(self, **env: str) -> Started:
         relay = self.start_relay(**env)
@@ -201,7 +201,7 @@ def crash_loop(deployment: Deployment) -> Incident:
 
     def fix() -> None:
         until(
-            lambda: deployment.supervise() or deployment.count("outbox_parked WHERE state = 'DEAD'"),
+            lambda: deployment.supervise() or deployment.count("pillarbox_parked WHERE state = 'DEAD'"),
             "the dead letter",
             400,
         )
@@ -214,7 +214,7 @@ def consumer_dead_letter(deployment: Deployment) -> Incident:
     deployment.open()
     deployment.start("consume", "shop:consumer")
     deployment.start_working_relay()
-    until(lambda: deployment.count("inbox_event") == 20, "the consumer")
+    until(lambda: deployment.count("pillarbox_inbox_event") == 20, "the consumer")
     deployment.add(1, "poison")
     return Incident("consumer-dead-letters", "no such article", (deployment.cli.folder / "fixed").touch)
 
@@ -268,7 +268,7 @@ def failover_that_lost_commits(deployment: Deployment) -> Incident:
 def rows_deleted_by_hand(deployment: Deployment) -> Incident:
     deployment.open()
     deployment.add(100)
-    deployment.shop.execute("DELETE FROM outbox_ready")
+    deployment.shop.execute("DELETE FROM pillarbox_ready")
     deployment.start_working_relay()
     return Incident("orphans", "100 events")
 
@@ -319,7 +319,7 @@ def _start_with_separate_inbox(deployment: Deployment) -> None:
 def _publish_and_apply(deployment: Deployment, count: int) -> None:
     deployment.send(count)
     deployment.ghosts = count
-    until(lambda: deployment.count("inbox_event", deployment.inbox) == 20 + count, "the consumer")
+    until(lambda: deployment.count("pillarbox_inbox_event", deployment.inbox) == 20 + count, "the consumer")
 
 
 INCIDENTS = (

@@ -58,7 +58,7 @@ class Pipeline:
             ]
             with self.engine.begin() as connection:
                 first = min(insert.insert(connection, rows))
-                connection.execute(text(f"INSERT INTO orders SELECT event_id FROM outbox_event WHERE id >= {first}"))
+                connection.execute(text(f"INSERT INTO orders SELECT event_id FROM pillarbox_event WHERE id >= {first}"))
         return ids
 
     def relay(self) -> None:
@@ -79,20 +79,24 @@ class Pipeline:
             yield consumer
 
     def wait_for_inbox_records(self, count: int) -> None:
-        wait_until(lambda: self.shop.rows("SELECT COUNT(*) FROM inbox_event") == [(count,)], 60)
+        wait_until(lambda: self.shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_event") == [(count,)], 60)
 
     def record_all_as_applied(self) -> None:
         """Write the inbox records and rows that a consumer would write for every published event."""
-        sent = "FROM outbox_event e JOIN outbox_receipt r ON r.id = e.id"
+        sent = "FROM pillarbox_event e JOIN pillarbox_receipt r ON r.id = e.id"
         self.sql(
-            f"INSERT INTO inbox_event SELECT 'stock', event_id, NOW {sent}",
+            f"INSERT INTO pillarbox_inbox_event SELECT 'stock', event_id, NOW {sent}",
             f"INSERT INTO reserved SELECT event_id {sent}",
         )
 
     def delete(self, event_id: str, *tables: str) -> None:
-        ((row_id,),) = self.shop.rows(f"SELECT id FROM outbox_event WHERE event_id = '{event_id}'")
+        ((row_id,),) = self.shop.rows(f"SELECT id FROM pillarbox_event WHERE event_id = '{event_id}'")
         for table in tables:
-            condition = f"id = {row_id}" if table.startswith("outbox") else f"event_id = '{event_id}'"
+            condition = (
+                f"id = {row_id}"
+                if table in ("pillarbox_event", "pillarbox_receipt", "pillarbox_ready", "pillarbox_parked")
+                else f"event_id = '{event_id}'"
+            )
             self.sql(f"DELETE FROM {table} WHERE {condition}")
 
     def inject_inconsistencies(self, clean: int) -> dict[str, str]:
@@ -101,17 +105,17 @@ class Pipeline:
         self.relay()
         injected = dict(zip(("orphan", "lost", "no_event", "dead"), self.order(4), strict=True))
         for kind in ("orphan", "lost", "no_event"):
-            self.delete(injected[kind], "outbox_ready")
-        self.delete(injected["no_event"], "outbox_event")
+            self.delete(injected[kind], "pillarbox_ready")
+        self.delete(injected["no_event"], "pillarbox_event")
         self.shop.dead_letter_all()
         self.sql(  # confirmed by a leader that then crashed, so another record has this offset
-            "INSERT INTO outbox_receipt SELECT id, 0, NOW, 'relay', 1, 0, 1 FROM outbox_event"
+            "INSERT INTO pillarbox_receipt SELECT id, 0, NOW, 'relay', 1, 0, 1 FROM pillarbox_event"
             f" WHERE event_id = '{injected['lost']}'"
         )
         later = ("ghost", "duplicate", "not_applied", "applied_twice", "no_business_row", "in_doubt")
         injected |= zip(later, self.order(len(later), "one key"), strict=True)
         self.relay()
-        self.delete(injected["duplicate"], "outbox_receipt")
+        self.delete(injected["duplicate"], "pillarbox_receipt")
         assert self.run("requeue", injected["duplicate"]).code == 0
         self.order(1, "one key")
         self.order(clean - clean // 2 - 1)
@@ -120,8 +124,8 @@ class Pipeline:
         self.relay()
         self.record_all_as_applied()
         for kind in ("lost", "not_applied", "behind", "in_doubt"):
-            self.delete(injected[kind], "inbox_event", "reserved")
-        self.delete(injected["ghost"], "outbox_receipt", "outbox_event", "orders")
+            self.delete(injected[kind], "pillarbox_inbox_event", "reserved")
+        self.delete(injected["ghost"], "pillarbox_receipt", "pillarbox_event", "orders")
         self.delete(injected["no_business_row"], "orders")
         self.sql(f"INSERT INTO reserved VALUES ('{injected['applied_twice']}')")
         with pytest.raises(TimeoutError):

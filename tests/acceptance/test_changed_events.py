@@ -20,7 +20,7 @@ def test_redirect_needs_a_confirmation(shop: Shop, inline: Inline) -> None:
     event_id, _ = shop.add_events(2, to="ordres")
     assert inline.run("redirect", "ordres", "orders", env=shop.env).code == 2
     assert inline.run("redirect", "ordres", "orders", "--dry-run", "--json", env=shop.env).json["events"] == 2
-    assert shop.rows("SELECT DISTINCT destination FROM outbox_status") == [("ordres",)]
+    assert shop.rows("SELECT DISTINCT destination FROM pillarbox_status") == [("ordres",)]
     assert inline.run("redirect", "ordres", "orders", "--yes", "--by", "ann", env=shop.env).code == 0
     assert "redirected to orders by ann" in " ".join(inline.run("trace", event_id, env=shop.env).out.split())
     assert inline.run("redirect", "ordres", "orders", "--yes", env=shop.env).code == 1
@@ -33,10 +33,10 @@ def test_erase_states_what_remains_and_the_event_is_not_reported_as_lost(shop: S
     dry_run = inline.run("erase", "order", "0", "--dry-run", env=shop.env).out
     assert "1 event and 0 external effects would be erased" in dry_run
     assert "(destinations: orders)" in " ".join(dry_run.split())
-    assert shop.rows("SELECT payload FROM outbox_event") != [(b"",)]
+    assert shop.rows("SELECT payload FROM pillarbox_event") != [(b"",)]
 
     assert "No event has this aggregate" in inline.run("erase", "Order", "0", "--yes", env=shop.env).out
     assert inline.run("erase", "order", "0", "--yes", env=shop.env).code == 0
-    assert shop.rows("SELECT payload FROM outbox_event") == [(b"",)]
+    assert shop.rows("SELECT payload FROM pillarbox_event") == [(b"",)]
     assert "payload was erased" in inline.run("trace", event_id, env=shop.env).out
     assert "erased, so not checked" in inline.run("reconcile", env=shop.env).out

@@ -34,7 +34,9 @@ def test_consumer_applies_published_events_and_exits_on_sigterm(cli: Cli, shop: 
     shop.add_events(20)
     assert cli.run("relay", "--until-empty", env=shop.env).code == 0
     with cli.started("consume", "stock:consumer", "--json") as consumer:
-        consumer.until(lambda: shop.rows("SELECT COUNT(*) FROM inbox_event WHERE consumer = 'stock'") == [(20,)])
+        consumer.until(
+            lambda: shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_event WHERE consumer = 'stock'") == [(20,)]
+        )
         consumer.process.send_signal(signal.SIGTERM)
         result = consumer.ended()
     assert result.code == 0, result.err
@@ -53,7 +55,7 @@ def test_handler_that_exceeds_the_shutdown_timeout_is_rolled_back_with_exit_code
         result = consumer.ended()
     assert result.code == 1
     result.assert_stderr("rolled back")
-    assert shop.rows("SELECT COUNT(*) FROM inbox_event") == [(0,)]
+    assert shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_event") == [(0,)]
 
 
 def test_thread_started_by_a_handler_does_not_keep_the_process_alive(cli: Cli, shop: Shop) -> None:

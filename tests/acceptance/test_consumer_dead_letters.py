@@ -47,7 +47,7 @@ def listed(run: Run, *options: str) -> list[str]:
 
 
 def states(shop: Shop, consumer: str = "stock") -> dict[Any, Any]:
-    return dict(shop.rows(f"SELECT event_id, state FROM inbox_parked WHERE consumer = '{consumer}'"))
+    return dict(shop.rows(f"SELECT event_id, state FROM pillarbox_inbox_parked WHERE consumer = '{consumer}'"))
 
 
 def count_held(run: Run) -> dict[str, int]:
@@ -110,9 +110,9 @@ def test_replay_and_discard_change_only_the_selected_dead_letters_of_one_consume
 
     assert states(shop) == {"A-1": "RETRY", "b-2": "HELD"}
     assert states(shop, "billing") == {"A-1": "DEAD", "b-1": "DEAD", "b-2": "HELD"}
-    assert shop.rows("SELECT consumer FROM inbox_hold WHERE due_at IS NOT NULL") == [("stock",)] * 2
-    assert shop.rows("SELECT consumer, event_id FROM inbox_event") == [("stock", "b-1")]
-    audit = shop.rows("SELECT event_id, action, acted_by, reason, error FROM inbox_repair ORDER BY seq")
+    assert shop.rows("SELECT consumer FROM pillarbox_inbox_hold WHERE due_at IS NOT NULL") == [("stock",)] * 2
+    assert shop.rows("SELECT consumer, event_id FROM pillarbox_inbox_event") == [("stock", "b-1")]
+    audit = shop.rows("SELECT event_id, action, acted_by, reason, error FROM pillarbox_inbox_repair ORDER BY seq")
     assert audit == [
         ("A-1", "replay", "ann", "fixed", "KeyError: 1"),
         ("b-1", "discard", "bo", "spam", "ValueError: 2"),
@@ -124,7 +124,7 @@ def test_replay_and_discard_change_only_the_selected_dead_letters_of_one_consume
 def test_holds_are_retried_released_and_discarded(shop: Shop, run: Run) -> None:
     for key, delay in (("a", None), ("b", None), ("c", 3_600.0)):
         shop.park(parked_event(f"{key}-1", key, "KeyError: 1", delay=delay), parked_event(f"{key}-2", key))
-    due_at = "SELECT MAX(due_at) FROM inbox_hold"
+    due_at = "SELECT MAX(due_at) FROM pillarbox_inbox_hold"
     (in_an_hour,) = shop.rows(due_at)
 
     assert run("failures", "replay", "--state", "retry", "--yes", "--json").json["replayed"] == 1
@@ -136,7 +136,7 @@ def test_holds_are_retried_released_and_discarded(shop: Shop, run: Run) -> None:
     assert count_held(run) == {"a-1": 0, "c-1": 1}
     assert listed(run, "--key", "a") == ["a-1"]
     assert run("failures", "replay", "a-1").code == 0
-    actions = shop.rows("SELECT action FROM inbox_repair ORDER BY seq")
+    actions = shop.rows("SELECT action FROM pillarbox_inbox_repair ORDER BY seq")
     assert actions == [("retry",), ("release",), ("discard",), ("replay",)]
 
 
@@ -145,7 +145,7 @@ def test_an_action_leaves_out_a_dead_letter_that_failed_after_the_confirmation(s
     shop.park(parked_event("c-1", "c", "KeyError: 1", delay=1))  # A retry stays selected although it fails again.
     with open_tables(Config(database=shop.database), "inbox") as transactions:
         plan = make_plan(Failures([Owner(transactions, "stock")]), "discard", FailureFilter())
-        shop.execute("UPDATE inbox_parked SET failed_at = '2999-01-01 00:00:00.000' WHERE event_id <> 'b-1'")
+        shop.execute("UPDATE pillarbox_inbox_parked SET failed_at = '2999-01-01 00:00:00.000' WHERE event_id <> 'b-1'")
         assert plan.apply(by="ann", reason="spam").changed == 2
     assert states(shop) == {"a-1": "DEAD"}
 
@@ -177,7 +177,7 @@ def test_a_running_consumer_processes_replayed_events_in_order_after_a_canary(sh
         (failure,) = run("failures", "show", first[0], "--json").json["failures"]
         assert failure["traceback"].splitlines()[1].endswith(", in reserve")
         assert "failed again (last error: KeyError" in replay().out
-        assert shop.rows("SELECT COUNT(*) FROM inbox_repair") == [(1,)]
+        assert shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_repair") == [(1,)]
         is_fixed = True
         assert "Replayed 2 events" in replay().out
         until(lambda: not states(shop), "the replay")
@@ -204,7 +204,7 @@ def test_without_options_the_commands_cover_the_relay_and_all_consumers(shop: Sh
     run = partial(inline.run, env=shop.env)
     dead, retried = shop.add_events(2)
     shop.dead_letter_all("too large")
-    shop.execute("UPDATE outbox_parked SET state = 'RETRY', due_at = '2999-01-01 00:00:00.000' WHERE id = 2")
+    shop.execute("UPDATE pillarbox_parked SET state = 'RETRY', due_at = '2999-01-01 00:00:00.000' WHERE id = 2")
     shop.park(parked_event("a-1", "a", "KeyError: 1"), parked_event("a-2", "a"))
     shop.park(parked_event("a-1", "a", "KeyError: 2", delay=3_600), consumer="billing")
 
@@ -218,7 +218,10 @@ def test_without_options_the_commands_cover_the_relay_and_all_consumers(shop: Sh
 
     assert run("failures", "replay", "--all", "--yes").out == "Replayed 4 events.\n"
     assert run("relay", "--until-empty", "--timeout", "30", "--json").json["sent"] == 2
-    assert sorted(shop.rows("SELECT consumer, action FROM inbox_repair")) == [("billing", "retry"), ("stock", "replay")]
+    assert sorted(shop.rows("SELECT consumer, action FROM pillarbox_inbox_repair")) == [
+        ("billing", "retry"),
+        ("stock", "replay"),
+    ]
 
 
 def test_a_narrow_terminal_shows_whole_errors(shop: Shop, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,16 +17,16 @@ def test_consumer_reports_why_it_is_not_ready_then_becomes_ready_and_counts_even
 ) -> None:
     write_consumer_module(cli, shop)
     shop.execute(
-        "INSERT INTO inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
+        "INSERT INTO pillarbox_inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
         " VALUES ('a', 'stock', 'one', 'charge', 'unknown', 1, '', '2020-01-01 00:00:00')"
     )
-    shop.execute("ALTER TABLE inbox_event RENAME TO away")
+    shop.execute("ALTER TABLE pillarbox_inbox_event RENAME TO away")
     shop.add_events(20)
     assert inline.run("relay", "--until-empty", env=shop.env).code == 0
     with cli.started("consume", "stock:consumer", *HTTP_ON_ANY_PORT) as consumer:
         consumer.until(lambda: "PB-006" in get(consumer, "/ready")[1])
         assert (get(consumer, "/health")[0], get(consumer, "/ready")[0]) == (200, 503)
-        shop.execute("ALTER TABLE away RENAME TO inbox_event")
+        shop.execute("ALTER TABLE away RENAME TO pillarbox_inbox_event")
         consumer.until(lambda: metric(consumer, "pillarbox_consumer_applied_total") == 20)
         consumer.until(lambda: metric(consumer, "pillarbox_consumer_effects_in_doubt") == 1)
         assert get(consumer, "/ready")[0] == 200

@@ -147,7 +147,7 @@ def test_a_consumer_with_a_misspelled_source_is_reported_with_its_error(pipeline
 
 @pytest.mark.parametrize("pipeline", [PAIRS[0]], indirect=True)
 def test_a_consumer_works_without_its_heartbeat(pipeline: Pipeline) -> None:
-    pipeline.sql("DROP TABLE inbox_consumer")
+    pipeline.sql("DROP TABLE pillarbox_inbox_consumer")
     pipeline.order(2)
     pipeline.relay()
     with pipeline.consuming():
@@ -166,7 +166,7 @@ def test_missed_events_are_reported_until_the_finding_is_closed(pipeline: Pipeli
     with pipeline.consuming():
         pipeline.wait_for_inbox_records(3)
         for event_id in before_subscribing, missed:
-            pipeline.delete(event_id, "inbox_event")
+            pipeline.delete(event_id, "pillarbox_inbox_event")
         status = wait_for_causes(pipeline, "consumer-missed-events", "consumer-dead-letters")
         assert f"lacks 1 event of a sample, such as {missed}" in str(status["findings"])
         assert pipeline.run("ack", "consumer-missed-events", "--resolved", "--reason", "on purpose").code == 0
@@ -204,7 +204,7 @@ def test_a_consumer_that_fails_everything_is_critical_and_retiring_it_discards_i
     assert sum(minute.failed for minute in beat.report.history) == consumer.stats.retried >= 6
     pipeline.run("retire", "stock", "--reason", "replaced").assert_stderr("6 messages", "--yes")
     assert pipeline.run("retire", "stock", "--reason", "replaced", "--yes").code == 0
-    assert pipeline.shop.rows("SELECT event_id FROM inbox_parked") == []
+    assert pipeline.shop.rows("SELECT event_id FROM pillarbox_inbox_parked") == []
 
 
 @pytest.mark.services
@@ -229,6 +229,6 @@ def test_an_erased_event_is_not_parked_when_its_running_handler_fails(inline: In
         finally:
             erased.set()
         wait_until(lambda: consumer.stats.acknowledged == 2, 60)
-    assert shop.rows("SELECT aggregate_id FROM inbox_parked") == [("1",)]
+    assert shop.rows("SELECT aggregate_id FROM pillarbox_inbox_parked") == [("1",)]
     assert inline.run("erase", "order", "1", "--yes", "--json", env=shop.env).json["parked"] == 1
-    assert shop.rows("SELECT aggregate_id FROM inbox_parked") == []
+    assert shop.rows("SELECT aggregate_id FROM pillarbox_inbox_parked") == []

@@ -37,7 +37,10 @@ def publish(shop: Shop, count: int) -> list[str]:
 
 
 def wait_for_parked(shop: Shop, *states: str) -> None:
-    until(lambda: sorted(state for (state,) in shop.rows("SELECT state FROM inbox_parked")) == [*states], "parking")
+    until(
+        lambda: sorted(state for (state,) in shop.rows("SELECT state FROM pillarbox_inbox_parked")) == [*states],
+        "parking",
+    )
 
 
 def follow(name: str, shop: Shop, inline: Inline, **placeholders: str) -> None:
@@ -57,21 +60,21 @@ def test_a_copy_runs_none_of_productions_unfinished_events(database_url: str, in
         publish(shop, 1)
         publish(shop, 1)
         wait_for_parked(shop, "DEAD", "HELD")
-        until(lambda: shop.rows("SELECT 1 FROM inbox_consumer"), "a heartbeat")
+        until(lambda: shop.rows("SELECT 1 FROM pillarbox_inbox_consumer"), "a heartbeat")
         inline.run(*discard, "--confirm", name, env=shop.env).assert_stderr("may not be a copy")
     publish(shop, 3)  # These wait in the broker.
     shop.add_events(1)
     shop.dead_letter_all()
     shop.add_events(1)
-    shop.execute("DELETE FROM outbox_ready")  # This makes the event an orphan.
+    shop.execute("DELETE FROM pillarbox_ready")  # This makes the event an orphan.
     shop.add_events(1, available_at=datetime.now(UTC) + timedelta(days=1))
     shop.add_events(250)
     assert inline.run(*discard, "--confirm", "staging/shop", env=shop.env).code == 2
 
     follow("staging-copy", shop, inline, DATABASE=name)
 
-    assert shop.rows("SELECT affected FROM outbox_audit WHERE action = 'discard-unfinished'") == [(253 + 5 + 2,)]
-    assert {*shop.rows("SELECT status FROM outbox_status")} == {("SENT",), ("DISCARDED",), ("CANCELED",)}
+    assert shop.rows("SELECT affected FROM pillarbox_audit WHERE action = 'discard-unfinished'") == [(253 + 5 + 2,)]
+    assert {*shop.rows("SELECT status FROM pillarbox_status")} == {("SENT",), ("DISCARDED",), ("CANCELED",)}
     new_events = publish(shop, 3)
     for consumer in ("mailer", "only-on-staging"):
         handled: list[str] = []
@@ -92,7 +95,7 @@ def test_a_renamed_consumer_runs_its_parked_events_and_repeats_nothing(database_
 
     follow("rename-consumer", shop, inline, OLD="mailer", NEW="notifier")
 
-    assert shop.rows("SELECT consumer, event_type FROM inbox_event_type") == [("notifier", "order.created")]
+    assert shop.rows("SELECT consumer, event_type FROM pillarbox_inbox_event_type") == [("notifier", "order.created")]
     assert inline.run("failures", "replay", "--all", "--yes", env=shop.env).code == 0
     with make_consumer(shop, "notifier", handled).start():
         until(lambda: event_ids[-1] in handled, "the last event")

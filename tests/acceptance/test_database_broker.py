@@ -18,7 +18,7 @@ from tests.docs.guides import write_files
 from tests.docs.test_guides import run_python
 from tests.waiting import wait_until
 
-MESSAGES = "SELECT COUNT(*) FROM outbox_broker_message"
+MESSAGES = "SELECT COUNT(*) FROM pillarbox_broker_message"
 
 
 def consume(shop: Shop, name: str, count: int, *, fail_on: int | None = None) -> None:
@@ -62,7 +62,7 @@ def test_an_operator_can_inspect_replay_erase_retire_and_prune(inline: Inline, d
     assert event_ids[1] in run("failures", "list", *dead_letters, "--json")
     run("failures", "replay", event_ids[1], *dead_letters, "--reason", "fixed")
     consume(shop, "stock", 1)
-    assert shop.rows("SELECT COUNT(*) FROM inbox_event") == [(3,)]
+    assert shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_event") == [(3,)]
 
     run("prune", "--keep", "0")
     assert shop.rows(MESSAGES) == [(3,)]
@@ -81,16 +81,16 @@ def test_retiring_one_topic_of_a_running_consumer_is_confirmed_and_audited(inlin
     consume(shop, "stock", 2)
     shop.add_events(1)
     inline.run("relay", "--until-empty", env=shop.env)
-    shop.execute("DELETE FROM inbox_consumer")
+    shop.execute("DELETE FROM pillarbox_inbox_consumer")
     consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["returns"])
     consumer.on("order.created")(ignore)
     with consumer.start():
-        wait_until(lambda: shop.rows("SELECT 1 FROM inbox_consumer"))
+        wait_until(lambda: shop.rows("SELECT 1 FROM pillarbox_inbox_consumer"))
         assert inline.run("retire", "stock", "--reason", "moved", env=shop.env).code == 2
-        assert shop.rows("SELECT COUNT(*) FROM outbox_broker_offset") == [(32,)]
+        assert shop.rows("SELECT COUNT(*) FROM pillarbox_broker_offset") == [(32,)]
         assert "retired on orders" in inline.run("retire", "stock", "--reason", "moved", "--yes", env=shop.env).out
-    assert shop.rows("SELECT COUNT(*) FROM outbox_broker_offset") == [(16,)]
-    audit = shop.rows("SELECT action, subject, reason, affected, retired_name FROM outbox_audit")
+    assert shop.rows("SELECT COUNT(*) FROM pillarbox_broker_offset") == [(16,)]
+    audit = shop.rows("SELECT action, subject, reason, affected, retired_name FROM pillarbox_audit")
     assert audit == [("retire", "stock on orders", "moved", 1, None)]
 
 
@@ -137,8 +137,8 @@ def test_events_that_a_restore_of_the_broker_has_lost_are_reported_and_can_be_pu
 
     shop.add_events(2)
     assert not relay_reports_a_change()
-    broker.execute("DELETE FROM outbox_broker_message")
-    broker.execute("UPDATE outbox_broker_partition SET next_offset = 0")
+    broker.execute("DELETE FROM pillarbox_broker_message")
+    broker.execute("UPDATE pillarbox_broker_partition SET next_offset = 0")
     shop.add_events(3)  # These events get the offsets of the lost ones.
     assert relay_reports_a_change()
 
@@ -148,7 +148,7 @@ def test_events_that_a_restore_of_the_broker_has_lost_are_reported_and_can_be_pu
     inline.run("ack", "broker-changed", "--resolved", "--reason", "requeued", env=shop.env)
     assert not relay_reports_a_change()
     consume(shop, "stock", 2)
-    assert shop.rows("SELECT COUNT(*) FROM inbox_event") == [(5,)]
+    assert shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_event") == [(5,)]
 
 
 def test_a_running_relay_reports_a_recreated_broker(shop: Shop, tmp_path: Path) -> None:
@@ -159,7 +159,7 @@ def test_a_running_relay_reports_a_recreated_broker(shop: Shop, tmp_path: Path) 
             path.unlink()
         shop.add_events(1)
         wait_until(lambda: relay.stats.sent == 2)
-    ((change,),) = shop.rows("SELECT detail FROM outbox_incident WHERE kind = 'broker-changed'")
+    ((change,),) = shop.rows("SELECT detail FROM pillarbox_incident WHERE kind = 'broker-changed'")
     assert "has lost at least 1 message" in str(change)
 
 
@@ -241,16 +241,16 @@ def test_each_key_stays_in_order_while_one_process_is_killed_and_another_is_froz
         killed, frozen, _ = (
             stack.enter_context(cli.started("consume", "worker:consumer", env=shop.env)).process for _ in range(3)
         )
-        wait_until(lambda: len(shop.rows("SELECT DISTINCT owner FROM outbox_broker_offset WHERE owner <> ''")) == 3)
+        wait_until(lambda: len(shop.rows("SELECT DISTINCT owner FROM pillarbox_broker_offset WHERE owner <> ''")) == 3)
         sent = [event_id for _ in range(20) for event_id in shop.add_events(50)]
         frozen.send_signal(signal.SIGSTOP)
         killed.kill()
-        wait_until(lambda: len(shop.rows("SELECT 1 FROM outbox_broker_member")) == 1, interval=0.1)
+        wait_until(lambda: len(shop.rows("SELECT 1 FROM pillarbox_broker_member")) == 1, interval=0.1)
         sent += [event_id for _ in range(10) for event_id in shop.add_events(50)]
         frozen.send_signal(signal.SIGCONT)
         wait_until(lambda: len(shop.rows("SELECT 1 FROM handled")) >= len(sent), interval=0.2)
     handled = shop.rows("SELECT k, event_id FROM handled ORDER BY handled_at")
-    added = shop.rows("SELECT event_key, event_id FROM outbox_event ORDER BY id")
+    added = shop.rows("SELECT event_key, event_id FROM pillarbox_event ORDER BY id")
     assert sorted(handled, key=itemgetter(0)) == sorted(added, key=itemgetter(0))
 
 

@@ -75,14 +75,14 @@ def test_replay_by_type_keeps_event_ids_and_leaves_other_types_alone(inline: Inl
     assert result.code == 0
     assert result.out == "Replayed 4 events.\n"
 
-    due = "FROM outbox_parked p JOIN outbox_event e ON e.id = p.id WHERE p.state = 'RETRY'"
+    due = "FROM pillarbox_parked p JOIN pillarbox_event e ON e.id = p.id WHERE p.state = 'RETRY'"
     assert shop.rows(f"SELECT e.event_id, p.attempts {due} ORDER BY e.id") == [
         (event_id, 0) for event_id in ids["order.paid"]
     ]
-    assert len(shop.rows("SELECT 1 FROM outbox_parked WHERE state = 'DEAD'")) == 8
-    audit = shop.rows("SELECT DISTINCT reason, attempts, error FROM outbox_repair")
+    assert len(shop.rows("SELECT 1 FROM pillarbox_parked WHERE state = 'DEAD'")) == 8
+    audit = shop.rows("SELECT DISTINCT reason, attempts, error FROM pillarbox_repair")
     assert audit == [("route fixed", 3, "unroutable: [bold] no such exchange")]
-    assert all("@" in str(by) for (by,) in shop.rows("SELECT acted_by FROM outbox_repair"))
+    assert all("@" in str(by) for (by,) in shop.rows("SELECT acted_by FROM pillarbox_repair"))
 
 
 def test_bulk_replay_without_a_terminal_requires_yes(inline: Inline, dead_letters: DeadLetters) -> None:
@@ -90,7 +90,7 @@ def test_bulk_replay_without_a_terminal_requires_yes(inline: Inline, dead_letter
     result = inline.run("failures", "replay", "--all", env=shop.env)
     assert result.code == 2
     result.assert_stderr("12 events match", "--yes")
-    assert shop.rows("SELECT 1 FROM outbox_repair") == []
+    assert shop.rows("SELECT 1 FROM pillarbox_repair") == []
 
 
 @pytest.mark.parametrize("arguments", [[], ["--all", "--type", "x"], ["some-id", "--all"]], ids=" ".join)
@@ -123,9 +123,9 @@ def test_dead_letter_without_an_event_can_only_be_discarded_and_an_orphan_can_be
 ) -> None:
     shop, ids = dead_letters
     lost, kept = ids["order.paid"][:2]
-    row_id = shop.rows(f"SELECT id FROM outbox_event WHERE event_id = '{lost}'")[0][0]
-    shop.execute(f"DELETE FROM outbox_event WHERE event_id = '{lost}'")
-    shop.execute(f"DELETE FROM outbox_parked WHERE id = (SELECT id FROM outbox_event WHERE event_id = '{kept}')")
+    row_id = shop.rows(f"SELECT id FROM pillarbox_event WHERE event_id = '{lost}'")[0][0]
+    shop.execute(f"DELETE FROM pillarbox_event WHERE event_id = '{lost}'")
+    shop.execute(f"DELETE FROM pillarbox_parked WHERE id = (SELECT id FROM pillarbox_event WHERE event_id = '{kept}')")
     name = f"row:{row_id}"
     result = inline.run("failures", "replay", name, env=shop.env)
     assert result.code == 1
@@ -183,4 +183,4 @@ def test_replay_on_a_terminal_asks_for_confirmation_and_shows_progress(
     os.close(controller)
     assert b"Replay 12 events?" in output
     assert (b"100%" in output) == (code == 0)
-    assert len(shop.rows("SELECT 1 FROM outbox_parked WHERE state = 'DEAD'")) == remaining
+    assert len(shop.rows("SELECT 1 FROM pillarbox_parked WHERE state = 'DEAD'")) == remaining

@@ -106,7 +106,7 @@ def test_unresponsive_servers_are_waited_for_only_once(inline: Inline, database:
 
 
 def test_newer_schema_does_not_affect_checks_that_do_not_use_its_tables(inline: Inline, shop: Shop) -> None:
-    shop.execute("UPDATE outbox_meta SET schema_version = 2")
+    shop.execute("UPDATE pillarbox_meta SET schema_version = 2")
     result = inline.run("doctor", "--json", env=shop.env)
     assert (result.code, [error["code"] for error in result.json["errors"]]) == (5, ["PB-007"])
     assert (verdicts(result.json)["relays"], verdicts(result.json)["inbox-unique-key"]) == ("unknown", "pass")

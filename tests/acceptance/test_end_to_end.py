@@ -45,7 +45,7 @@ def assert_delivered_end_to_end(cli: Cli, database: str, broker: str, topic: str
     text = MODULE.format(database=database, broker=broker, source=source)
     (cli.folder / "stock.py").write_text(textwrap.dedent(text), encoding="utf-8")
     with cli.started("consume", "stock:consumer", "--json") as consumer:
-        consumer.until(lambda: shop.rows("SELECT COUNT(*) FROM inbox_event") == [(EVENTS,)], timeout=60)
+        consumer.until(lambda: shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_event") == [(EVENTS,)], timeout=60)
         consumer.process.terminate()
         result = consumer.ended()
     assert result.code == 0, result.err

@@ -183,17 +183,17 @@ def test_missing_tables_are_reported(cli: Cli, sqlite_url: str) -> None:
     relay_engine(sqlite_url).connect().close()  # the file exists now
     result = cli.run("relay", "--until-empty", env=with_database(sqlite_url))
     assert result.code == 5
-    result.assert_stderr("error [PB-006]", "outbox_meta", "pillarbox init")
+    result.assert_stderr("error [PB-006]", "pillarbox_meta", "pillarbox init")
 
 
 def test_a_relay_that_is_started_before_its_tables_and_their_migration_waits_for_them(cli: Cli, shop: Shop) -> None:
-    shop.execute("UPDATE outbox_meta SET schema_version = 99")
+    shop.execute("UPDATE pillarbox_meta SET schema_version = 99")
     missing = shop.env | {"PILLARBOX_DATABASE": "sqlite:///later.db"}
     with cli.started("relay", env=shop.env) as relay, cli.started("relay", env=missing) as early:
         relay.wait_for("[PB-007]", 60)
         early.wait_for("[PB-006]", 60)
         assert not (cli.folder / "later.db").exists()
-        shop.execute(f"UPDATE outbox_meta SET schema_version = {SCHEMA_VERSION}")
+        shop.execute(f"UPDATE pillarbox_meta SET schema_version = {SCHEMA_VERSION}")
         assert cli.run("init", env=missing).code == 0
         for process in (relay, early):
             process.wait_for("acquired partitions", 60)
@@ -208,7 +208,7 @@ def test_missing_tables_and_schema_mismatch_are_reported_on_each_server(inline: 
     assert result.code == 5
     result.assert_stderr("error [PB-006]", "pillarbox init")
 
-    Shop.create(database_url, "").execute("UPDATE outbox_meta SET schema_version = 99")
+    Shop.create(database_url, "").execute("UPDATE pillarbox_meta SET schema_version = 99")
     result = inline.run("status", env=env)
     assert result.code == 5
     result.assert_stderr("error [PB-007]", "99", "pillarbox init")

@@ -24,11 +24,11 @@ class HeldShop(NamedTuple):
         return self.shop.env
 
     def states(self) -> list[object]:
-        return [row[0] for row in self.shop.rows("SELECT status FROM outbox_status ORDER BY id")]
+        return [row[0] for row in self.shop.rows("SELECT status FROM pillarbox_status ORDER BY id")]
 
     def published_ids(self) -> list[str]:
         """Return the event IDs in the order in which the broker stored them."""
-        sql = "SELECT event_id FROM outbox_receipt JOIN outbox_event USING (id) ORDER BY broker_offset"
+        sql = "SELECT event_id FROM pillarbox_receipt JOIN pillarbox_event USING (id) ORDER BY broker_offset"
         return [str(row[0]) for row in self.shop.rows(sql)]
 
 
@@ -41,16 +41,16 @@ def held(shop: Shop) -> HeldShop:
         ids = [str(queued.id) for queued in outbox.add_all(connection, events, to="orders")]
     engine.dispose()
     key_hash, destination_hash = hash_of("7"), hash_of("orders")
-    head = int(str(shop.rows("SELECT MIN(id) FROM outbox_event")[0][0]))
+    head = int(str(shop.rows("SELECT MIN(id) FROM pillarbox_event")[0][0]))
     for sql in (
-        "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, attempts,"
+        "INSERT INTO pillarbox_parked (partition_no, key_hash, id, destination_no, state, attempts,"
         " destination_hash, error, error_at)"
         f" SELECT partition_no, key_hash, id, destination_no,"
         f" CASE WHEN id = {head} THEN 'DEAD' ELSE 'HELD' END, 3, {destination_hash},"
-        " 'unroutable: [no] such exchange', '2026-01-01 00:00:00.000' FROM outbox_ready",
-        "DELETE FROM outbox_ready",
-        "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
-        f" VALUES ({partition_of(key_hash)}, {key_hash}, {destination_hash}, 'dead', {head},"
+        " 'unroutable: [no] such exchange', '2026-01-01 00:00:00.000' FROM pillarbox_ready",
+        "DELETE FROM pillarbox_ready",
+        "INSERT INTO pillarbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since,"
+        f" destination, reason) VALUES ({partition_of(key_hash)}, {key_hash}, {destination_hash}, 'dead', {head},"
         " '2026-01-01 00:00:00.000', 'orders',"
         " 'unroutable: [no] such exchange')",
     ):
@@ -106,7 +106,7 @@ def test_discard_keeps_the_head_for_auditing_and_unblocks_later_events(
     assert result.code == 0, result.err
     assert drain(inline, held.shop) == 2
     assert held.states() == ["DISCARDED", "SENT", "SENT"]
-    audit = held.shop.rows("SELECT action, acted_by, reason, attempts, error FROM outbox_repair")
+    audit = held.shop.rows("SELECT action, acted_by, reason, attempts, error FROM pillarbox_repair")
     assert audit == [("discard", "anna", "order was cancelled", 3, "unroutable: [no] such exchange")]
     assert "will never be published" in inline.run("status", env=held.env).out
     assert inline.run("failures", "replay", held.ids[0], env=held.env).code == 1

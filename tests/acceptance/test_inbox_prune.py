@@ -14,7 +14,7 @@ def insert_old_records(shop: Shop, count: int) -> None:
     with engine.begin() as connection:
         insert_records(connection, "stock", [f"e-{number}" for number in range(count)])
     engine.dispose()
-    shop.execute("UPDATE inbox_event SET applied_at = '2020-01-01 00:00:00.000'")
+    shop.execute("UPDATE pillarbox_inbox_event SET applied_at = '2020-01-01 00:00:00.000'")
 
 
 def test_a_dry_run_counts_and_prune_removes(shop: Shop, inline: Inline) -> None:
@@ -23,7 +23,7 @@ def test_a_dry_run_counts_and_prune_removes(shop: Shop, inline: Inline) -> None:
         "30 inbox records and 0 effects would be removed"
         in inline.run("prune", "--part", "inbox", "--dry-run", env=shop.env).out
     )
-    assert shop.rows("SELECT COUNT(*) FROM inbox_event") == [(30,)]
+    assert shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_event") == [(30,)]
     result = inline.run("prune", "--part", "inbox", "--batch", "20", "--rate", "10000/s", "--json", env=shop.env)
     assert (result.code, result.json["removed"], result.json["consumers"], result.json["finished"]) == (
         0,
@@ -67,13 +67,13 @@ def test_an_inbox_that_nobody_prunes_is_reported_and_each_prune_is_audited(shop:
 
 
 def test_missing_inbox_table_is_reported(shop: Shop, inline: Inline) -> None:
-    shop.execute("DROP TABLE inbox_event")
+    shop.execute("DROP TABLE pillarbox_inbox_event")
     result = inline.run("prune", "--part", "inbox", env=shop.env)
     assert "PB-006" in result.err
 
 
 def test_business_keys_are_deleted_only_on_request_and_are_not_reported(shop: Shop, inline: Inline) -> None:
-    shop.execute("INSERT INTO inbox_event VALUES ('stock', '\x1finvoice-17', '2020-01-01 00:00:00.000')")
+    shop.execute("INSERT INTO pillarbox_inbox_event VALUES ('stock', '\x1finvoice-17', '2020-01-01 00:00:00.000')")
     assert "not being pruned" not in inline.run("status", env=shop.env).out
     command = ("prune", "--part", "inbox", "--json")
     assert inline.run(*command, "--force", env=shop.env).json["removed"] == 0

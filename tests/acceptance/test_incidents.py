@@ -76,7 +76,7 @@ def test_incident_is_diagnosed_alerted_and_resolved(
             for line in item["commands"]:
                 run_suggested_command(deployment, inline, line)
         deployment.add(5)
-        until(lambda: not deployment.count("outbox_status WHERE status <> 'SENT'") and not findings(), "recovery")
+        until(lambda: not deployment.count("pillarbox_status WHERE status <> 'SENT'") and not findings(), "recovery")
     print(f"diagnosed after {seconds:.1f} s\n{status_text}")
 
 

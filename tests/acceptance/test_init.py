@@ -26,7 +26,7 @@ def test_init_reports_what_it_created_and_does_nothing_the_second_time(inline: I
     assert first.code == 0, first.err
     assert "Created the outbox" in first.out
     assert "Created the inbox" in first.out
-    assert {"outbox_event", "outbox_ready", "inbox_event"} <= tables(database_url)
+    assert {"pillarbox_event", "pillarbox_ready", "pillarbox_inbox_event"} <= tables(database_url)
 
     second = inline.run("init", "--json", env={"PILLARBOX_DATABASE": database_url})
     assert second.code == 0
@@ -35,8 +35,8 @@ def test_init_reports_what_it_created_and_does_nothing_the_second_time(inline: I
 
 def test_init_part_inbox_creates_only_the_inbox(inline: Inline, sqlite_url: str) -> None:
     assert inline.run("init", "--part", "inbox", "--database", sqlite_url).code == 0
-    assert "inbox_event" in tables(sqlite_url)
-    assert not any(name.startswith("outbox") for name in tables(sqlite_url))
+    assert "pillarbox_inbox_event" in tables(sqlite_url)
+    assert all(name.startswith("pillarbox_inbox_") for name in tables(sqlite_url))
 
 
 @pytest.mark.parametrize("dialect", ["sqlite", "postgresql", "mysql", "mariadb"])
@@ -44,8 +44,8 @@ def test_init_sql_prints_the_ddl_of_a_dialect_without_a_database(inline: Inline,
     printed = inline.run("init", "--sql", "--dialect", dialect)
     assert printed.code == 0
     assert "CREATE TABLE" in printed.out
-    assert "outbox_event" in printed.out
-    assert "inbox_event" in printed.out
+    assert "pillarbox_event" in printed.out
+    assert "pillarbox_inbox_event" in printed.out
 
 
 def test_init_sql_takes_the_dialect_from_the_url_and_does_not_connect(inline: Inline) -> None:
@@ -53,7 +53,7 @@ def test_init_sql_takes_the_dialect_from_the_url_and_does_not_connect(inline: In
     assert printed.code == 0
     assert printed.json["dialect"] == "mysql"
     assert "InnoDB" in printed.json["sql"]
-    assert "outbox_event" not in printed.json["sql"]
+    assert "pillarbox_event" not in printed.json["sql"]
 
 
 @pytest.mark.parametrize("database_name", ["sqlite", "mysql"], indirect=True)
@@ -80,7 +80,7 @@ def test_since_prints_only_later_migrations_and_requires_sql(
     add_second_revision(monkeypatch, tmp_path)
     printed = inline.run("init", "--sql", "--dialect", "mysql", "--since", "1")
     assert printed.code == 0
-    assert "ALTER TABLE outbox_event ADD COLUMN" in printed.out
-    assert "ALTER TABLE inbox_event ADD COLUMN" in printed.out
-    assert "outbox_receipt (" not in printed.out
+    assert "ALTER TABLE pillarbox_event ADD COLUMN" in printed.out
+    assert "ALTER TABLE pillarbox_inbox_event ADD COLUMN" in printed.out
+    assert "pillarbox_receipt (" not in printed.out
     assert inline.run("init", "--since", "1").code == 2

@@ -31,7 +31,7 @@ def add_dead_letters(shop: Shop, count: int) -> list[str]:
 
 
 def count_dead(shops: dict[str, Shop]) -> list[object]:
-    return [shop.rows("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'")[0][0] for shop in shops.values()]
+    return [shop.rows("SELECT COUNT(*) FROM pillarbox_parked WHERE state = 'DEAD'")[0][0] for shop in shops.values()]
 
 
 def exit_codes(result: Finished) -> list[tuple[str, int]]:
@@ -64,7 +64,7 @@ def test_init_creates_outboxes_that_share_a_database(inline: Inline, database_na
 
 def test_status_lists_the_worst_outbox_first(inline: Inline, shops: dict[str, Shop]) -> None:
     shops["c"].add_events(7)
-    shops["c"].execute("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00'")
+    shops["c"].execute("UPDATE pillarbox_event SET recorded_at = '2020-01-01 00:00:00'")
     write_settings(inline.folder, **shops, down=DOWN)
     result = inline.run("status")
     rows = [line.split() for line in result.out.splitlines()[1:3]]
@@ -142,14 +142,14 @@ def test_reconcile_reads_a_shared_topic_once_and_finds_each_shards_problems(
     for shop in shops.values():
         shop.add_events(3)
     assert inline.run("relay", "--until-empty").code == 0
-    for table in ("outbox_receipt", "outbox_event"):
+    for table in ("pillarbox_receipt", "pillarbox_event"):
         shops["b"].execute(f"DELETE FROM {table} WHERE id = 3")
-    shops["c"].execute("DELETE FROM outbox_receipt WHERE id = 3")
+    shops["c"].execute("DELETE FROM pillarbox_receipt WHERE id = 3")
     report = inline.run("reconcile", "--json", "--out", "found").json
     assert (report["read"], report["found"]) == ({"outbox": 8, "broker": 9}, {"orphan": 1, "ghost": 1})
     assert inline.run("reconcile", "--json", "--outbox", "a").json["found"] == {"ghost": 1}
     assert inline.run("requeue", "--file", "found").code == 0
-    assert shops["c"].rows("SELECT COUNT(*) FROM outbox_status WHERE status <> 'SENT'") == [(1,)]
+    assert shops["c"].rows("SELECT COUNT(*) FROM pillarbox_status WHERE status <> 'SENT'") == [(1,)]
 
 
 def test_events_of_an_unavailable_outbox_are_not_ghosts(inline: Inline, shops: dict[str, Shop]) -> None:

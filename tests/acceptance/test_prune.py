@@ -30,13 +30,13 @@ not_a_function = 7
 def sent_long_ago(shop: Shop, count: int) -> list[str]:
     ids = shop.add_events(count)
     shop.send_all()
-    shop.execute("UPDATE outbox_receipt SET sent_at = '2020-01-01 00:00:00.000'")
-    shop.execute("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00.000'")
+    shop.execute("UPDATE pillarbox_receipt SET sent_at = '2020-01-01 00:00:00.000'")
+    shop.execute("UPDATE pillarbox_event SET recorded_at = '2020-01-01 00:00:00.000'")
     return ids
 
 
 def count_events(shop: Shop) -> int:
-    return int(str(shop.rows("SELECT COUNT(*) FROM outbox_event")[0][0]))
+    return int(str(shop.rows("SELECT COUNT(*) FROM pillarbox_event")[0][0]))
 
 
 def test_dry_run_counts_by_state_and_age_and_prune_removes_the_same_events(shop: Shop, inline: Inline) -> None:
@@ -79,7 +79,7 @@ def test_settings_come_from_the_file(shop: Shop, inline: Inline, tmp_path: Path)
 def test_dead_letters_are_pruned_only_with_keep_dead(shop: Shop, inline: Inline) -> None:
     shop.add_events(4)
     shop.dead_letter_all()
-    shop.execute("UPDATE outbox_parked SET error_at = '2020-01-01 00:00:00.000'")
+    shop.execute("UPDATE pillarbox_parked SET error_at = '2020-01-01 00:00:00.000'")
     assert inline.run("prune", "--json", env=shop.env).json["removed"] == 0
     assert inline.run("prune", "--keep-dead", "30d", "--json", env=shop.env).json["removed"] == 3
     assert count_events(shop) == 1
@@ -97,14 +97,14 @@ class RejectingPublisher(Publisher):
 def test_key_is_unblocked_when_its_dead_letter_is_pruned(shop: Shop, inline: Inline) -> None:
     shop.add_events(2)
     relay_for(shop.database, RejectingPublisher()).run(until_empty=True)
-    assert shop.rows("SELECT mode FROM outbox_hold") == [("dead",), ("dead",)]
+    assert shop.rows("SELECT mode FROM pillarbox_hold") == [("dead",), ("dead",)]
     assert (
         inline.run("prune", "--keep-dead", "0s", "--json", env=shop.env).json["removed"] == 1
     )  # the newest row is kept
     shop.add_events(1)  # of the same key
     result = inline.run("relay", "--until-empty", "--json", env=shop.env)
     assert (result.code, result.json["sent"]) == (0, 1)
-    assert shop.rows("SELECT mode FROM outbox_hold") == [("dead",)]
+    assert shop.rows("SELECT mode FROM pillarbox_hold") == [("dead",)]
 
 
 def test_custom_function_archives_events_before_they_are_removed(shop: Shop, inline: Inline, tmp_path: Path) -> None:
@@ -124,7 +124,7 @@ def test_archive_table_is_created_if_it_is_missing(shop: Shop, inline: Inline) -
     ids = sent_long_ago(shop, 10)
     inline.run("prune", "--archive", "table", env=shop.env)
     inline.run("prune", "--archive", "table", env=shop.env)
-    assert [row[0] for row in shop.rows("SELECT event_id FROM outbox_archive ORDER BY id")] == ids[:-1]
+    assert [row[0] for row in shop.rows("SELECT event_id FROM pillarbox_archive ORDER BY id")] == ids[:-1]
 
 
 def test_bad_values_are_refused(shop: Shop, inline: Inline) -> None:

@@ -97,8 +97,8 @@ def test_run_that_is_interrupted_after_every_batch_gives_the_same_result(
 def test_ghosts_are_found_after_a_restore_that_left_no_event_in_the_time_range(pipeline: Pipeline) -> None:
     pipeline.order(10)
     pipeline.relay()
-    pipeline.sql("DELETE FROM outbox_event WHERE id > 3", "DELETE FROM outbox_receipt WHERE id > 3")
-    pipeline.sql("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00'")
+    pipeline.sql("DELETE FROM pillarbox_event WHERE id > 3", "DELETE FROM pillarbox_receipt WHERE id > 3")
+    pipeline.sql("UPDATE pillarbox_event SET recorded_at = '2020-01-01 00:00:00'")
     assert pipeline.run("reconcile", "--since", "1h", "--json").json["found"] == {"ghost": 7}
 
 
@@ -141,7 +141,7 @@ def test_messages_removed_by_broker_retention_are_not_reported_as_lost(
 ) -> None:
     ids = pipeline.order(5, "one key")
     pipeline.relay()
-    ((partition,),) = pipeline.shop.rows("SELECT DISTINCT broker_partition FROM outbox_receipt")
+    ((partition,),) = pipeline.shop.rows("SELECT DISTINCT broker_partition FROM pillarbox_receipt")
     for removed in kafka_admin.delete_records([TopicPartition(pipeline.topic, partition, 3)]).values():
         removed.result(60)
     result = pipeline.run("reconcile", "--json")
@@ -167,10 +167,10 @@ def test_unavailable_system_is_reported_and_read_when_the_run_is_resumed(pipelin
 def test_ghosts_are_found_in_a_separate_inbox_except_for_consumers_of_other_outboxes(pipeline: Pipeline) -> None:
     (old,) = pipeline.order(1)
     pipeline.relay()
-    pipeline.sql("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00'")
+    pipeline.sql("UPDATE pillarbox_event SET recorded_at = '2020-01-01 00:00:00'")
     stock, ghost = Shop.create(f"sqlite:///{pipeline.inline.folder / 'stock.db'}", ""), str(pipeline.ids.new())
     for consumer, event_id in (("stock", old), ("stock", ghost), ("mail", pipeline.ids.new())):
-        stock.execute(f"INSERT INTO inbox_event VALUES ('{consumer}', '{event_id}', datetime('now'))")
+        stock.execute(f"INSERT INTO pillarbox_inbox_event VALUES ('{consumer}', '{event_id}', datetime('now'))")
     result = pipeline.run("reconcile", "--inbox", stock.database, "--out", "found", "--json")
     assert (pipeline.read_report("found"), result.json["benign"]) == ([("ghost", ghost)], {"other_outbox": 1})
     assert "lost in a restore" in pipeline.run("trace", ghost, "--inbox", stock.database).out

@@ -141,7 +141,7 @@ def test_after_a_restore_the_lost_parked_events_follow_the_restored_ones(deploym
     deployment.park(KEYS)
 
     deployment.copy_database(restore=True)
-    assert deployment.shop.rows("SELECT COUNT(*) FROM inbox_parked") == [(KEYS,)]
+    assert deployment.shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_parked") == [(KEYS,)]
     deployment.requeue_as_in("restore")
     deployment.publish()
     deployment.consume(len(added))
@@ -171,12 +171,14 @@ def test_a_period_is_processed_again_in_order(deployment: Deployment) -> None:
     good = deployment.add(1)
     deployment.publish()
     deployment.consume(len(good))
-    ((last_good,),) = deployment.shop.rows("SELECT MAX(applied_at) FROM inbox_event")
+    ((last_good,),) = deployment.shop.rows("SELECT MAX(applied_at) FROM pillarbox_inbox_event")
     bad = deployment.add(3)
     deployment.publish()
     deployment.consume(len(good + bad))
 
-    ((start,),) = deployment.shop.rows(f"SELECT MIN(applied_at) FROM inbox_event WHERE applied_at > '{last_good}'")
+    ((start,),) = deployment.shop.rows(
+        f"SELECT MIN(applied_at) FROM pillarbox_inbox_event WHERE applied_at > '{last_good}'"
+    )
     (delete,) = re.findall(r"`(DELETE [^`]*)`", runbook("reprocess"))
     deployment.shop.execute(delete.replace("NAME", deployment.name).replace("TIME", str(start)))
     deployment.requeue_as_in("reprocess")

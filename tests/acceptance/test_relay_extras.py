@@ -16,7 +16,7 @@ pytestmark = pytest.mark.matrix("each_case")
 
 
 def sent(shop: Shop) -> int:
-    return int(shop.rows("SELECT COUNT(*) FROM outbox_receipt")[0][0])
+    return int(shop.rows("SELECT COUNT(*) FROM pillarbox_receipt")[0][0])
 
 
 def test_relay_prunes_events_and_counts_them(cli: Cli, shop: Shop) -> None:
@@ -26,7 +26,7 @@ def test_relay_prunes_events_and_counts_them(cli: Cli, shop: Shop) -> None:
     }
     shop.add_events(20)
     with cli.started("relay", *HTTP_ON_ANY_PORT, env=shop.env | pruning) as relay:
-        relay.until(lambda: shop.rows("SELECT COUNT(*) FROM outbox_event")[0][0] <= 1)
+        relay.until(lambda: shop.rows("SELECT COUNT(*) FROM pillarbox_event")[0][0] <= 1)
         assert metric(relay, "pillarbox_relay_sent_total") == 20
         relay.until(lambda: metric(relay, "pillarbox_relay_pruned_total") >= 19)
         assert relay.err.count("pruning is enabled: published events are deleted after 0.1 s") == 1

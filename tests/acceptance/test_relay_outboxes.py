@@ -31,7 +31,7 @@ def write_settings(folder: Path, **shops: Shop) -> None:
 
 
 def sent(shop: Shop) -> int:
-    return int(shop.rows("SELECT COUNT(*) FROM outbox_receipt")[0][0])
+    return int(shop.rows("SELECT COUNT(*) FROM pillarbox_receipt")[0][0])
 
 
 def sqlite_shop(folder: Path, name: str) -> Shop:

@@ -53,8 +53,8 @@ def test_outbox_with_a_missing_table_does_not_affect_the_other_and_resumes_in_or
 ) -> None:
     one, two = create_shops(database_url, tmp_path)
     add_events(two, range(20))
-    two.execute("DROP VIEW outbox_status")
-    two.execute("ALTER TABLE outbox_ready RENAME TO two_renamed")
+    two.execute("DROP VIEW pillarbox_status")
+    two.execute("ALTER TABLE pillarbox_ready RENAME TO two_renamed")
     with cli.started(*configure_relay(cli, one=one, two=two), "--json") as relay:
         add_events(one, range(40))
         relay.until(lambda: sent(one) == 40)
@@ -62,7 +62,7 @@ def test_outbox_with_a_missing_table_does_not_affect_the_other_and_resumes_in_or
         add_events(one, range(40, 60))
         relay.until(lambda: sent(one) == 60)
         assert (get(relay, "/ready")[0], sent(two)) == (503, 0)
-        two.execute("ALTER TABLE two_renamed RENAME TO two_outbox_ready")
+        two.execute("ALTER TABLE two_renamed RENAME TO pillarbox_two_ready")
         add_events(two, range(20, 30))
         relay.until(lambda: sent(two) == 30)
         relay.until(lambda: by_outbox(relay, "pillarbox_relay_sent_total") == {"one": 60, "two": 30})
@@ -115,7 +115,7 @@ def test_each_command_uses_the_selected_outbox(inline: Inline, tmp_path: Path) -
 
     assert inline.run("status", "--json", "--outbox", "two").json["waiting"] == 3
     assert run("init", "--part", "outbox")["done"][0] == "The outbox is up to date (revision 1)."
-    assert "two_outbox_event" in str(run("init", "--sql")["sql"])
+    assert "pillarbox_two_event" in str(run("init", "--sql")["sql"])
     shops[1].dead_letter_all()
     ids = [letter["event_id"] for letter in run("failures", "list")["failures"]]  # type: ignore[attr-defined]
     assert len(ids) == 3
@@ -182,5 +182,5 @@ def test_outbox_without_a_prefix_inherits_the_top_level_prefix(inline: Inline, s
     assert inline.run("status", "--json", "--outbox", "a", env=env).json["waiting"] == 2
     result = inline.run("status", "--outbox", "b", env=env)
     assert result.code == 5
-    result.assert_stderr("PB-006", "no table nowhere_outbox_meta", "init --table-prefix nowhere_")
+    result.assert_stderr("PB-006", "no table pillarbox_nowhere_meta", "init --table-prefix nowhere_")
     assert "Unknown" not in result.err

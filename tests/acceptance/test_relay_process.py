@@ -18,7 +18,7 @@ def test_until_empty_publishes_everything_prints_a_report_and_exits(cli: Cli, sh
     assert drained.code == 0, drained.err
     assert drained.json["relay"] == "r1"
     assert (drained.json["sent"], drained.json["remaining"]) == (500, 0)
-    assert shop.rows("SELECT COUNT(*), COUNT(DISTINCT relay) FROM outbox_receipt") == [(500, 1)]
+    assert shop.rows("SELECT COUNT(*), COUNT(DISTINCT relay) FROM pillarbox_receipt") == [(500, 1)]
 
 
 @pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGINT])
@@ -28,15 +28,15 @@ def test_signal_stops_the_relay_after_it_settles_its_batch_and_releases_its_leas
     with cli.started("relay", "--batch", "50", "--json", env=shop.env) as relay:
         relay.wait_for("outbox on")
         shop.add_events(1000)
-        relay.until(lambda: shop.rows("SELECT COUNT(*) FROM outbox_receipt")[0][0])
+        relay.until(lambda: shop.rows("SELECT COUNT(*) FROM pillarbox_receipt")[0][0])
         relay.process.send_signal(signal_number)
         result = relay.ended()
     assert result.code == 0, result.err
     result.assert_stderr("finishing the work in flight", "stopped")
-    assert shop.rows("SELECT COUNT(*) FROM outbox_partition WHERE owner <> ''") == [(0,)]
+    assert shop.rows("SELECT COUNT(*) FROM pillarbox_partition WHERE owner <> ''") == [(0,)]
     sent = result.json["sent"]
-    assert shop.rows("SELECT COUNT(*) FROM outbox_receipt") == [(sent,)]
-    assert shop.rows("SELECT COUNT(*) FROM outbox_ready") == [(1000 - sent,)]
+    assert shop.rows("SELECT COUNT(*) FROM pillarbox_receipt") == [(sent,)]
+    assert shop.rows("SELECT COUNT(*) FROM pillarbox_ready") == [(1000 - sent,)]
 
 
 def test_another_relay_publishes_the_events_of_a_killed_relay_when_the_lease_expires(cli: Cli, shop: Shop) -> None:
@@ -44,11 +44,11 @@ def test_another_relay_publishes_the_events_of_a_killed_relay_when_the_lease_exp
     with cli.started("relay", *lease, env=shop.env) as relay:
         relay.wait_for("outbox on")
         shop.add_events(1000)
-        relay.until(lambda: shop.rows("SELECT COUNT(*) FROM outbox_receipt")[0][0])
+        relay.until(lambda: shop.rows("SELECT COUNT(*) FROM pillarbox_receipt")[0][0])
         relay.process.kill()
         relay.process.wait(10)
     with cli.started("relay", *lease, env=shop.env) as relay:
-        relay.until(lambda: shop.rows("SELECT COUNT(*) FROM outbox_receipt") == [(1000,)])
+        relay.until(lambda: shop.rows("SELECT COUNT(*) FROM pillarbox_receipt") == [(1000,)])
 
 
 @pytest.mark.parametrize("broker", ["kafka://127.0.0.1:1", "amqp://guest:s3cret@127.0.0.1:1"])
@@ -63,7 +63,7 @@ def test_relay_waits_for_an_unavailable_broker_without_counting_attempts(cli: Cl
     result.assert_stderr("PB-005")
     assert "s3cret" not in result.err
     assert all(json.loads(line) for line in result.err.splitlines() if line.startswith("{"))
-    assert shop.rows("SELECT COUNT(*), MAX(attempts), MAX(isolated_attempts) FROM outbox_ready") == [(3, 0, 0)]
+    assert shop.rows("SELECT COUNT(*), MAX(attempts), MAX(isolated_attempts) FROM pillarbox_ready") == [(3, 0, 0)]
 
 
 def test_until_empty_times_out_if_the_broker_stays_unavailable(cli: Cli, shop: Shop) -> None:

@@ -10,14 +10,14 @@ from tests.acceptance.shop import Shop
 
 
 def states(shop: Shop) -> dict[object, object]:
-    return dict(shop.rows("SELECT status, COUNT(*) FROM outbox_status GROUP BY status"))
+    return dict(shop.rows("SELECT status, COUNT(*) FROM pillarbox_status GROUP BY status"))
 
 
 def test_orphans_are_counted_requeued_with_an_audit_record_and_published(inline: Inline, shop: Shop) -> None:
     ids = shop.add_events(6)
-    shop.execute("DELETE FROM outbox_ready WHERE id <= 3")
+    shop.execute("DELETE FROM pillarbox_ready WHERE id <= 3")
     shop.send_all()
-    shop.execute("UPDATE outbox_partition SET low_watermark = 6")
+    shop.execute("UPDATE pillarbox_partition SET low_watermark = 6")
     assert "3 deliveries would be requeued" in inline.run("requeue", "--dry-run", env=shop.env).out
     assert states(shop) == {"ORPHAN": 3, "SENT": 3}
     audit_options = ("--by", "ann", "--reason", "deleted", "--json")
@@ -25,12 +25,12 @@ def test_orphans_are_counted_requeued_with_an_audit_record_and_published(inline:
     assert inline.run("requeue", *audit_options, env=shop.env).json["requeued"] == 2
     assert inline.run("requeue", env=shop.env).code == 1
     assert inline.run("relay", "--until-empty", "--json", env=shop.env).json["sent"] == 3
-    assert shop.rows("SELECT action, acted_by, reason FROM outbox_repair") == [("requeue", "ann", "deleted")] * 3
+    assert shop.rows("SELECT action, acted_by, reason FROM pillarbox_repair") == [("requeue", "ann", "deleted")] * 3
 
 
 def test_file_with_a_malformed_last_line_changes_nothing(inline: Inline, shop: Shop) -> None:
     lines = [f'{{"kind":"orphan","event_id":"{event_id}"}}' for event_id in shop.add_events(250)]
-    shop.execute("DELETE FROM outbox_ready")
+    shop.execute("DELETE FROM pillarbox_ready")
     (inline.folder / "found").write_text("\n".join([*lines, '{"kind":"orph']))
     inline.run("requeue", "--file", "found", env=shop.env).assert_stderr("PB-078", "Line 251")
     inline.run("failures", "replay", "--file", "nothing", env=shop.env).assert_stderr("PB-078", "cannot be read")
@@ -57,7 +57,7 @@ def test_errors_that_differ_only_in_numbers_are_grouped_together(inline: Inline,
 def test_all_dead_letters_without_an_event_can_be_discarded_at_once(inline: Inline, shop: Shop) -> None:
     shop.add_events(5)
     shop.dead_letter_all()
-    shop.execute("DELETE FROM outbox_event WHERE id <= 3")
+    shop.execute("DELETE FROM pillarbox_event WHERE id <= 3")
     discard = ("failures", "discard", "--without-event", "--reason", "deleted")
     inline.run(*discard, env=shop.env).assert_stderr("3 events match", "--yes")
     assert inline.run(*discard, "--yes", env=shop.env).code == 0
@@ -92,13 +92,13 @@ def test_killed_replay_can_be_resumed_with_its_original_selection(cli: Cli, inli
     shop.dead_letter_all()
     replay = ("failures", "replay", "--all", "--yes")
     with cli.started(*replay, "--rate", "0.01", env=shop.env) as slow:
-        slow.until(lambda: shop.rows("SELECT 1 FROM outbox_repair"), timeout=60)
+        slow.until(lambda: shop.rows("SELECT 1 FROM pillarbox_repair"), timeout=60)
         slow.process.kill()
         (hint,) = re.findall(r"--failed-before \S+", slow.ended().err)
     shop.add_events(3)
     shop.dead_letter_all("the one that was replayed, and three new ones")
     assert inline.run(*replay, *hint.split(), env=shop.env).out.startswith("Replayed 19 events")
-    assert shop.rows("SELECT id FROM outbox_repair ORDER BY id") == [(n,) for n in range(1, 21)]
+    assert shop.rows("SELECT id FROM pillarbox_repair ORDER BY id") == [(n,) for n in range(1, 21)]
 
 
 @pytest.mark.parametrize("command", ["find", "trace", "requeue"])
@@ -113,8 +113,8 @@ def test_invalid_time_is_rejected(inline: Inline, shop: Shop, time: str) -> None
 
 def test_requeuing_an_event_that_inboxes_may_have_pruned_needs_confirmation(inline: Inline, shop: Shop) -> None:
     _, recent, _ = shop.add_events(3)
-    shop.execute("DELETE FROM outbox_ready")
-    shop.execute("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00.000' WHERE id = 1")
+    shop.execute("DELETE FROM pillarbox_ready")
+    shop.execute("UPDATE pillarbox_event SET recorded_at = '2020-01-01 00:00:00.000' WHERE id = 1")
 
     assert inline.run("requeue", env=shop.env).assert_stderr("1 event is over 21 days old", "--yes").code == 2
     assert states(shop) == {"ORPHAN": 3}
@@ -126,8 +126,8 @@ def test_replaying_an_old_dead_letter_or_orphan_by_id_needs_confirmation(inline:
     (dead,) = shop.add_events(1)
     shop.dead_letter_all()
     (orphan,) = shop.add_events(1)
-    shop.execute("DELETE FROM outbox_ready")
-    shop.execute("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00.000'")
+    shop.execute("DELETE FROM pillarbox_ready")
+    shop.execute("UPDATE pillarbox_event SET recorded_at = '2020-01-01 00:00:00.000'")
 
     for event_id in (dead, orphan):
         assert inline.run("failures", "replay", event_id, env=shop.env).assert_stderr("over 21 days", "--yes").code == 2

@@ -37,7 +37,7 @@ def shop(cli: Cli) -> Shop:
 def test_one_process_publishes_and_consumes_and_reports_on_all_its_parts(cli: Cli, shop: Shop) -> None:
     shop.add_events(5)
     with cli.started("run", "--json", "--http", "127.0.0.1:0", env=ENV) as process:
-        process.until(lambda: shop.rows("SELECT COUNT(*) FROM inbox_event") == [(10,)], 60)
+        process.until(lambda: shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_event") == [(10,)], 60)
         process.until(lambda: get(process, "/ready")[0] == 200, 60)
         health = json.loads(get(process, "/health")[1])
         metrics = list(text_string_to_metric_families(get(process, "/metrics")[1]))
@@ -74,7 +74,7 @@ def test_a_handler_that_exceeds_the_shutdown_timeout_is_rolled_back_with_exit_co
         process.interrupt()
         assert process.ended(60).assert_stderr("consumer stock: reading").code == 1
         assert "consumer mail" not in process.err
-    assert shop.rows("SELECT COUNT(*) FROM inbox_event") == [(0,)]
+    assert shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_event") == [(0,)]
 
 
 def test_run_without_consumers_is_refused(inline: Inline, shop: Shop) -> None:

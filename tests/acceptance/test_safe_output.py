@@ -127,5 +127,5 @@ def test_handler_error_is_escaped_in_log_records_and_stored_without_secrets(
     assert_escaped(inline.run("failures", "show", event_id, "--consumer", "stock", env=shop.env).out)
     engine = relay_engine(shop.database)
     with engine.connect() as connection:
-        assert_escaped(repr(connection.execute(text("SELECT error, traceback FROM inbox_parked")).all()))
+        assert_escaped(repr(connection.execute(text("SELECT error, traceback FROM pillarbox_inbox_parked")).all()))
     engine.dispose()

@@ -31,11 +31,12 @@ def test_scheduled_events_are_published_in_order_when_they_are_due(cli: Cli, dat
     with cli.started("relay", env=shop.env) as relay:
         relay.wait_for("outbox on")
         later = place(shop, 3, datetime.now(UTC) + timedelta(seconds=2))
-        due = shop.rows("SELECT MAX(due_at) FROM outbox_parked WHERE state = 'SCHEDULED'")
+        due = shop.rows("SELECT MAX(due_at) FROM pillarbox_parked WHERE state = 'SCHEDULED'")
         now = place(shop, 2)
-        relay.until(lambda: shop.rows("SELECT COUNT(*) FROM outbox_receipt")[0][0] == 5)
+        relay.until(lambda: shop.rows("SELECT COUNT(*) FROM pillarbox_receipt")[0][0] == 5)
     sent = shop.rows(
-        "SELECT e.event_id, r.sent_at FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id ORDER BY r.broker_offset"
+        "SELECT e.event_id, r.sent_at FROM pillarbox_receipt r JOIN pillarbox_event e ON e.id = r.id"
+        " ORDER BY r.broker_offset"
     )
     assert [row[0] for row in sent] == [*now, *later]
     assert all(str(row[1]) > str(due[0][0]) for row in sent[2:]), (due, sent)

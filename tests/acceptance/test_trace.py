@@ -23,7 +23,7 @@ def test_event_is_traced_to_its_consumer_and_each_suggested_command_advances_it(
         assert result["verdict"]["name"] == name, result
         return shlex.split(result["verdict"]["command"])[1:]
 
-    pipeline.delete(event_id, "outbox_ready")
+    pipeline.delete(event_id, "pillarbox_ready")
     assert pipeline.run(*expect_verdict("orphan")).code == 0
     pipeline.shop.dead_letter_all()
     assert pipeline.run(*expect_verdict("dead")).code == 0
@@ -50,7 +50,7 @@ def test_event_is_traced_to_its_consumer_and_each_suggested_command_advances_it(
 
 def test_attempts_are_in_the_timeline(inline: Inline, shop: Shop) -> None:
     (event_id,) = shop.add_events(1)
-    shop.execute("INSERT INTO outbox_attempt VALUES (1, 0, '2030-01-01 00:00:00', 'r1', 'unknown', 'timed out')")
+    shop.execute("INSERT INTO pillarbox_attempt VALUES (1, 0, '2030-01-01 00:00:00', 'r1', 'unknown', 'timed out')")
     shop.dead_letter_all()
     assert "no response from orders (relay r1)" in inline.run("trace", event_id, env=shop.env).out
     assert event_id in inline.run("find", "--error", "timed out", env=shop.env).out
@@ -91,7 +91,7 @@ def test_select_privilege_is_enough_to_inspect_but_not_to_repair(
 ) -> None:
     shop, user, url = Shop.create(database_url, ""), f"reader_{uuid4().hex[:12]}", make_url(database_url)
     (event_id,) = shop.add_events(1)
-    shop.execute("DELETE FROM outbox_ready")
+    shop.execute("DELETE FROM pillarbox_ready")
     mysql = database_name == "mysql"
     shop.execute(f"CREATE USER {user} {'IDENTIFIED BY' if mysql else 'PASSWORD'} 'x'")
     all_tables = f"{url.database}.*" if mysql else "ALL TABLES IN SCHEMA public"

@@ -48,9 +48,9 @@ def test_run_handles_the_events_that_handlers_add_but_not_scheduled_ones(cli: Cl
 def test_a_parked_event_is_left_until_it_is_due(cli: Cli, shop: Shop) -> None:
     shop.add_events(3)
     assert cli.run("run", "stock", "--until-empty", env=ENV | {"FAULT": "1 / 0"}).code == 0
-    assert shop.rows("SELECT state FROM inbox_parked") == [("RETRY",)] * 3
+    assert shop.rows("SELECT state FROM pillarbox_inbox_parked") == [("RETRY",)] * 3
 
-    shop.execute("UPDATE inbox_hold SET due_at = since")
+    shop.execute("UPDATE pillarbox_inbox_hold SET due_at = since")
     assert cli.run("consume", "stock", "--until-empty", "--json", env=ENV).json["applied"] == 3
 
 
@@ -59,7 +59,7 @@ def test_run_ends_although_the_retries_of_failing_events_are_always_due(cli: Cli
     shop.add_events(3)
     for attempts, command in enumerate(("run", "consume"), start=1):
         assert cli.run(command, "stock", "--until-empty", env=ENV | {"FAULT": "1 / 0"}).code == 0
-        assert shop.rows("SELECT state, attempts FROM inbox_parked") == [("RETRY", attempts)] * 3
+        assert shop.rows("SELECT state, attempts FROM pillarbox_inbox_parked") == [("RETRY", attempts)] * 3
 
 
 def test_a_new_dead_letter_gives_exit_code_1(cli: Cli, shop: Shop) -> None:
@@ -91,8 +91,8 @@ def test_consume_waits_for_the_messages_of_a_broker(cli: Cli, pipeline: Pipeline
 def test_status_reports_missing_processes_only_when_a_run_is_overdue(cli: Cli, inline: Inline, shop: Shop) -> None:
     def find_problems_after(minutes: int) -> dict[str, str]:
         then = f"{datetime.now(UTC) - timedelta(minutes=minutes):%F %T.%f}"
-        shop.execute(f"UPDATE inbox_consumer SET seen_at = '{then}'")
-        shop.execute(f"UPDATE outbox_state SET last_run_at = '{then}'")
+        shop.execute(f"UPDATE pillarbox_inbox_consumer SET seen_at = '{then}'")
+        shop.execute(f"UPDATE pillarbox_state SET last_run_at = '{then}'")
         findings = inline.run("status", "--json", env=shop.env).json["findings"]
         return {finding["cause"]: finding["severity"] for finding in findings}
 

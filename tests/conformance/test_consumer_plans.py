@@ -50,7 +50,10 @@ def reads_at_most(connection: Connection, limit: int, *, writes: bool = True) ->
     def count_rows() -> int:
         if connection.dialect.name == "mysql":
             return sum(int(count) for _, count in connection.exec_driver_sql("SHOW STATUS LIKE 'Handler_read%%'"))
-        sql = "SELECT SUM(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE starts_with(relname, 'inbox_')"
+        sql = (
+            "SELECT SUM(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class"
+            " WHERE starts_with(relname, 'pillarbox_inbox_')"
+        )
         return int(connection.exec_driver_sql(sql).scalar_one())
 
     try:

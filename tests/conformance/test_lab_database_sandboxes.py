@@ -116,7 +116,7 @@ class TestFacts:
         assert after.business is not None
         assert after.business.columns["device"] == "boiler-7"
         assert _status(after) == "SENT"
-        assert [row.table for row in after.history] == ["outbox_receipt"]
+        assert [row.table for row in after.history] == ["pillarbox_receipt"]
         assert not isinstance(after.records, NotVisible)
         assert [record.event_id for record in after.records] == [event]
         assert {name: len(rows) for name, rows in after.inbox_records.items()} == {"bell": 1}

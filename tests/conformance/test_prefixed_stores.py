@@ -47,8 +47,8 @@ def _unused_outbox(url: str) -> Iterator[str]:
 def _count_used_rows(engine: Engine) -> dict[str, int]:
     with engine.connect() as connection:
         counts = {table: connection.exec_driver_sql(f"SELECT COUNT(*) FROM {table}").scalar_one() for table in TABLES}
-        owned = "SELECT COUNT(*) FROM outbox_partition WHERE token <> 0 OR low_watermark <> 0"
-        counts["outbox_partition"] = connection.exec_driver_sql(owned).scalar_one()
+        owned = "SELECT COUNT(*) FROM pillarbox_partition WHERE token <> 0 OR low_watermark <> 0"
+        counts["pillarbox_partition"] = connection.exec_driver_sql(owned).scalar_one()
     return {table: count for table, count in counts.items() if count}
 
 

@@ -21,7 +21,7 @@ KEYS = ("k0", "k1", "k2", "k3", "k4", "k5")
 
 
 class PartitionOwner(NamedTuple):
-    """A row of outbox_partition."""
+    """A row of pillarbox_partition."""
 
     number: int
     owner: str
@@ -62,7 +62,7 @@ class RelayHarness:
         """Return the owner and fencing token of every partition."""
         return [
             PartitionOwner(*row)
-            for row in self.rows("SELECT partition_no, owner, token FROM outbox_partition ORDER BY 1")
+            for row in self.rows("SELECT partition_no, owner, token FROM pillarbox_partition ORDER BY 1")
         ]
 
     def owned_by(self, name: str) -> int:
@@ -71,14 +71,14 @@ class RelayHarness:
 
     def sent(self) -> int:
         """Return the number of receipts."""
-        return int(self.scalar("SELECT COUNT(*) FROM outbox_receipt"))
+        return int(self.scalar("SELECT COUNT(*) FROM pillarbox_receipt"))
 
     def waiting(self) -> int:
         """Return the number of events that still have to be published."""
         return int(
             self.scalar(
-                "SELECT (SELECT COUNT(*) FROM outbox_ready)"
-                " + (SELECT COUNT(*) FROM outbox_parked WHERE state NOT IN ('DEAD', 'DISCARDED'))"
+                "SELECT (SELECT COUNT(*) FROM pillarbox_ready)"
+                " + (SELECT COUNT(*) FROM pillarbox_parked WHERE state NOT IN ('DEAD', 'DISCARDED'))"
             )
         )
 

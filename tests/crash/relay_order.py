@@ -51,14 +51,14 @@ def find_violations(harness: RelayHarness, arrived: Sequence[Arrived]) -> list[s
 
 def _losses(harness: RelayHarness, arrived: Sequence[Arrived]) -> Iterator[str]:
     arrived_ids = {message.event_id for message in arrived}
-    events = harness.rows("SELECT e.event_id, r.id FROM outbox_event e LEFT JOIN outbox_receipt r ON r.id = e.id")
+    events = harness.rows("SELECT e.event_id, r.id FROM pillarbox_event e LEFT JOIN pillarbox_receipt r ON r.id = e.id")
     for event_id, receipt in events:
         if event_id not in arrived_ids or receipt is None:
             yield f"lost: {event_id} arrived: {event_id in arrived_ids}, receipt: {receipt}"
 
 
 def _order_violations(harness: RelayHarness, arrived: Sequence[Arrived]) -> Iterator[str]:
-    row_ids = dict(harness.rows("SELECT event_id, id FROM outbox_event"))
+    row_ids = dict(harness.rows("SELECT event_id, id FROM pillarbox_event"))
     first_copies: dict[str, dict[int, None]] = defaultdict(dict)
     for message in arrived:
         if message.key is not None:
@@ -72,7 +72,8 @@ def _fencing_violations(harness: RelayHarness) -> Iterator[str]:
     """Report each fencing token under which more than one relay settled events."""
     settled: dict[tuple[int, int], set[str]] = defaultdict(set)
     for key, event_id, relay, token in harness.rows(
-        "SELECT e.event_key, e.event_id, r.relay, r.token FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id"
+        "SELECT e.event_key, e.event_id, r.relay, r.token FROM pillarbox_receipt r"
+        " JOIN pillarbox_event e ON e.id = r.id"
     ):
         settled[partition_of(hash_of(key or event_id)), token].add(relay)
     for (number, token), relays in settled.items():

@@ -55,8 +55,10 @@ def assert_recovers_after_kill(
     ``start_successor`` must return a process that has received every message, or that exits once it has.
     """
     with harness.database.begin() as connection:
-        connection.execute(text("DELETE FROM inbox_event"))
-        connection.execute(text("DELETE FROM inbox_consumer"))  # Earlier tests' kills would look like a crash loop.
+        connection.execute(text("DELETE FROM pillarbox_inbox_event"))
+        connection.execute(
+            text("DELETE FROM pillarbox_inbox_consumer")
+        )  # Earlier tests' kills would look like a crash loop.
     sent = [harness.message(n, key=f"k{n % 7}") for n in range(EVENTS)]
     harness.send(*sent)
     script.run_until_killed_at(point)
@@ -64,7 +66,7 @@ def assert_recovers_after_kill(
         duplicates = duplicates_of(successor)
     assert sorted(harness.effects()) == sorted(message.event_id for message in sent)
     with harness.database.connect() as connection:
-        assert connection.scalar(text("SELECT count(*) FROM inbox_event")) == EVENTS
+        assert connection.scalar(text("SELECT count(*) FROM pillarbox_inbox_event")) == EVENTS
     if point == "consumer.after-commit":
         assert duplicates > 0  # otherwise the kill missed its fault point
     assert harness.under_test.unacknowledged(harness.source, script.name) == 0

@@ -43,5 +43,5 @@ def test_relays_with_wrong_clocks_share_and_take_over_partitions(harness: RelayH
             ahead.process.send_signal(signal.SIGKILL)
             wait_until(lambda: harness.owned_by("behind") == PARTITIONS, 60, "the takeover")
         wait_until(lambda: harness.waiting() == 0, 20, "an empty outbox")
-    assert harness.sent() == harness.scalar("SELECT COUNT(*) FROM outbox_event")
-    assert harness.scalar("SELECT COUNT(*) FROM outbox_parked") == 0
+    assert harness.sent() == harness.scalar("SELECT COUNT(*) FROM pillarbox_event")
+    assert harness.scalar("SELECT COUNT(*) FROM pillarbox_parked") == 0

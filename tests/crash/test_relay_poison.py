@@ -66,21 +66,21 @@ def test_poison_event_becomes_a_dead_letter_and_all_other_keys_are_published(
         harness.add(*KEYS, *KEYS)
     with poisoned_relays(harness, broker, 2, role) as crash_log:
         wait_until(
-            lambda: harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'"), 60, "the dead letter"
+            lambda: harness.scalar("SELECT COUNT(*) FROM pillarbox_parked WHERE state = 'DEAD'"), 60, "the dead letter"
         )
-        wait_until(lambda: harness.scalar("SELECT COUNT(*) FROM outbox_ready") == 0, 30, "the other events")
+        wait_until(lambda: harness.scalar("SELECT COUNT(*) FROM pillarbox_ready") == 0, 30, "the other events")
         harness.add(*KEYS)
-        wait_until(lambda: harness.scalar("SELECT COUNT(*) FROM outbox_ready") == 0, 10, "the new events")
+        wait_until(lambda: harness.scalar("SELECT COUNT(*) FROM pillarbox_ready") == 0, 10, "the new events")
         crashes = crash_log.read_text().count("died")
     print(f"{crashes} relays crashed")
     assert 3 <= crashes <= 10
-    parked_events = "FROM outbox_parked p JOIN outbox_event e ON e.id = p.id"
+    parked_events = "FROM pillarbox_parked p JOIN pillarbox_event e ON e.id = p.id"
     dead = harness.rows(f"SELECT e.payload, p.error {parked_events} WHERE p.state = 'DEAD'")
     assert [bytes(payload) for payload, _ in dead] == [b"poison"]
     assert "crash-loop" in dead[0][1]
     held = harness.rows(f"SELECT e.event_key {parked_events} WHERE p.state = 'HELD'")
     assert {key for (key,) in held} == {"k3"}  # held until an operator handles the dead letter
-    assert harness.sent() + len(held) + 1 == harness.scalar("SELECT COUNT(*) FROM outbox_event")
+    assert harness.sent() + len(held) + 1 == harness.scalar("SELECT COUNT(*) FROM pillarbox_event")
     _assert_in_order(harness, broker)
 
 
@@ -90,12 +90,12 @@ def _park_the_poison(harness: RelayHarness, broker: str) -> None:
     harness.add("k3")
     with relay(harness.url, broker, LEASE, "harmless", harmless=True).started():
         wait_until(
-            lambda: harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state IN ('RETRY', 'HELD')") == 2, 20
+            lambda: harness.scalar("SELECT COUNT(*) FROM pillarbox_parked WHERE state IN ('RETRY', 'HELD')") == 2, 20
         )
 
 
 def _assert_in_order(harness: RelayHarness, broker: str) -> None:
-    row_ids = dict(harness.rows("SELECT event_id, id FROM outbox_event"))
+    row_ids = dict(harness.rows("SELECT event_id, id FROM pillarbox_event"))
     first_copies: dict[str | None, dict[int, None]] = {}
     with Topics(broker) as topics:
         for record in topics.records(harness.destination):

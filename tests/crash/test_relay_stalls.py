@@ -59,13 +59,13 @@ def delayed_renewal(harness: RelayHarness) -> Iterator[None]:
     """
     renewals = (
         "SELECT wait_event_type FROM pg_stat_activity WHERE datname = current_database() AND state = 'active'"
-        " AND starts_with(query, 'UPDATE outbox_partition SET leased_until')"
+        " AND starts_with(query, 'UPDATE pillarbox_partition SET leased_until')"
     )
     with harness.database.engine.begin() as connection:
         connection.exec_driver_sql(
-            "SELECT 1 FROM outbox_partition WHERE owner = 'a' ORDER BY partition_no LIMIT 1 FOR UPDATE"
+            "SELECT 1 FROM pillarbox_partition WHERE owner = 'a' ORDER BY partition_no LIMIT 1 FOR UPDATE"
         )
-        harness.execute("DELETE FROM outbox_relay WHERE relay_id = 'a'")
+        harness.execute("DELETE FROM pillarbox_relay WHERE relay_id = 'a'")
         wait_until(lambda: ("Lock",) in harness.rows(renewals), 10, "a renewal of the leases")
         yield
     wait_until(lambda: not harness.rows(renewals), 10, "the end of the renewal's statement")
@@ -80,7 +80,7 @@ def freeze(relay: Started, harness: RelayHarness, *, inside_transaction: bool) -
             relay.process.send_signal(signal.SIGSTOP)
             os.waitpid(relay.process.pid, os.WUNTRACED)
         numbers = [str(partition.number) for partition in harness.partitions() if partition.owner == "a"]
-        sql = f"SELECT 1 FROM outbox_partition WHERE partition_no IN ({', '.join(numbers)}) FOR UPDATE SKIP LOCKED"
+        sql = f"SELECT 1 FROM pillarbox_partition WHERE partition_no IN ({', '.join(numbers)}) FOR UPDATE SKIP LOCKED"
         if (len(harness.rows(sql)) < len(numbers)) == inside_transaction:
             return True
         relay.process.send_signal(signal.SIGCONT)
@@ -106,7 +106,7 @@ def test_relay_that_resumes_after_its_lease_expired_is_fenced_and_rejoins(
         before = {partition.number: partition.token for partition in harness.partitions() if partition.owner == "a"}
         freeze(a, harness, inside_transaction=inside_transaction)
         wait_until(lambda: history.shares("b", "c"), LEASE + SESSION_TIMEOUT + 30, "the takeover")
-        (taken_over,) = harness.rows("SELECT MAX(id), MAX(sent_at) FROM outbox_receipt")
+        (taken_over,) = harness.rows("SELECT MAX(id), MAX(sent_at) FROM pillarbox_receipt")
         wait_until(lambda: harness.sent() > taken_over[0] / 2)
         a.process.send_signal(signal.SIGCONT)
         a.wait_for("belong to another relay now")
@@ -139,7 +139,7 @@ def _logged_losses(log: str) -> dict[int, tuple[int, int]]:
 def _settled_by_a_stale_owner(harness: RelayHarness, before: dict[int, int], since: object) -> list[tuple[int, int]]:
     """Return the partition and token of each receipt that the frozen relay wrote after the takeover."""
     sql = (
-        "SELECT e.event_key, r.token FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id"
+        "SELECT e.event_key, r.token FROM pillarbox_receipt r JOIN pillarbox_event e ON e.id = r.id"
         " WHERE r.relay = 'a' AND r.sent_at > %s"
     )
     with harness.database.engine.connect() as connection:

@@ -135,7 +135,7 @@ def test_verification_detects_tampered_tables() -> None:
         with pytest.raises(IntentionalRollbackError):
             add(["d0002"], roll_back=True)
         with shop.begin() as connection:  # one event stays pending, and the other is lost
-            connection.execute(text("DELETE FROM outbox_ready WHERE id = (SELECT MIN(id) FROM outbox_event)"))
+            connection.execute(text("DELETE FROM pillarbox_ready WHERE id = (SELECT MIN(id) FROM pillarbox_event)"))
         with consumers.begin() as connection:
             for _ in range(2):
                 connection.execute(
@@ -163,17 +163,17 @@ def test_only_suspected_poison_events_are_replayed(cause: str, replayed: int) ->
         with shop.begin() as connection:
             connection.execute(
                 text(
-                    "INSERT INTO outbox_parked"
+                    "INSERT INTO pillarbox_parked"
                     " (partition_no, key_hash, id, destination_no, state, attempts, cause, error, error_at)"
                     " SELECT partition_no, key_hash, id, destination_no, 'DEAD', 1, :cause, '', CURRENT_TIMESTAMP"
-                    " FROM outbox_ready"
+                    " FROM pillarbox_ready"
                 ),
                 {"cause": cause},
             )
-            connection.execute(text("DELETE FROM outbox_ready"))
+            connection.execute(text("DELETE FROM pillarbox_ready"))
         assert replay_suspects(database.shop_url) == replayed
         assert replay_suspects(database.shop_url) == 0
         with shop.connect() as connection:
-            reasons = connection.execute(text("SELECT reason FROM outbox_repair")).scalars().all()
+            reasons = connection.execute(text("SELECT reason FROM pillarbox_repair")).scalars().all()
         shop.dispose()
     assert len(reasons) == replayed

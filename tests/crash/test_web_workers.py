@@ -35,14 +35,14 @@ def test_standbys_take_over_from_killed_workers(server: str, database_url: str, 
     ):
         kill_oldest_workers(harness, 1)
         kill_oldest_workers(harness, 3)  # The standbys that are next in line die too.
-        added = harness.rows("SELECT event_key, payload FROM outbox_event ORDER BY id")
-        arrived = harness.rows("SELECT message_key, payload FROM outbox_broker_message ORDER BY message_offset")
+        added = harness.rows("SELECT event_key, payload FROM pillarbox_event ORDER BY id")
+        arrived = harness.rows("SELECT message_key, payload FROM pillarbox_broker_message ORDER BY message_offset")
     assert first_payloads_by_key(arrived) == first_payloads_by_key(added)
 
 
 def kill_oldest_workers(harness: RelayHarness, count: int) -> None:
     """Kill the active relay's worker and the next ones during a backlog, and wait until it has been published."""
-    relays = "SELECT relay_id FROM outbox_relay WHERE session_lock IS NOT NULL ORDER BY started_at, relay_id"
+    relays = "SELECT relay_id FROM pillarbox_relay WHERE session_lock IS NOT NULL ORDER BY started_at, relay_id"
     wait_until(lambda: len(rows := harness.rows(relays)) == 4 and harness.owned_by(rows[0][0]) == 16, 120)
     pids = [int(relay_id.split("-")[-2]) for (relay_id,) in harness.rows(relays)[:count]]
     sent = harness.sent()

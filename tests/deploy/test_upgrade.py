@@ -14,7 +14,7 @@ from pillarbox import __version__
 from pillarbox.db.migrations.scripts import PARTS
 from tests.acceptance.processes import COMMAND, Started
 from tests.deploy.orders import APPLICATION, CONSUMER, RELAY, TIMEOUT, Orders, deploy_orders, stop
-from tests.integration.db.migrations.revisions import ADDED_COLUMNS, SECOND_REVISION, write_next_revision
+from tests.integration.db.migrations.revisions import ADDED_COLUMNS, EVENT_TABLES, SECOND_REVISION, write_next_revision
 from tests.paths import ROOT, python_path
 from tests.waiting import wait_until
 
@@ -69,7 +69,9 @@ def roll_out(orders: Orders, running: Processes, previous: Release, release: Rel
     """Replace the relay, the consumer and the application. Each one works next to its replacement before it stops."""
     both = {previous.version, release.version}
     relay = orders.start(RELAY, PYTHONPATH=release.python_path)
-    relay.until(lambda: len(orders.rows("SELECT DISTINCT owner FROM outbox_partition WHERE owner <> ''")) == 2, TIMEOUT)
+    relay.until(
+        lambda: len(orders.rows("SELECT DISTINCT owner FROM pillarbox_partition WHERE owner <> ''")) == 2, TIMEOUT
+    )
     assert {row["version"] for row in read_status(orders, release)["relays"]} == both
     stop(running.relay)
 
@@ -110,4 +112,6 @@ def test_an_upgrade_and_a_rollback_under_traffic_apply_every_event_once_and_in_o
         stop(running.consumer)
         assert orders.rows(query) == sorted(committed)
         for part in PARTS:
-            assert {column["name"] for column in inspect(orders.engine).get_columns(f"{part}_event")} >= ADDED_COLUMNS
+            assert {
+                column["name"] for column in inspect(orders.engine).get_columns(EVENT_TABLES[part])
+            } >= ADDED_COLUMNS

@@ -168,8 +168,8 @@ def follow_page(page: Path, folder: Path, bin_folder: Path) -> int:
 
     (database,) = [path for name in ("shop.db", "db.sqlite3") if (path := folder / name).exists()]
     with closing(sqlite3.connect(database)) as connection:
-        (added,) = connection.execute("SELECT count(*) FROM outbox_event").fetchone()
-        (recorded,) = connection.execute("SELECT count(*) FROM inbox_event").fetchone()
+        (added,) = connection.execute("SELECT count(*) FROM pillarbox_event").fetchone()
+        (recorded,) = connection.execute("SELECT count(*) FROM pillarbox_inbox_event").fetchone()
     handler_calls = sum(command.count("Reserved ...") for command in reader.commands)
     assert added == recorded == handler_calls > 0, f"{added=}, {recorded=}, {handler_calls=}"
     return int(added)

@@ -51,8 +51,8 @@ send_invoice = lambda order: order["status"]
 refused = add(Event({"status": 403}, type="order.created", key="1"))
 add(Event({"status": 200}, type="order.created", key="1"))
 add(Event({"status": 429}, type="order.created", key="2"))
-states = "SELECT state FROM inbox_parked WHERE consumer = 'billing' AND (attempts = 1 OR state = 'HELD') ORDER BY 1"
-with pillarbox.running():
+states = "SELECT state FROM pillarbox_inbox_parked WHERE consumer = 'billing' AND (attempts = 1 OR state = 'HELD') ORDER
+BY 1" with pillarbox.running():
     wait_until(lambda: reports and query(states) == ["DEAD", "HELD", "RETRY"], what=lambda: str(query(states)))
 assert reports == [{"id": refused, "type": "order.created", "error": "PermissionError: The account is closed."}]
 """
@@ -101,5 +101,5 @@ def test_the_periodic_event_recipe_reaches_the_readme_application(tmp_path: Path
         for directive, code in blocks(page):
             (tmp_path / directive.removeprefix("file: ")).write_text(code)
     run_python(tmp_path, "-c", "import runpy, shop; shop.pillarbox.install(); runpy.run_path('nightly.py')")
-    query = "import sqlite3; print(*sqlite3.connect('shop.db').execute('SELECT event_type FROM outbox_event'))"
+    query = "import sqlite3; print(*sqlite3.connect('shop.db').execute('SELECT event_type FROM pillarbox_event'))"
     assert run_python(tmp_path, "-c", query) == "('report.due',)\n"

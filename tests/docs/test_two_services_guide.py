@@ -41,8 +41,8 @@ def test_orders_reach_two_stock_replicas(postgres_url: str, rabbitmq4_url: str, 
             return [*connection.exec_driver_sql(sql).scalars()]
 
     def has_state(applied: int, parked: list[str]) -> bool:
-        states = select("SELECT state FROM inbox_parked WHERE event_type <> 'order.paid' ORDER BY state")
-        return (select("SELECT COUNT(*) FROM inbox_event"), states) == ([applied], parked)
+        states = select("SELECT state FROM pillarbox_inbox_parked WHERE event_type <> 'order.paid' ORDER BY state")
+        return (select("SELECT COUNT(*) FROM pillarbox_inbox_event"), states) == ([applied], parked)
 
     with ExitStack() as stack:
         env["ORDERS_DATABASE"] = stack.enter_context(fresh_database(postgres_url))
@@ -54,8 +54,8 @@ def test_orders_reach_two_stock_replicas(postgres_url: str, rabbitmq4_url: str, 
         active = start(consume := commands.pop(0))
         active.until(lambda: has_state(4, []))
         standby = start(consume)
-        standby.until(lambda: select("SELECT COUNT(*) FROM inbox_consumer") == [2])
-        standby.until(lambda: "order.paid" in str(select("SELECT report FROM inbox_consumer")))
+        standby.until(lambda: select("SELECT COUNT(*) FROM pillarbox_inbox_consumer") == [2])
+        standby.until(lambda: "order.paid" in str(select("SELECT report FROM pillarbox_inbox_consumer")))
         assert "order.paid" in run_next()
 
         active.process.kill()

@@ -43,7 +43,7 @@ def test_only_events_that_the_endpoint_accepted_are_marked_as_sent(sqlite_url: s
     def statuses() -> dict[str, str]:
         with engine.connect() as connection:
             return {
-                row[0]: row[1] for row in connection.exec_driver_sql("SELECT destination, status FROM outbox_status")
+                row[0]: row[1] for row in connection.exec_driver_sql("SELECT destination, status FROM pillarbox_status")
             }
 
     with socket.socket() as not_listening:

@@ -109,10 +109,10 @@ def count_orders(engine: Engine, name: str) -> int:
 
 def count_events(engine: Engine, name: str) -> int:
     """Return the number of committed events for this order, and check that each has a ready row."""
-    written = _count(engine, "SELECT count(*) FROM outbox_event WHERE aggregate_id = :name", name)
+    written = _count(engine, "SELECT count(*) FROM pillarbox_event WHERE aggregate_id = :name", name)
     ready = _count(
         engine,
-        "SELECT count(*) FROM outbox_event e JOIN outbox_ready r ON r.id = e.id WHERE e.aggregate_id = :name",
+        "SELECT count(*) FROM pillarbox_event e JOIN pillarbox_ready r ON r.id = e.id WHERE e.aggregate_id = :name",
         name,
     )
     assert written == ready

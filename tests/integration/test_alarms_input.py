@@ -55,7 +55,7 @@ def test_a_duplicate_report_is_acknowledged_again_and_stored_once(engine: Engine
 
     first, second = (json.loads(body)["id"] for body in (hot, cool))
     assert rows(engine, "SELECT id, state FROM alarms ORDER BY number") == [(first, "raised"), (second, "recovered")]
-    assert rows(engine, "SELECT event_id FROM outbox_event ORDER BY id") == [(first,), (second,)]
+    assert rows(engine, "SELECT event_id FROM pillarbox_event ORDER BY id") == [(first,), (second,)]
 
 
 def test_invalid_reports_are_counted_and_an_alarm_dated_1970_is_stored(engine: Engine) -> None:

@@ -102,12 +102,12 @@ def test_one_process_at_a_time_prunes_sqlite(sqlite_url: str) -> None:
 def test_the_relay_publishes_to_kafka(postgres_url: str, kafka_url: str, make_topic: MakeTopic) -> None:
     engine = create_outbox_with_an_event(postgres_url, make_topic(1))
     run(PILLARBOX, "relay", "--until-empty", "--database", postgres_url, "--broker", kafka_url)
-    assert select(engine, "SELECT status FROM outbox_status") == ["SENT"]
+    assert select(engine, "SELECT status FROM pillarbox_status") == ["SENT"]
 
 
 def test_async_psycopg_installs_the_tables(postgres_url: str) -> None:
     install(create_async_engine(postgres_url))
-    assert select(create_engine(postgres_url, poolclass=NullPool), "SELECT count(*) FROM outbox_event") == [0]
+    assert select(create_engine(postgres_url, poolclass=NullPool), "SELECT count(*) FROM pillarbox_event") == [0]
 
 
 def test_async_psycopg_renews_the_lease_of_a_slow_handler(postgres_url: str) -> None:
@@ -122,7 +122,7 @@ def test_async_psycopg_renews_the_lease_of_a_slow_handler(postgres_url: str) -> 
         await asyncio.to_thread(may_finish.wait, 90)
 
     def was_renewed_twice() -> bool:
-        expiry_times.update(select(engine, "SELECT due_at FROM inbox_hold WHERE claim IS NOT NULL"))
+        expiry_times.update(select(engine, "SELECT due_at FROM pillarbox_inbox_hold WHERE claim IS NOT NULL"))
         return len(expiry_times) >= 3
 
     with relay_for(engine, "database").started(), mailer.start(60) as running:

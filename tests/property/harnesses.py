@@ -178,7 +178,14 @@ class _InMemoryTransaction:
             self._transaction.add([message], more, ordered=message.event_type != UNORDERED)
 
 
-_TABLES_TO_EMPTY = ("outbox_ready", "outbox_parked", "outbox_receipt", "outbox_repair", "outbox_hold", "outbox_relay")
+_TABLES_TO_EMPTY = (
+    "pillarbox_ready",
+    "pillarbox_parked",
+    "pillarbox_receipt",
+    "pillarbox_repair",
+    "pillarbox_hold",
+    "pillarbox_relay",
+)
 
 
 class SqlHarness:
@@ -214,10 +221,10 @@ class SqlHarness:
             engine.dispose()
         self._relay_engines.clear()
         with self.engine.begin() as connection:
-            for table in (*_TABLES_TO_EMPTY, "inbox_event", "effect", "outbox_event"):
+            for table in (*_TABLES_TO_EMPTY, "pillarbox_inbox_event", "effect", "pillarbox_event"):
                 connection.exec_driver_sql(f"DELETE FROM {table}")
             connection.exec_driver_sql(
-                "UPDATE outbox_partition SET owner = '', leased_until = '1970-01-01 00:00:00', low_watermark = 0,"
+                "UPDATE pillarbox_partition SET owner = '', leased_until = '1970-01-01 00:00:00', low_watermark = 0,"
                 " in_flight_max_id = 0, recovery_max_id = 0, crashes = 0"
             )
 
@@ -247,17 +254,19 @@ class SqlHarness:
     def revoke(self, relay_id: str) -> None:
         expired = "'1970-01-01 00:00:00'"
         with self.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-            connection.exec_driver_sql(f"UPDATE outbox_relay SET alive_until = {expired} WHERE relay_id = '{relay_id}'")
+            connection.exec_driver_sql(
+                f"UPDATE pillarbox_relay SET alive_until = {expired} WHERE relay_id = '{relay_id}'"
+            )
             for number in range(PARTITIONS):  # One row at a time cannot deadlock with the relay.
                 connection.exec_driver_sql(
-                    f"UPDATE outbox_partition SET leased_until = {expired}"
+                    f"UPDATE pillarbox_partition SET leased_until = {expired}"
                     f" WHERE partition_no = {number} AND owner = '{relay_id}'"
                 )
 
     def replay_dead(self) -> int:
         with self.engine.begin() as connection:
             dead = connection.exec_driver_sql(
-                "SELECT DISTINCT e.event_id FROM outbox_parked p JOIN outbox_event e ON e.id = p.id"
+                "SELECT DISTINCT e.event_id FROM pillarbox_parked p JOIN pillarbox_event e ON e.id = p.id"
                 " WHERE p.state = 'DEAD'"
             ).all()
             return replay(connection, [row[0] for row in dead], by="test", reason="test") if dead else 0
@@ -268,14 +277,14 @@ class SqlHarness:
             def fetch_all(sql: str) -> Sequence[Any]:
                 return connection.exec_driver_sql(sql).all()
 
-            parked = fetch_all("SELECT id, destination_no, state, error FROM outbox_parked")
+            parked = fetch_all("SELECT id, destination_no, state, error FROM pillarbox_parked")
             receipts = fetch_all(
-                "SELECT id, destination_no, relay, broker_partition, broker_offset FROM outbox_receipt"
+                "SELECT id, destination_no, relay, broker_partition, broker_offset FROM pillarbox_receipt"
             )
-            holds = fetch_all("SELECT partition_no, key_hash, destination_hash, mode FROM outbox_hold")
+            holds = fetch_all("SELECT partition_no, key_hash, destination_hash, mode FROM pillarbox_hold")
             return Rows(
                 dict(_parse_event_row(row) for row in fetch_all(_SELECT_EVENTS)),
-                {(row[0], row[1]) for row in fetch_all("SELECT id, destination_no FROM outbox_ready")},
+                {(row[0], row[1]) for row in fetch_all("SELECT id, destination_no FROM pillarbox_ready")},
                 {(row[0], row[1]): row[2] for row in parked},
                 {(row[0], row[1]): row[3] for row in parked},
                 {(row[0], row[1]): Receipt(*row[2:]) for row in receipts},
@@ -311,7 +320,8 @@ def _kill_connection(connection: Connection, connection_id: int) -> bool:
 
 
 _SELECT_EVENTS = (
-    "SELECT id, event_id, event_type, event_key, occurred_at, payload, destination, more_destinations FROM outbox_event"
+    "SELECT id, event_id, event_type, event_key, occurred_at, payload, destination, more_destinations"
+    " FROM pillarbox_event"
 )
 
 

@@ -32,8 +32,8 @@ def audit(system: System) -> AuditResult:
     reports = system.simulation_rows("SELECT id, device FROM reports, controls WHERE device < devices ORDER BY number")
     alarms = system.rows("SELECT id, device, state, at FROM alarms ORDER BY number")
     stored, recovered = [alarm.id for alarm in alarms], {alarm.id for alarm in alarms if alarm.state == "recovered"}
-    events = {key for (key,) in system.rows("SELECT event_id FROM outbox_event")}
-    escalations = {key for (key,) in system.rows("SELECT event_id FROM rules_outbox_event")}
+    events = {key for (key,) in system.rows("SELECT event_id FROM pillarbox_event")}
+    escalations = {key for (key,) in system.rows("SELECT event_id FROM pillarbox_rules_event")}
     decided = [key for (key,) in system.rows("SELECT alarm FROM decisions")]
     phone = [key for (key,) in system.simulation_rows("SELECT id FROM notified ORDER BY number")]
     published, escalated = _event_ids_in_topic(system, "alarms"), _event_ids_in_topic(system, "escalations")

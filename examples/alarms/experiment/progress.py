@@ -36,7 +36,7 @@ def stages(system: System) -> dict[str, Stage]:
     unsent = waiting(system.engine)
     ((decided, escalated),) = system.rows("SELECT COUNT(*), COUNT(NULLIF(escalated, 0)) FROM decisions")
     counted = system.number("SELECT SUM(times) FROM totals")
-    requested = system.number("SELECT COUNT(*) FROM sms_outbox_event")
+    requested = system.number("SELECT COUNT(*) FROM pillarbox_sms_event")
     ((notified, texts),) = system.simulation_rows("SELECT count(*), count(DISTINCT key) FROM notified")
     return {
         "devices": Stage(reports, 0),

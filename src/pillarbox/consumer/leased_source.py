@@ -43,7 +43,7 @@ class LeasedSource:
         self._owner = LeaseOwner(consumer, secrets.token_hex(16), min(lease, MAX_LEASE_SECONDS))
         self._stack = ExitStack()
         self._pool = None if database is None else self._stack.enter_context(shared_pool(database))
-        self._outage = OutageTracker(_log, f"consumer {consumer}", "the table inbox_lease", time.monotonic)
+        self._outage = OutageTracker(_log, f"consumer {consumer}", "the table pillarbox_inbox_lease", time.monotonic)
         # Several threads read these sets, so they are replaced and never changed.
         self._wanted = self._held = self._taken = frozenset[str]()
         self._held_until = -inf

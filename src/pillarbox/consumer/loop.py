@@ -9,7 +9,7 @@
 
     broker ──poll──▶ work queue ──take──▶ workers: inbox record, handlers, commit
       ▲               │  ▲  │  ◀───results───┘
-      └─acknowledge───┘  │  └──park──▶ inbox_parked
+      └─acknowledge───┘  │  └──park──▶ pillarbox_inbox_parked
                          └───claim───────┘
 
 In this module, ``source`` is the broker client. It is not thread-safe, so only the thread that runs this loop (the

@@ -39,7 +39,10 @@ def open_at_latest(source: Source, consumer: str, names: Sequence[str], workers:
 
     def record_new(connection: Connection) -> None:
         dialect = dialect_of(connection)
-        sql = f"INSERT INTO inbox_subscription (consumer, source) VALUES ({dialect.placeholder}, {dialect.placeholder})"
+        sql = (
+            "INSERT INTO pillarbox_inbox_subscription (consumer, source)"
+            f" VALUES ({dialect.placeholder}, {dialect.placeholder})"
+        )
         connection.exec_driver_sql(sql + dialect.on_conflict_ignore("source"), [(consumer, name) for name in new])
 
     new = _run_transaction(workers, find_new)

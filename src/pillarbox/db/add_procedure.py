@@ -1,4 +1,4 @@
-"""The stored procedure ``outbox_add``, with which MySQL and MariaDB add an event in one round trip instead of two.
+"""The stored procedure ``pillarbox_add``, with which MySQL and MariaDB add an event in one round trip instead of two.
 
 These servers cannot insert into two tables with one statement. Sending two statements together would need
 multi-statement mode, which makes SQL injection in the application more dangerous and which some proxies do not support.
@@ -20,7 +20,7 @@ from pillarbox.text.logs import get_logger
 
 log = get_logger("pillarbox.db")
 
-PROCEDURE: Final = "outbox_add"
+PROCEDURE: Final = "pillarbox_add"
 
 _UNAVAILABLE_ERRORS: Final = (1305, 1370)  # ER_SP_DOES_NOT_EXIST and ER_PROCACCESS_DENIED_ERROR
 _SIGNAL_ERROR: Final = 1644  # ER_SIGNAL_EXCEPTION

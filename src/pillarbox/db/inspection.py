@@ -14,7 +14,7 @@ from sqlalchemy import Connection, inspect, text
 
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.db.errors import mask_database_url
-from pillarbox.db.naming import PLAIN, Naming, naming_of
+from pillarbox.db.naming import PLAIN, Naming, naming_of, strip_prefix
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.schema import (
     SCHEMA_VERSION,
@@ -53,7 +53,9 @@ def is_inbox_only(connection: Connection) -> bool:
     if naming.name(outbox_meta.name) != outbox_meta.name or has_table(connection, outbox_meta.name):
         return False
     tables = inspect(connection).get_table_names(schema=naming.schema or None)
-    return inbox_event.name in tables and not any(name.endswith(("outbox_meta", "outbox_ready")) for name in tables)
+    return inbox_event.name in tables and not any(
+        strip_prefix(name) in ("pillarbox_meta", "pillarbox_ready") for name in tables
+    )
 
 
 def check_installation(connection: Connection) -> bool:
@@ -73,7 +75,7 @@ def columns(connection: Connection, table: str) -> set[str]:
 
 def indexes(connection: Connection, table: str) -> set[str]:
     naming = naming_of(connection)
-    return {naming.strip_prefix(str(index["name"])) for index in inspect(connection).get_indexes(naming.name(table))}
+    return {strip_prefix(str(index["name"])) for index in inspect(connection).get_indexes(naming.name(table))}
 
 
 # The server's version and settings
@@ -205,7 +207,9 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
     if part == "inbox":
         return
     # This query must work with every schema version, so it selects only this column.
-    version = connection.scalar(text(naming.with_schema(connection.dialect)("SELECT schema_version FROM outbox_meta")))
+    version = connection.scalar(
+        text(naming.with_schema(connection.dialect)("SELECT schema_version FROM pillarbox_meta"))
+    )
     if version is None:
         _check_row_security(connection, [table], naming, include_tables_with_policies=True)
         raise TablesMissingError(
@@ -263,10 +267,10 @@ _TIDB_SINGLE_ALLOCATOR: Final = re.compile(r"\bAUTO_ID_CACHE=1\b", re.I)
 
 
 def read_sequence(connection: Connection, naming: Naming = PLAIN) -> tuple[str, int] | None:
-    """Return the name and CACHE setting of the PostgreSQL sequence of ``outbox_event.id``, or None if there is none."""
+    """Return the name and CACHE setting of the PostgreSQL sequence of ``pillarbox_event.id``, if it has one."""
     sql = (
         "SELECT seqrelid::regclass::text, seqcache FROM pg_sequence"
-        " WHERE seqrelid = to_regclass(pg_get_serial_sequence('outbox_event', 'id'))"
+        " WHERE seqrelid = to_regclass(pg_get_serial_sequence('pillarbox_event', 'id'))"
     )
     row = connection.execute(text(naming(sql))).first()
     return None if row is None else (row[0], row[1])
@@ -294,7 +298,7 @@ def check_id_allocation(connection: Connection, naming: Naming = PLAIN) -> None:
         version = str(connection.exec_driver_sql(dialect.version_query).scalar_one())
         if "tidb" not in version.lower():
             return
-        table, create_table_sql = connection.exec_driver_sql(naming("SHOW CREATE TABLE outbox_event")).one()
+        table, create_table_sql = connection.exec_driver_sql(naming("SHOW CREATE TABLE pillarbox_event")).one()
         if not _TIDB_SINGLE_ALLOCATOR.search(create_table_sql):
             raise UnorderedIdsError(
                 f"The server is TiDB ({version}) and the table {table} does not have AUTO_ID_CACHE=1, so events "

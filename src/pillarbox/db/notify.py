@@ -22,7 +22,7 @@ from typing import Final
 
 from sqlalchemy import Connection, TwoPhaseTransaction
 
-_OUTBOX_OID: Final = "CAST(CAST('outbox_ready' AS regclass) AS oid)"
+_OUTBOX_OID: Final = "CAST(CAST('pillarbox_ready' AS regclass) AS oid)"
 
 CHANNEL_SQL: Final = f"'pillarbox_' || {_OUTBOX_OID}"
 """The name of the channel. It contains the table's OID, so each schema and each table prefix has its own channel."""

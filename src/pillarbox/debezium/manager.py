@@ -55,9 +55,11 @@ def locate_table(connection: Connection) -> CapturedTable:
     if (kind := _KINDS.get(server)) is None:
         raise InvalidUrlError(f"Debezium cannot read {server}.", fix="Run `pillarbox relay` instead.")
     ((database, schema),) = fetch(connection, kind.location_query)
-    prefix = f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{naming.prefix}"
-    snapshot = add_prefix(f"SELECT e.* FROM outbox_event e WHERE {receipts.IS_UNCONFIRMED} ORDER BY e.id", prefix)
-    return CapturedTable(kind, database, schema, naming.name("outbox_event"), snapshot, read_connection_tls(connection))
+    prefix = f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{naming.qualifier}"
+    snapshot = add_prefix(f"SELECT e.* FROM pillarbox_event e WHERE {receipts.IS_UNCONFIRMED} ORDER BY e.id", prefix)
+    return CapturedTable(
+        kind, database, schema, naming.name("pillarbox_event"), snapshot, read_connection_tls(connection)
+    )
 
 
 def identify_connector(connection: Connection, name: str | None) -> tuple[CapturedTable, str]:
@@ -270,9 +272,10 @@ def _in_autocommit(engine: Engine) -> Transactions:
 
 def _needs_relay(connection: Connection) -> bool:
     """Return True if the outbox has retries, dead letters, scheduled events or events for a second destination."""
-    parked = "SELECT 1 FROM outbox_parked WHERE state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD') LIMIT 1"
-    ready = "SELECT 1 FROM outbox_ready WHERE destination_no > 0 LIMIT 1"
-    # A relay moves a row from outbox_parked to outbox_ready when it is due, and back if it fails. So use one snapshot.
+    parked = "SELECT 1 FROM pillarbox_parked WHERE state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD') LIMIT 1"
+    ready = "SELECT 1 FROM pillarbox_ready WHERE destination_no > 0 LIMIT 1"
+    # A relay moves a row from pillarbox_parked to pillarbox_ready when it is due, and back if it fails. So use one
+    # snapshot.
     return bool(fetch(connection, f"({parked}) UNION ALL ({ready})"))
 
 

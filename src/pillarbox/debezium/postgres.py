@@ -40,7 +40,7 @@ _OPEN_TRANSACTIONS: Final = (
     "WITH l AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted AND pid IS DISTINCT FROM pg_backend_pid())"
     " SELECT COALESCE(CAST(transactionid AS text), virtualtransaction) FROM l"
     " WHERE mode = 'ExclusiveLock' AND virtualtransaction IN (SELECT virtualtransaction FROM l"
-    " WHERE locktype = 'transactionid' OR (relation = 'outbox_meta'::regclass"
+    " WHERE locktype = 'transactionid' OR (relation = 'pillarbox_meta'::regclass"
     " AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))"
     " OR pid IN (SELECT pid FROM pg_stat_activity"
     " WHERE datname = current_database() AND usesysid IS NOT NULL AND backend_xmin IS NOT NULL))"
@@ -62,7 +62,7 @@ class Postgres(DatabaseKind):
     name_settings = ("slot.name", "publication.name")
     location_query = (
         "SELECT current_database(), n.nspname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace"
-        " WHERE c.oid = 'outbox_event'::regclass"
+        " WHERE c.oid = 'pillarbox_event'::regclass"
     )
 
     def source_settings(self, name: str, table: CapturedTable, url: URL, bootstrap: str) -> dict[str, str]:
@@ -97,7 +97,7 @@ class Postgres(DatabaseKind):
             connection,
             "SELECT active, wal_status, pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn), EXISTS (SELECT 1"
             " FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid"
-            " WHERE p.pubname = slot_name AND p.pubinsert AND r.prrelid = 'outbox_event'::regclass"
+            " WHERE p.pubname = slot_name AND p.pubinsert AND r.prrelid = 'pillarbox_event'::regclass"
             " AND to_jsonb(r) ->> 'prqual' IS NULL)"
             " FROM pg_replication_slots WHERE slot_name = %s AND database = current_database()",
             (name,),

@@ -28,8 +28,8 @@ from pillarbox.debezium.switching import read_connector
 from pillarbox.errors import PublisherMismatchError, SourceMissingError
 
 IS_UNCONFIRMED: Final = (
-    "NOT EXISTS (SELECT 1 FROM outbox_receipt r WHERE r.id = e.id)"
-    " AND NOT EXISTS (SELECT 1 FROM outbox_parked p"
+    "NOT EXISTS (SELECT 1 FROM pillarbox_receipt r WHERE r.id = e.id)"
+    " AND NOT EXISTS (SELECT 1 FROM pillarbox_parked p"
     " WHERE p.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED', 'CANCELED') AND p.id = e.id)"
 )
 """The SQL condition that event ``e`` has neither a receipt nor a parked row."""
@@ -41,7 +41,7 @@ MAX_MISSING: Final = 10_000
 """How many of the events that Kafka does not have are listed at once."""
 
 _PAGE_SIZE: Final = 2_000
-_READY: Final = KeyIndex("outbox_ready", ("partition_no", "id", "destination_no"))
+_READY: Final = KeyIndex("pillarbox_ready", ("partition_no", "id", "destination_no"))
 _VALID_EVENT_ID: Final = re.compile(r"[!-~]{1,36}")
 
 
@@ -94,7 +94,7 @@ def record_skipped(connection: Connection, row_ids: Collection[int]) -> SkippedE
 def sample_overdue_events(connection: Connection, seconds: float) -> list[UnconfirmedEvent]:
     """Return up to one page of the newest unconfirmed events that were written more than ``seconds`` ago."""
     is_overdue = f"{clock.age(connection, 'recorded_at')} > {seconds:f}"
-    page = f"SELECT id FROM outbox_event WHERE {is_overdue} ORDER BY id DESC LIMIT {_PAGE_SIZE}"
+    page = f"SELECT id FROM pillarbox_event WHERE {is_overdue} ORDER BY id DESC LIMIT {_PAGE_SIZE}"
     ((first, last),) = fetch(connection, f"SELECT MIN(id), MAX(id) FROM ({page}) p")
     return [] if last is None else _read_unconfirmed(connection, f"e.id BETWEEN {first:d} AND {last:d}")
 
@@ -127,14 +127,14 @@ def _iterate_unconfirmed(transactions: Transactions) -> Iterator[UnconfirmedEven
 
 
 def _read_ready_ids(connection: Connection, partition_no: int, after: int, to: int) -> list[int]:
-    sql = f"SELECT id FROM outbox_ready WHERE partition_no = {partition_no:d} AND id > {after:d} AND id <= {to:d}"
+    sql = f"SELECT id FROM pillarbox_ready WHERE partition_no = {partition_no:d} AND id > {after:d} AND id <= {to:d}"
     return [row_id for (row_id,) in fetch(connection, f"{sql} ORDER BY id LIMIT {_PAGE_SIZE}")]
 
 
 def _read_unconfirmed(connection: Connection, condition: str) -> list[UnconfirmedEvent]:
     columns = "e.id, e.event_id, e.destination, e.recorded_at"
     rows = fetch(
-        connection, f"SELECT {columns} FROM outbox_event e WHERE {condition} AND {IS_UNCONFIRMED} ORDER BY e.id"
+        connection, f"SELECT {columns} FROM pillarbox_event e WHERE {condition} AND {IS_UNCONFIRMED} ORDER BY e.id"
     )
     return [
         UnconfirmedEvent(row_id, event_id, topic, clock.aware(recorded_at))
@@ -168,7 +168,7 @@ def _insert_receipts(connection: Connection, topic: str, records: Sequence[Store
         return 0
     rows = fetch(
         connection,
-        "SELECT e.id, e.event_id, e.destination FROM outbox_event e"
+        "SELECT e.id, e.event_id, e.destination FROM pillarbox_event e"
         f" WHERE e.event_id IN ({', '.join(['%s'] * len(by_id))}) AND {IS_UNCONFIRMED}",
         tuple(by_id),
     )
@@ -178,7 +178,7 @@ def _insert_receipts(connection: Connection, topic: str, records: Sequence[Store
     # Delete by primary key. With a list of IDs, MySQL may scan the table and wait for the rows of open transactions.
     ready_keys = fetch(
         connection,
-        "SELECT partition_no, id, destination_no FROM outbox_ready"
+        "SELECT partition_no, id, destination_no FROM pillarbox_ready"
         f" WHERE partition_no IN ({', '.join(map(str, range(read_partition_count(connection))))})"
         f" AND destination_no = 0 AND id IN ({', '.join(map(str, matches))})",
     )
@@ -188,7 +188,7 @@ def _insert_receipts(connection: Connection, topic: str, records: Sequence[Store
         for row_id, record in sorted(matches.items())
     )
     connection.exec_driver_sql(
-        "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
+        "INSERT INTO pillarbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
         f" VALUES {values}"
     )
     return len(matches)
@@ -196,7 +196,7 @@ def _insert_receipts(connection: Connection, topic: str, records: Sequence[Store
 
 def _lock_connector(connection: Connection) -> None:
     """Keep the outbox from being switched back to relays until the transaction ends. Fail if it already was."""
-    fetch(connection, "SELECT 1 FROM outbox_state FOR UPDATE")
+    fetch(connection, "SELECT 1 FROM pillarbox_state FOR UPDATE")
     if read_connector(connection) is None:
         raise PublisherMismatchError(
             "The outbox was switched back to relays in the meantime.",

@@ -32,10 +32,10 @@ def use_relays(connection: Connection) -> None:
 
 def _set_mode(connection: Connection, mode: str, connector: str | None) -> None:
     """Change the mode and end all leases. A relay reads the mode when it acquires a partition."""
-    if not connection.exec_driver_sql(f"UPDATE outbox_meta SET mode = '{mode}' WHERE mode <> '{mode}'").rowcount:
+    if not connection.exec_driver_sql(f"UPDATE pillarbox_meta SET mode = '{mode}' WHERE mode <> '{mode}'").rowcount:
         return
-    fetch(connection, "SELECT partition_no FROM outbox_partition ORDER BY partition_no FOR UPDATE")
+    fetch(connection, "SELECT partition_no FROM pillarbox_partition ORDER BY partition_no FOR UPDATE")
     values = "owner = '', leased_until = '1970-01-01 00:00:00', in_flight_max_id = 0, low_watermark = 0"
-    connection.exec_driver_sql(f"UPDATE outbox_partition SET {values}")
+    connection.exec_driver_sql(f"UPDATE pillarbox_partition SET {values}")
     write_state(connection, debezium_connector=connector)
     incidents.remove(connection, incidents.DEBEZIUM_SKIPPED)

@@ -19,10 +19,10 @@ _CONNECTIONS_PER_ACTIVE_RELAY: Final = 5
 
 
 def estimate_for_relays(connection: Connection) -> int:
-    if not has_table(connection, "outbox_relay"):
+    if not has_table(connection, "pillarbox_relay"):
         return 0
     roles = connection.scalars(
-        text(f"SELECT role FROM outbox_relay WHERE {clock.is_leased(connection, 'alive_until')}")
+        text(f"SELECT role FROM pillarbox_relay WHERE {clock.is_leased(connection, 'alive_until')}")
     )
     return sum(1 if role == "standby" else _CONNECTIONS_PER_ACTIVE_RELAY for role in roles)
 

@@ -10,9 +10,9 @@ from hashlib import sha256
 from typing import Final
 
 PARTITIONS: Final = 16
-"""The default number of partitions. Change it in ``outbox_meta`` only when no events are being added or are waiting."""
+"""The default number of partitions. Change it in ``pillarbox_meta`` only when no events are being added or waiting."""
 
-HASH_NAME: Final = "sha256-60"  # Stored in outbox_meta, to detect an outbox that uses a different hash function.
+HASH_NAME: Final = "sha256-60"  # Stored in pillarbox_meta, to detect an outbox that uses a different hash function.
 
 UNORDERED: Final = 1 << 60
 """A flag above the 60 bits of the hash. It marks an event that has a key but was added with ``ordered=False``."""

@@ -172,7 +172,8 @@ class Claimant:
     def _build_select(self, connection: Connection, columns: str, retry_values: str) -> tuple[str, list[object]]:
         """Return a query for this process's scheduled holds, and its parameters."""
         sql = (
-            f"SELECT {columns} FROM inbox_hold{dialect_of(connection).force_index('inbox_hold_due')} WHERE consumer = ?"
+            f"SELECT {columns} FROM"
+            f" pillarbox_inbox_hold{dialect_of(connection).force_index('pillarbox_inbox_hold_due')} WHERE consumer = ?"
             f" AND is_retry IN ({retry_values}) AND due_at IS NOT NULL AND source IN ({placeholders(self.sources)})"
         )
         if self.ignore_failures_since is None:
@@ -224,7 +225,10 @@ class Claimant:
         # After a crash, a claim has only one event. If that event is finished, the next one has not started.
         crashes = 0 if not unfinished or (hold.crashes and event_ids[0] in recorded) else hold.crashes + 1
         if crashes:
-            sql = "UPDATE inbox_parked SET attempts = attempts + 1 WHERE event_id = ? AND consumer = ? AND attempts < ?"
+            sql = (
+                "UPDATE pillarbox_inbox_parked SET attempts = attempts + 1 WHERE event_id = ? AND consumer = ?"
+                " AND attempts < ?"
+            )
             execute(connection, sql, unfinished[0], self.consumer, MAX_ATTEMPTS)
         parking.schedule_holds(connection, self.consumer, [key_hash], Schedule(), crashes=f"{crashes:d}")
         return crashes
@@ -242,7 +246,7 @@ class Claimant:
 
     def _select_events(self, connection: Connection, key_hash: int, columns: str, limit: int) -> Sequence[Any]:
         sql = (
-            f"SELECT {columns} FROM inbox_parked AS p{dialect_of(connection).force_index()}"
+            f"SELECT {columns} FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}"
             f" WHERE key_hash = {key_hash:d} AND consumer = ? ORDER BY key_position LIMIT {limit:d}"
         )
         return list(execute(connection, sql, self.consumer).all())
@@ -252,7 +256,7 @@ class Claimant:
         return (
             "p.event_id, p.source, p.origin, p.message_key, p.headers, p.payload, p.state, p.attempts,"
             f" {dialect_of(connection).seconds_since('p.parked_at')},"
-            " (SELECT 1 FROM inbox_event AS e WHERE e.consumer = p.consumer AND e.event_id = p.event_id),"
+            " (SELECT 1 FROM pillarbox_inbox_event AS e WHERE e.consumer = p.consumer AND e.event_id = p.event_id),"
             f" p.succeeded_handlers, p.fingerprint, {dialect_of(connection).seconds_since('p.regular_retry_at')}"
         )
 
@@ -308,8 +312,8 @@ def _has_not_failed_since(connection: Connection) -> str:
     dialect = dialect_of(connection)
     has_failed = (
         f"SELECT p.attempts > 0 AND p.failed_at BETWEEN ? AND {dialect.now_plus('1')}"
-        f" FROM inbox_parked AS p{dialect.force_index()}"
-        " WHERE p.key_hash = inbox_hold.key_hash AND p.consumer = inbox_hold.consumer"
+        f" FROM pillarbox_inbox_parked AS p{dialect.force_index()}"
+        " WHERE p.key_hash = pillarbox_inbox_hold.key_hash AND p.consumer = pillarbox_inbox_hold.consumer"
         " ORDER BY p.key_hash, p.consumer, p.key_position LIMIT 1"
     )
     return f"({has_failed}) IS NOT TRUE"
@@ -317,7 +321,7 @@ def _has_not_failed_since(connection: Connection) -> str:
 
 def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, Sequence[str]]]) -> list[bool]:
     """Return for each consumer, given with its sources, whether it has a hold that is not behind a dead letter."""
-    select = f"SELECT 1 FROM inbox_hold{dialect_of(connection).force_index('inbox_hold_due')}"
+    select = f"SELECT 1 FROM pillarbox_inbox_hold{dialect_of(connection).force_index('pillarbox_inbox_hold_due')}"
     columns = ", ".join(
         f"EXISTS ({select} WHERE consumer = ? AND is_retry IN (false, true) AND due_at IS NOT NULL"
         f" AND source IN ({placeholders(sources)}))"

@@ -1,4 +1,4 @@
-"""The SQL that records that a consumer has applied an event. The primary key of ``inbox_event`` detects duplicates.
+"""The SQL that records that a consumer has applied an event. The inbox's primary key detects duplicates.
 
 ==========  ===========================================  =========================================================
 database    one record                                   many records
@@ -31,9 +31,9 @@ from pillarbox.errors import InvalidEventError
 ROWS_PER_STATEMENT: Final = 400
 """With two parameters for each row, this stays below the 999 parameters of older SQLite versions."""
 
-_INSERT_INTO: Final = "INSERT INTO inbox_event (consumer, event_id, applied_at)"
+_INSERT_INTO: Final = "INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at)"
 _SKIP_DUPLICATES: Final = "ON CONFLICT (consumer, event_id) DO NOTHING"
-_UNLESS_HELD: Final = "NOT EXISTS (SELECT 1 FROM inbox_hold WHERE key_hash IN ({}) AND consumer = ?)"
+_UNLESS_HELD: Final = "NOT EXISTS (SELECT 1 FROM pillarbox_inbox_hold WHERE key_hash IN ({}) AND consumer = ?)"
 _UNLESS_EVENT_HELD: Final = _UNLESS_HELD.format("?, ?")
 _NO_HASHES: Final = (-1, -1)  # No hold has a negative hash.
 
@@ -75,9 +75,10 @@ def insert_records_nowait(
     * MySQL 8 does not wait, and MariaDB waits for one second.
     * MySQL 5.7, and batches on MySQL and MariaDB, wait for ``innodb_lock_wait_timeout`` (50 seconds by default).
 
-    ``unless_held`` has two hashes for each event. If any of them has a row in ``inbox_hold``, nothing is inserted. At
-    READ COMMITTED, that check neither takes nor waits for a lock. With hashes, the result may also be empty because
-    some of the records exist, so the caller must repeat the call without them to find out which events are new.
+    ``unless_held`` has two hashes for each event. If any of them has a row in ``pillarbox_inbox_hold``, nothing is
+    inserted. At READ COMMITTED, that check neither takes nor waits for a lock. With hashes, the result may also be
+    empty because some of the records exist, so the caller must repeat the call without them to find out which events
+    are new.
     """
     _check_no_trailing_space(consumer, event_ids)
     inserter = _INSERTERS[dialect_of(connection)]
@@ -98,13 +99,16 @@ def find_records(connection: Connection, consumer: str, event_ids: Sequence[str]
         return set()
     placeholders = ", ".join("?" * len(event_ids))
     # The explicit LIMIT overrides MySQL's sql_select_limit.
-    sql = f"SELECT event_id FROM inbox_event WHERE consumer = ? AND event_id IN ({placeholders}) LIMIT {len(event_ids)}"
+    sql = (
+        "SELECT event_id FROM pillarbox_inbox_event WHERE consumer = ?"
+        f" AND event_id IN ({placeholders}) LIMIT {len(event_ids)}"
+    )
     return {row[0] for row in _execute(connection, sql, (consumer, *event_ids))}
 
 
 def delete_record(connection: Connection, consumer: str, event_id: str) -> None:
     """Delete a record that was committed before its event was fully applied."""
-    _execute(connection, "DELETE FROM inbox_event WHERE consumer = ? AND event_id = ?", (consumer, event_id))
+    _execute(connection, "DELETE FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = ?", (consumer, event_id))
 
 
 def _check_no_trailing_space(consumer: str, event_ids: Iterable[str]) -> None:
@@ -164,7 +168,7 @@ class _Inserter(ABC):
 
     @abstractmethod
     def _is_duplicate(self, driver_error: BaseException) -> bool:
-        """Return whether the error is a violation of the primary key of ``inbox_event``."""
+        """Return whether the error is a violation of the primary key of ``pillarbox_inbox_event``."""
 
     def _try_insert(self, connection: Connection, sql: str, parameters: tuple[object, ...]) -> bool:
         """Run an INSERT and return whether it inserted anything. A duplicate rolls back only that statement."""
@@ -193,7 +197,7 @@ class _SqliteInserter(_Inserter):
     def _is_duplicate(self, driver_error: BaseException) -> bool:
         # A trigger could violate the key of another table, so check the column names in the message too.
         is_primary_key = getattr(driver_error, "sqlite_errorcode", None) == self._CONSTRAINT_PRIMARYKEY
-        return is_primary_key and "inbox_event.consumer, inbox_event.event_id" in str(driver_error)
+        return is_primary_key and "pillarbox_inbox_event.consumer, pillarbox_inbox_event.event_id" in str(driver_error)
 
 
 class _MysqlInserter(_Inserter):
@@ -209,7 +213,7 @@ class _MysqlInserter(_Inserter):
     # the module docstring describes.
     _MYSQL_NOWAIT: Final = (
         f"{_INSERT_INTO} SELECT ?, ?, /*!80001 COALESCE("
-        "(SELECT applied_at FROM inbox_event WHERE consumer = ? AND event_id = ? FOR UPDATE NOWAIT), */"
+        "(SELECT applied_at FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = ? FOR UPDATE NOWAIT), */"
         f" UTC_TIMESTAMP(6) /*!80001 ) */ FROM DUAL WHERE {_UNLESS_EVENT_HELD}"
     )
 
@@ -238,9 +242,10 @@ class _MysqlInserter(_Inserter):
         return self._insert_separately(connection, consumer, ids)
 
     def _is_duplicate(self, driver_error: BaseException) -> bool:
-        # The message ends with "for key 'PRIMARY'", or with "for key 'inbox_event.PRIMARY'" since MySQL 8.0.19.
+        # The message ends with "for key 'PRIMARY'", or with "for key 'pillarbox_inbox_event.PRIMARY'" since MySQL
+        # 8.0.19.
         message = str(driver_error.args[1]) if len(driver_error.args) > 1 else ""
-        is_primary_key = message.endswith(("'PRIMARY'", "'inbox_event.PRIMARY'"))
+        is_primary_key = message.endswith(("'PRIMARY'", "'pillarbox_inbox_event.PRIMARY'"))
         return driver_error.args[:1] == (self._ER_DUP_ENTRY,) and is_primary_key
 
 
@@ -277,14 +282,14 @@ class _PostgresInserter(_Inserter):
     )
     _RESET_LOCK_TIMEOUT: Final = _replace_setting_sql("lock_timeout", "1001ms", "'0'")
     _INSERT_NOWAIT: Final = (
-        "INSERT INTO inbox_event (applied_at, consumer, event_id)"
+        "INSERT INTO pillarbox_inbox_event (applied_at, consumer, event_id)"
         f" SELECT CASE WHEN {_SET_TIMEOUTS} <> '' THEN clock_timestamp() END, CAST(? AS varchar), CAST(? AS varchar)"
         f" WHERE {_UNLESS_HELD.format('CAST(? AS bigint), CAST(? AS bigint)')}"
         f" {_SKIP_DUPLICATES} RETURNING {_RESET_LOCK_TIMEOUT}"
     )
     _INSERT_MANY_NOWAIT: Final = (
         f"WITH inserted AS ({_INSERT_FROM_ARRAY} WHERE (SELECT {_SET_TIMEOUTS} <> '')"
-        " AND NOT EXISTS (SELECT 1 FROM inbox_hold WHERE key_hash = ANY(CAST(CAST(? AS text) AS bigint[]))"
+        " AND NOT EXISTS (SELECT 1 FROM pillarbox_inbox_hold WHERE key_hash = ANY(CAST(CAST(? AS text) AS bigint[]))"
         f" AND consumer = ?) {_SKIP_DUPLICATES} RETURNING event_id)"
         f" SELECT ARRAY(SELECT event_id FROM inserted), {_RESET_LOCK_TIMEOUT}"
     )
@@ -336,7 +341,10 @@ class _PostgresInserter(_Inserter):
         sqlstate = sqlstate_of(driver_error)
         # psycopg and psycopg2 put the constraint's name in `diag`, and asyncpg puts it in the error's cause.
         details = getattr(driver_error, "diag", None) or driver_error.__cause__
-        return sqlstate == self._UNIQUE_VIOLATION and getattr(details, "constraint_name", None) == "inbox_event_pkey"
+        return (
+            sqlstate == self._UNIQUE_VIOLATION
+            and getattr(details, "constraint_name", None) == "pillarbox_inbox_event_pkey"
+        )
 
     @staticmethod
     def _uses_snapshot_isolation(connection: Connection) -> bool:

@@ -1,4 +1,4 @@
-"""The SQL for ``inbox_effect``, which records external effects.
+"""The SQL for ``pillarbox_inbox_effect``, which records external effects.
 
 Each function runs in the caller's transaction.
 
@@ -237,7 +237,7 @@ def resolve(
     by: str,
     reason: str,
 ) -> bool:
-    """Apply an operator's verdict (``done``, ``refused`` or ``not_done``), and record it in ``inbox_audit``.
+    """Apply an operator's verdict (``done``, ``refused`` or ``not_done``), and record it in ``pillarbox_inbox_audit``.
 
     Return False, and change nothing, if the effect is no longer in ``expected_state``.
     """

@@ -1,4 +1,4 @@
-"""Read and write ``inbox_event_type``: the types that a consumer has had a handler for, and those that wait for one."""
+"""Read and write the event types that a consumer has had a handler for, and those that wait for one."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class TypeRecord(NamedTuple):
 
 def read(connection: Connection, consumer: str, name: str) -> TypeRecord | None:
     columns = f"had_handler, {clock.age(connection, 'missing_since')}"
-    sql = f"SELECT {columns} FROM inbox_event_type WHERE consumer = ? AND event_type = ?"
+    sql = f"SELECT {columns} FROM pillarbox_inbox_event_type WHERE consumer = ? AND event_type = ?"
     row = execute(connection, sql, consumer, name).first()
     return None if row is None else TypeRecord(bool(row[0]), None if row[1] is None else max(0.0, float(row[1])))
 
@@ -35,9 +35,12 @@ def record_handlers(
     connection: Connection, consumer: str, types: Iterable[str], can_handle: Callable[[str], bool]
 ) -> None:
     """Record a process's types, and end the wait for the types and tasks that it can handle."""
-    sql = "SELECT event_type, had_handler AND missing_since IS NULL FROM inbox_event_type WHERE consumer = ?"
+    sql = "SELECT event_type, had_handler AND missing_since IS NULL FROM pillarbox_inbox_event_type WHERE consumer = ?"
     is_recorded = dict(execute(connection, sql, consumer).all())
-    sql = "UPDATE inbox_event_type SET had_handler = ?, missing_since = NULL WHERE consumer = ? AND event_type = ?"
+    sql = (
+        "UPDATE pillarbox_inbox_event_type SET had_handler = ?, missing_since = NULL WHERE consumer = ?"
+        " AND event_type = ?"
+    )
     for name in sorted({*types, *is_recorded}):
         if not is_recorded.get(name) and can_handle(name):
             _ensure_row(connection, consumer, name)
@@ -46,12 +49,12 @@ def record_handlers(
 
 def record_missing(connection: Connection, consumer: str, name: str) -> float:
     """Begin the wait for a handler unless it has begun, and return the seconds since its beginning."""
-    count = "SELECT COUNT(missing_since) FROM inbox_event_type WHERE consumer = ?"
+    count = "SELECT COUNT(missing_since) FROM pillarbox_inbox_event_type WHERE consumer = ?"
     if execute(connection, count, consumer).scalar_one() >= MAX_TYPES:
         name = OTHER_TYPES
     _ensure_row(connection, consumer, name)
     sql = (
-        f"UPDATE inbox_event_type SET missing_since = {clock.now(connection)}"
+        f"UPDATE pillarbox_inbox_event_type SET missing_since = {clock.now(connection)}"
         " WHERE consumer = ? AND event_type = ? AND missing_since IS NULL"
     )
     execute(connection, sql, consumer, name)
@@ -60,5 +63,5 @@ def record_missing(connection: Connection, consumer: str, name: str) -> float:
 
 
 def _ensure_row(connection: Connection, consumer: str, name: str) -> None:
-    sql = "INSERT INTO inbox_event_type (consumer, event_type, had_handler) VALUES (?, ?, ?)"
+    sql = "INSERT INTO pillarbox_inbox_event_type (consumer, event_type, had_handler) VALUES (?, ?, ?)"
     execute(connection, sql + dialect_of(connection).on_conflict_ignore("event_type"), consumer, name, False)

@@ -1,4 +1,4 @@
-"""Read and write ``inbox_lease``, which chooses the one process that fetches from a queue.
+"""Read and write ``pillarbox_inbox_lease``, which chooses the one process that fetches from a queue.
 
 Each statement is atomic and can be repeated, so these functions need no transaction.
 """
@@ -26,7 +26,7 @@ class LeaseOwner(NamedTuple):
     def find_taken(self, connection: Connection) -> set[str]:
         """Return the queues that other processes have leased."""
         is_leased = clock.is_leased(connection, "leased_until")
-        sql = f"SELECT queue FROM inbox_lease WHERE consumer = ? AND claim <> ? AND {is_leased}"
+        sql = f"SELECT queue FROM pillarbox_inbox_lease WHERE consumer = ? AND claim <> ? AND {is_leased}"
         return set(execute(connection, sql, self.consumer, self.token).scalars())
 
     def acquire(self, connection: Connection, queues: Collection[str]) -> set[str]:
@@ -34,19 +34,21 @@ class LeaseOwner(NamedTuple):
         if self._update(connection, queues) == len(queues):
             return set(queues)
         columns, ignore = "consumer, queue, claim, leased_until, lease_ms", dialect_of(connection).on_conflict_ignore
-        insert = f"INSERT INTO inbox_lease ({columns}) VALUES (?, ?, '', '{NEVER}', 0){ignore('queue')}"
+        insert = f"INSERT INTO pillarbox_inbox_lease ({columns}) VALUES (?, ?, '', '{NEVER}', 0){ignore('queue')}"
         for queue in queues:
             execute(connection, insert, self.consumer, queue)
         return {queue for queue in sorted(queues) if self._update(connection, [queue])}
 
     def release(self, connection: Connection, queues: Collection[str]) -> None:
-        sql = f"DELETE FROM inbox_lease WHERE consumer = ? AND claim = ? AND queue IN ({placeholders(queues)})"
+        sql = (
+            f"DELETE FROM pillarbox_inbox_lease WHERE consumer = ? AND claim = ? AND queue IN ({placeholders(queues)})"
+        )
         execute(connection, sql, self.consumer, self.token, *queues)
 
     def _update(self, connection: Connection, queues: Collection[str]) -> int:
         until = clock.after(connection, str(self.seconds))
         sql = (
-            f"UPDATE inbox_lease SET claim = ?, lease_ms = ?, leased_until = {until}"
+            f"UPDATE pillarbox_inbox_lease SET claim = ?, lease_ms = ?, leased_until = {until}"
             f" WHERE consumer = ? AND queue IN ({placeholders(queues)})"
             f" AND (claim = ? OR NOT {clock.is_leased(connection, 'leased_until')})"
         )

@@ -1,4 +1,4 @@
-"""Read and write ``inbox_consumer``, in which each consumer process reports what it is doing."""
+"""Read and write ``pillarbox_inbox_consumer``, in which each consumer process reports what it is doing."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def update_all(connection: Connection, rows: Sequence[tuple[str, str, Report]]) 
     consumers, instances, _ = zip(*rows, strict=True)
     reports = [value for _, instance, report in rows for value in (instance, msgspec.json.encode(report).decode())]
     sql = (
-        f"UPDATE inbox_consumer SET seen_at = {clock.now(connection)},"
+        f"UPDATE pillarbox_inbox_consumer SET seen_at = {clock.now(connection)},"
         f" report = CASE instance{' WHEN ? THEN ?' * len(rows)} END"
         f" WHERE consumer IN ({placeholders(rows)}) AND instance IN ({placeholders(rows)})"
     )
@@ -152,7 +152,9 @@ def read(connection: Connection, database: str = "", *, consumer: str | None = N
             for row in rows
         ]
     except msgspec.DecodeError as error:
-        raise SchemaMismatchError(f"A row of inbox_consumer is invalid: {error}.", fix="Delete the row.") from error
+        raise SchemaMismatchError(
+            f"A row of pillarbox_inbox_consumer is invalid: {error}.", fix="Delete the row."
+        ) from error
 
 
 def remove(connection: Connection, consumer: str) -> None:

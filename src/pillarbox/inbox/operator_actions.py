@@ -41,7 +41,7 @@ class Operator(NamedTuple):
 
 
 def act(connection: Connection, consumer: str, event_ids: Sequence[str], action: Action, by: Operator) -> list[str]:
-    """Apply an operator's action to at most 400 parked events, and record it in ``inbox_repair``.
+    """Apply an operator's action to at most 400 parked events, and record it in ``pillarbox_inbox_repair``.
 
     * ``"replay"`` gives a dead letter a new set of attempts. It keeps its position among the events of its key.
       Events that had no handler return to their key's hold, in the order of ``event_ids``.
@@ -60,18 +60,18 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
     heads = read_first_events(connection, consumer, holds, "p.event_id")
     for row in rows:
         sql = (
-            "INSERT INTO inbox_repair (consumer, event_id, action, acted_at, acted_by, reason, attempts, error)"
-            f" VALUES (?, ?, ?, {dialect_of(connection).now}, ?, ?, ?, ?)"
+            "INSERT INTO pillarbox_inbox_repair (consumer, event_id, action, acted_at, acted_by, reason,"
+            f" attempts, error) VALUES (?, ?, ?, {dialect_of(connection).now}, ?, ?, ?, ?)"
         )
         error = "" if action == "erase" else row.error
         execute(connection, sql, consumer, row.event_id, action, by.name, sanitize_text(by.reason), row.attempts, error)
         if action == "replay":
-            sql = f"UPDATE inbox_parked SET state = 'RETRY', attempts = 0 WHERE {ONE_EVENT}"
+            sql = f"UPDATE pillarbox_inbox_parked SET state = 'RETRY', attempts = 0 WHERE {ONE_EVENT}"
             execute(connection, sql, row.event_id, consumer)
         elif action == "release":
             own_hash = hash_event_id(row.event_id)
             insert_holds(connection, consumer, {own_hash: (row.source, Schedule(None))})
-            sql = f"UPDATE inbox_parked SET key_hash = {own_hash:d} WHERE {ONE_EVENT}"
+            sql = f"UPDATE pillarbox_inbox_parked SET key_hash = {own_hash:d} WHERE {ONE_EVENT}"
             execute(connection, sql, row.event_id, consumer)
     if action == "replay":
         by_id = {row.event_id: row for row in rows if row.cause == "no-handler" and row.key_hash >= UNORDERED}
@@ -103,7 +103,9 @@ def _return_to_keys(connection: Connection, consumer: str, rows: Sequence[Any]) 
     positions = read_positions(connection, consumer, holds, "DESC")
     for row, key_hash in ordered:
         position = positions[key_hash] = positions.get(key_hash, 0) + 1
-        sql = f"UPDATE inbox_parked SET key_hash = {key_hash:d}, key_position = {position:d} WHERE {ONE_EVENT}"
+        sql = (
+            f"UPDATE pillarbox_inbox_parked SET key_hash = {key_hash:d}, key_position = {position:d} WHERE {ONE_EVENT}"
+        )
         execute(connection, sql, row.event_id, consumer)
 
 
@@ -114,7 +116,7 @@ def _queue_unparsed(connection: Connection, consumer: str, rows: Sequence[Any]) 
             key_hash = hash_event_id(f"\0unparsed {row.source}")
             insert_holds(connection, consumer, {key_hash: (row.source, Schedule())})
             values = f"state = 'HELD', key_hash = {key_hash:d}, key_position = {int(headers[UNPARSED_AT]):d}"
-            execute(connection, f"UPDATE inbox_parked SET {values} WHERE {ONE_EVENT}", row.event_id, consumer)
+            execute(connection, f"UPDATE pillarbox_inbox_parked SET {values} WHERE {ONE_EVENT}", row.event_id, consumer)
 
 
 def _lock_events(
@@ -124,7 +126,8 @@ def _lock_events(
     if not event_ids:
         return {}, []
     sql = (
-        "SELECT key_hash, event_id, source, state, attempts, error, cause, message_key, headers FROM inbox_parked"
+        "SELECT key_hash, event_id, source, state, attempts, error, cause, message_key, headers"
+        " FROM pillarbox_inbox_parked"
         f" WHERE event_id IN ({placeholders(event_ids)}) AND consumer = ? LIMIT {len(event_ids)}"
     )
     holds: dict[int, Hold] = {}

@@ -1,8 +1,9 @@
 """The SQL that parks a consumer's events in its database. ``claims.py`` has the SQL that runs them later.
 
-A *parked event* is a row of ``inbox_parked``: an event that was acknowledged to the broker but is not finished. A
-*hold* is a row of ``inbox_hold``. It groups the parked events of one ordering key and says when the first of them is
-due. While a key has a hold, its new events are parked too. An event that holds no key has a hold of its own.
+A *parked event* is a row of ``pillarbox_inbox_parked``: an event that was acknowledged to the broker but is not
+finished. A
+*hold* is a row of ``pillarbox_inbox_hold``. It groups the parked events of one ordering key and says when the first of
+them is due. While a key has a hold, its new events are parked too. An event that holds no key has a hold of its own.
 
 These rules always apply:
 
@@ -65,7 +66,7 @@ _EVENT_TYPES: Final = {
     **dict.fromkeys(("aggregate_id", "cause", "error", "traceback", "message_key", "headers", "payload"), "text"),
 }
 _EVENT_COLUMNS: Final = ", ".join(_EVENT_TYPES)
-_INSERT_EVENTS: Final = f"INSERT INTO inbox_parked (key_position, parked_at, failed_at, {_EVENT_COLUMNS})"
+_INSERT_EVENTS: Final = f"INSERT INTO pillarbox_inbox_parked (key_position, parked_at, failed_at, {_EVENT_COLUMNS})"
 _JSON_RECORDS: Final = "json_to_recordset(CAST(CAST(? AS text) AS json)) AS v"
 """On PostgreSQL, all rows are one parameter. psycopg would spend more time on placeholders than on everything else."""
 
@@ -197,7 +198,7 @@ def insert_holds(connection: Connection, consumer: str, holds: Mapping[int, tupl
     """Create the missing holds, each with its source and schedule, and lock the existing ones in sorted order."""
     dialect = dialect_of(connection)
     columns = "key_hash, consumer, source, claim, missing_handler, is_retry, due_at, crashes, since, scheduled_at"
-    insert = f"INSERT INTO inbox_hold ({columns})"
+    insert = f"INSERT INTO pillarbox_inbox_hold ({columns})"
     new_values, lock = f"0, {dialect.now}, {dialect.now}", dialect.on_conflict_update("key_hash, consumer", ["source"])
     if dialect is POSTGRES:
         records = [{"key_hash": key, "source": holds[key][0], **holds[key][1]._asdict()} for key in sorted(holds)]
@@ -223,9 +224,9 @@ def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str])
     for ids in chunked(event_ids, ROWS_PER_STATEMENT):
         matches = f"event_id IN ({placeholders(ids)})"
         sql = (
-            f"SELECT event_id, 0 FROM inbox_event WHERE consumer = ? AND {matches}"
-            f" UNION ALL SELECT event_id, 0 FROM inbox_parked WHERE consumer = ? AND {matches}"
-            f" UNION ALL SELECT event_id, 1 FROM inbox_erasure WHERE {matches} LIMIT {3 * len(ids)}"
+            f"SELECT event_id, 0 FROM pillarbox_inbox_event WHERE consumer = ? AND {matches}"
+            f" UNION ALL SELECT event_id, 0 FROM pillarbox_inbox_parked WHERE consumer = ? AND {matches}"
+            f" UNION ALL SELECT event_id, 1 FROM pillarbox_inbox_erasure WHERE {matches} LIMIT {3 * len(ids)}"
         )
         for event_id, is_erased in execute(connection, sql, consumer, *ids, consumer, *ids, *ids):
             known_ids.add(event_id)
@@ -235,10 +236,10 @@ def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str])
 
 
 def find_erased(connection: Connection, event_ids: Sequence[str]) -> list[str]:
-    """Return the IDs that are in ``inbox_erasure``."""
+    """Return the IDs that are in ``pillarbox_inbox_erasure``."""
     erased_ids: list[str] = []
     for ids in chunked(event_ids, ROWS_PER_STATEMENT):
-        sql = f"SELECT event_id FROM inbox_erasure WHERE event_id IN ({placeholders(ids)}) LIMIT {len(ids)}"
+        sql = f"SELECT event_id FROM pillarbox_inbox_erasure WHERE event_id IN ({placeholders(ids)}) LIMIT {len(ids)}"
         erased_ids += execute(connection, sql, *ids).scalars()
     return erased_ids
 
@@ -265,14 +266,14 @@ def _insert_unknown_events(
     This must not be the statement that locks the holds, whose snapshot would miss the commit that it has waited for.
     """
     sql = (
-        f"{_INSERT_EVENTS} SELECT 1 + COALESCE((SELECT MAX(key_position) FROM inbox_parked p"
+        f"{_INSERT_EVENTS} SELECT 1 + COALESCE((SELECT MAX(key_position) FROM pillarbox_inbox_parked p"
         " WHERE p.key_hash = v.key_hash AND p.consumer = v.consumer), 0),"
         " clock_timestamp(), CASE WHEN state <> 'HELD' THEN clock_timestamp() END,"
         f" {_EVENT_COLUMNS.removesuffix('payload')} decode(payload, 'hex')"
         f" FROM {_JSON_RECORDS}({', '.join(map(' '.join, _EVENT_TYPES.items()))}) WHERE COALESCE("
-        "(SELECT 1 FROM inbox_event e WHERE e.consumer = v.consumer AND e.event_id = v.event_id),"
-        " (SELECT 1 FROM inbox_parked p WHERE p.consumer = v.consumer AND p.event_id = v.event_id),"
-        " (SELECT 1 FROM inbox_erasure e WHERE e.event_id = v.event_id LIMIT 1)) IS NULL"
+        "(SELECT 1 FROM pillarbox_inbox_event e WHERE e.consumer = v.consumer AND e.event_id = v.event_id),"
+        " (SELECT 1 FROM pillarbox_inbox_parked p WHERE p.consumer = v.consumer AND p.event_id = v.event_id),"
+        " (SELECT 1 FROM pillarbox_inbox_erasure e WHERE e.event_id = v.event_id LIMIT 1)) IS NULL"
         " RETURNING event_id, key_position"
     )
     result, rows = ParkResult(set(), set()), [_to_row(consumer, event, ascii_only, as_hex=True) for event in events]
@@ -320,13 +321,15 @@ def record_failure(
     An event that no longer holds its key moves to a hold of its own. The caller must then advance the old hold.
     """
     new_hash = key_hash if failure.holds_key else hash_event_id(event_id)
-    rows = execute(connection, f"SELECT source FROM inbox_parked WHERE {ONE_EVENT} LIMIT 1", event_id, consumer)
+    rows = execute(
+        connection, f"SELECT source FROM pillarbox_inbox_parked WHERE {ONE_EVENT} LIMIT 1", event_id, consumer
+    )
     if (source := rows.scalar()) is None:
         return False
     if new_hash != key_hash:
         insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})
     sql = (
-        f"UPDATE inbox_parked SET key_hash = {new_hash:d}, state = '{failure.state}', cause = ?, error = ?,"
+        f"UPDATE pillarbox_inbox_parked SET key_hash = {new_hash:d}, state = '{failure.state}', cause = ?, error = ?,"
         f" traceback = ?, attempts = {min(failure.attempts, MAX_ATTEMPTS):d}, failed_at = {dialect_of(connection).now},"
         f" fingerprint = ?, min_delay = ?, regular_retry_at = NULL WHERE {ONE_EVENT}"
     )
@@ -347,7 +350,7 @@ def _escape(text: str, ascii_only: bool) -> str:
 
 
 class Hold(NamedTuple):
-    """A row of ``inbox_hold``. ``due_in`` is negative if the hold is overdue, and None behind a dead letter."""
+    """A stored hold. ``due_in`` is negative if the hold is overdue, and None behind a dead letter."""
 
     key_hash: int
     claim: str
@@ -407,7 +410,7 @@ def advance_holds(
     # see an event that was parked while the DELETE waited for the lock, and that event would lose its hold.
     heads = read_first_events(connection, consumer, hashes, "p.event_id, p.state, p.attempts")
     if empty := [key_hash for key_hash in hashes if key_hash not in heads]:
-        _delete(connection, "inbox_hold", "PRIMARY", match_holds(connection, empty), consumer)
+        _delete(connection, "pillarbox_inbox_hold", "PRIMARY", match_holds(connection, empty), consumer)
     by_schedule: dict[Schedule, list[int]] = {}
     for key_hash, (event_id, state, attempts) in heads.items():
         schedule = Schedule(None) if state == "DEAD" else Schedule.after((failures or {}).get(event_id))
@@ -420,11 +423,11 @@ def advance_holds(
 def read_first_events(
     connection: Connection, consumer: str, hashes: Collection[int], columns: str
 ) -> dict[int, Sequence[Any]]:
-    """Return ``columns`` of each hold's first event. The alias of ``inbox_parked`` is ``p``."""
+    """Return ``columns`` of each hold's first event. The alias of ``pillarbox_inbox_parked`` is ``p``."""
     if hashes and dialect_of(connection) is POSTGRES:  # With keys combined by OR, it would read all parked events.
         sql = (
             "SELECT v.key_hash, head.* FROM unnest(CAST(? AS bigint[])) AS v(key_hash) CROSS JOIN LATERAL"
-            f" (SELECT {columns} FROM inbox_parked AS p WHERE p.key_hash = v.key_hash AND p.consumer = ?"
+            f" (SELECT {columns} FROM pillarbox_inbox_parked AS p WHERE p.key_hash = v.key_hash AND p.consumer = ?"
             " ORDER BY p.key_position LIMIT 1) AS head"
         )
         return {row[0]: row[1:] for row in execute(connection, sql, [*hashes], consumer)}
@@ -433,7 +436,7 @@ def read_first_events(
     for chunk in chunked([*positions.items()], _EVENTS_PER_INSERT):
         matches = " OR ".join(f"(p.key_hash = {key:d} AND p.key_position = {position:d})" for key, position in chunk)
         sql = (
-            f"SELECT p.key_hash, {columns} FROM inbox_parked AS p{dialect_of(connection).force_index()}"
+            f"SELECT p.key_hash, {columns} FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}"
             f" WHERE p.consumer = ? AND ({matches}) LIMIT {len(chunk)}"
         )
         rows |= {row[0]: row[1:] for row in execute(connection, sql, consumer)}
@@ -448,8 +451,8 @@ def read_positions(
         return {}
     # MySQL reads only one row if the ORDER BY lists the whole primary key.
     position = (
-        f"SELECT key_position FROM inbox_parked AS p{dialect_of(connection).force_index()}"
-        " WHERE p.key_hash = inbox_hold.key_hash AND p.consumer = inbox_hold.consumer"
+        f"SELECT key_position FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}"
+        " WHERE p.key_hash = pillarbox_inbox_hold.key_hash AND p.consumer = pillarbox_inbox_hold.consumer"
         f" ORDER BY p.key_hash {order}, p.consumer {order}, p.key_position {order} LIMIT 1"
     )
     sql = (
@@ -463,7 +466,7 @@ def delete_events(connection: Connection, consumer: str, event_ids: Sequence[str
     """Delete parked events whose holds are locked. The caller must then advance those holds."""
     for ids in chunked(event_ids, ROWS_PER_STATEMENT):
         condition = f"event_id IN ({placeholders(ids)}) AND consumer = ?"
-        _delete(connection, "inbox_parked", "inbox_parked_event", condition, *ids, consumer)
+        _delete(connection, "pillarbox_inbox_parked", "pillarbox_inbox_parked_event", condition, *ids, consumer)
 
 
 def finish_events(connection: Connection, consumer: str, event_ids: Sequence[str], hashes: set[int]) -> set[int]:
@@ -476,9 +479,10 @@ def finish_events(connection: Connection, consumer: str, event_ids: Sequence[str
         return hashes
     # ORDER BY forces the primary key. Without it, each hold scans all parked events if one key has most of them.
     sql = (
-        "WITH deleted AS (DELETE FROM inbox_parked WHERE event_id = ANY(CAST(? AS varchar[])) AND consumer = ?"
-        f" RETURNING event_id) DELETE FROM inbox_hold h WHERE {match_holds(connection, hashes)} AND"
-        " (SELECT 1 FROM inbox_parked p WHERE p.key_hash = h.key_hash AND p.consumer = h.consumer"
+        "WITH deleted AS (DELETE FROM pillarbox_inbox_parked WHERE event_id = ANY(CAST(? AS varchar[]))"
+        " AND consumer = ?"
+        f" RETURNING event_id) DELETE FROM pillarbox_inbox_hold h WHERE {match_holds(connection, hashes)} AND"
+        " (SELECT 1 FROM pillarbox_inbox_parked p WHERE p.key_hash = h.key_hash AND p.consumer = h.consumer"
         " AND p.event_id NOT IN (SELECT event_id FROM deleted) ORDER BY p.key_position LIMIT 1) IS NULL"
         " RETURNING key_hash"
     )
@@ -492,7 +496,7 @@ def _delete(connection: Connection, table: str, index: str, condition: str, *par
 
 
 def hold_table(connection: Connection) -> str:
-    return f"inbox_hold{dialect_of(connection).force_index()}"
+    return f"pillarbox_inbox_hold{dialect_of(connection).force_index()}"
 
 
 def match_holds(connection: Connection, hashes: Iterable[int]) -> str:
@@ -515,7 +519,7 @@ class Usage(NamedTuple):
 
 
 def read_usage(connection: Connection, consumer: str) -> Usage:
-    """Count a consumer's parked events. This reads only the index ``inbox_parked_state``."""
-    sql = f"SELECT COUNT(*), SUM(size) FROM inbox_parked WHERE state IN {STATES} AND consumer = ?"
+    """Count a consumer's parked events. This reads only the index ``pillarbox_inbox_parked_state``."""
+    sql = f"SELECT COUNT(*), SUM(size) FROM pillarbox_inbox_parked WHERE state IN {STATES} AND consumer = ?"
     events, size = execute(connection, sql, consumer).one()
     return Usage(events, int(size or 0))

@@ -1,7 +1,7 @@
 """Record operator actions in an audit log, and prevent two operators from performing the same action.
 
 Dashboard actions on the same subject (such as a key) are numbered, and the number is part of the primary key of
-`outbox_audit`. Two operators who saw the same previous action both try to insert the same next number, and only one
+`pillarbox_audit`. Two operators who saw the same previous action both try to insert the same next number, and only one
 of them succeeds.
 """
 
@@ -41,7 +41,7 @@ class AuditEntry:
         count: The number of events or keys that the action changed.
         outcome: "started" until the action finishes. If the process crashes, the outcome stays "started".
         detail: The server's error message, if any.
-        id: The action ID. Empty if the entry summarizes rows of `outbox_repair` or `inbox_repair`.
+        id: The action ID. Empty if the entry summarizes rows of `pillarbox_repair` or `pillarbox_inbox_repair`.
         from_dashboard: Whether the dashboard wrote the entry.
         is_partial: True if the oldest rows of the action were not read, so that `count` is a lower bound.
     """
@@ -132,7 +132,7 @@ def _is_duplicate(entry: AuditEntry, dashboard_action: AuditEntry) -> bool:
 
 
 def _read_delivery_entries(connection: Connection) -> Iterator[AuditEntry]:
-    """Yield one entry for consecutive `outbox_repair` rows with the same operator, action, reason and minute."""
+    """Yield one entry for consecutive `pillarbox_repair` rows with the same operator, action, reason and minute."""
     columns = outbox_repair.c
     query = select(columns.acted_at, columns.acted_by, columns.action, func.substr(columns.reason, 1, 600))
     rows = connection.execute(query.order_by(columns.seq.desc()).limit(_MAX_REPLAY_ROWS)).all()
@@ -144,7 +144,7 @@ def _read_delivery_entries(connection: Connection) -> Iterator[AuditEntry]:
 
 
 def _read_parked_entries(connection: Connection) -> Iterator[AuditEntry]:
-    """Like `_read_delivery_entries`, for `inbox_repair`. The subject is the consumer. An erasure has its own entry."""
+    """Like `_read_delivery_entries`, for the inbox. The subject is the consumer. An erasure has its own entry."""
     columns = inbox_repair.c
     query = select(
         columns.acted_at, columns.acted_by, columns.action, columns.consumer, func.substr(columns.reason, 1, 600)

@@ -55,7 +55,7 @@ class ParkedFacts:
     Attributes:
         database: The URL of the consumer's database, without the password.
         errors: The error of the newest event in the states RETRY and DEAD, by state.
-        causes: The `inbox_parked.cause` of those events, if they have one.
+        causes: The `pillarbox_inbox_parked.cause` of those events, if they have one.
         unknown_types: Some of the event types and tasks that are parked because they have no handler.
         parked_in_a_row: The events that were parked since the last success, or 0 if none of them has failed.
             Only the newest 100 of each state are counted.

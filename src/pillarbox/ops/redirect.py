@@ -1,6 +1,6 @@
 """Change the destination of unsent events, for example because its name is misspelled.
 
-The redirected deliveries stay in `outbox_parked`, behind a released hold on the new destination. The relay therefore
+The redirected deliveries stay in `pillarbox_parked`, behind a released hold on the new destination. The relay therefore
 treats them like events after an outage: it publishes them in order, and before the newer events of that destination.
 """
 
@@ -165,7 +165,8 @@ def _add_released_hold(connection: Connection, partition_no: int, destination: s
     """Add a released hold on the whole destination, unless the destination already has a hold."""
     dialect = dialect_of(connection)
     sql = (
-        "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination,"
+        "INSERT INTO pillarbox_hold (partition_no, key_hash, destination_hash, mode, head_id, due_at,"
+        " since, destination,"
         f" reason) VALUES ({partition_no:d}, {EVERY_KEY}, {hash_of(destination):d}, 'drain', {head_id:d},"
         f" {dialect.now}, {dialect.now}, :destination, 'redirected'){dialect.on_conflict_ignore('head_id')}"
     )

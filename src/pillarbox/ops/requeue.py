@@ -76,7 +76,7 @@ def count_old(transactions: Transactions, batches: Batches) -> int:
 def requeue(
     transactions: Transactions, batches: Batches, *, by: str, reason: str, dry_run: bool = False
 ) -> RequeueResult:
-    """Requeue the deliveries from `find_orphans` or `find_listed`. Record each in the audit table `outbox_repair`.
+    """Requeue the deliveries from `find_orphans` or `find_listed`. Record each in the audit table `pillarbox_repair`.
 
     It is safe to interrupt this, to repeat it, and to run it concurrently. A dry run needs only read privileges.
 

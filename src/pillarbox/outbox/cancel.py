@@ -1,8 +1,8 @@
 """Cancel a scheduled event in the caller's transaction.
 
-A scheduled event has a SCHEDULED row in ``outbox_parked`` for each destination. A relay never publishes such a row
-directly: it first locks the row and moves it to ``outbox_ready``. Canceling updates the same row, so the database lets
-only one of the two succeed.
+A scheduled event has a SCHEDULED row in ``pillarbox_parked`` for each destination. A relay never publishes such a row
+directly: it first locks the row and moves it to ``pillarbox_ready``. Canceling updates the same row, so the database
+lets only one of the two succeed.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def cancel_scheduled(executor: Executor, dialect_name: str, event_id: UUID | str
         fix = "Pass the `id` of the result of add()."
         raise InvalidEventIdError(f"{str(event_id)[:80]!r} is not an event ID.", fix=fix) from error
     events = executor.fetch_all(
-        "SELECT id, more_destinations, (SELECT mode FROM outbox_meta WHERE singleton = 1) FROM outbox_event"
+        "SELECT id, more_destinations, (SELECT mode FROM pillarbox_meta WHERE singleton = 1) FROM pillarbox_event"
         " WHERE event_id = ?",
         (event_id,),
     )
@@ -65,16 +65,16 @@ def cancel_scheduled(executor: Executor, dialect_name: str, event_id: UUID | str
     if mode == modes.DEBEZIUM:
         raise UnsupportedWithDebeziumError("Debezium publishes every event immediately, so none can be canceled.")
     keys = executor.fetch_all(
-        f"SELECT partition_no, key_hash, id, destination_no FROM outbox_parked WHERE {_IS_CANCELABLE} AND id = ?",
+        f"SELECT partition_no, key_hash, id, destination_no FROM pillarbox_parked WHERE {_IS_CANCELABLE} AND id = ?",
         (row_id,),
     )
     keys = sorted(map(tuple, keys))
     # The first update only locks the rows, and shows whether a relay has moved one of them since the query. SELECT FOR
     # UPDATE would not do that on SQLite.
     dialect = dialect_of(dialect_name)
-    lock = f"{dialect.no_snapshot_check}UPDATE outbox_parked SET error_at = {dialect.now} {_WHERE_ROW}"
+    lock = f"{dialect.no_snapshot_check}UPDATE pillarbox_parked SET error_at = {dialect.now} {_WHERE_ROW}"
     if len(keys) != count_destinations(more_destinations) or not all(executor.execute_count(lock, key) for key in keys):
         return CancelResult.TOO_LATE
     for key in keys:
-        executor.execute_count(f"UPDATE outbox_parked SET state = 'CANCELED', due_at = NULL {_WHERE_ROW}", key)
+        executor.execute_count(f"UPDATE pillarbox_parked SET state = 'CANCELED', due_at = NULL {_WHERE_ROW}", key)
     return CancelResult.CANCELED

@@ -205,7 +205,7 @@ class Outbox:
 
         Args:
             session: The session or connection that writes your business data. Its database user needs the
-                UPDATE privilege on ``outbox_parked``.
+                UPDATE privilege on ``pillarbox_parked``.
             event_id: The ``id`` that `add` returned.
 
         Returns:

@@ -85,7 +85,7 @@ class JournalBuffer:
         if self._journal is None:
             return
         sent, dead = batch.deliveries, []
-        # `decision.sent_parked` lists deliveries that were sent from `outbox_parked`. `decision.parked` lists
+        # `decision.sent_parked` lists deliveries that were sent from `pillarbox_parked`. `decision.parked` lists
         # deliveries that were not sent and now belong in that table.
         if len(decision.sent) + len(decision.sent_parked) != len(sent):  # Not every delivery was sent.
             sent_keys = {row.key for row in decision.sent} | {row.key for row in decision.sent_parked}
@@ -131,7 +131,9 @@ class JournalBuffer:
             del self._attempts[: len(chunk)]
             dropped, self._dropped_attempts = self._dropped_attempts, 0
         if dropped:
-            log.warning("%d failed attempts are not in outbox_attempt, because the journal could not keep up", dropped)
+            log.warning(
+                "%d failed attempts are not in pillarbox_attempt, because the journal could not keep up", dropped
+            )
         return True
 
     def _write_counts(self, journal: Journal) -> None:

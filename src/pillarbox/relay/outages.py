@@ -72,7 +72,7 @@ class DestinationOutages:
     """Tracks destinations that are unavailable although the broker answers.
 
     Examples are a topic that is missing, has no leader, or denies writes. If the events for such a topic stayed in the
-    queue, they would be at the front of every batch. They are therefore moved to `outbox_parked`. Their next attempt
+    queue, they would be at the front of every batch. They are therefore moved to `pillarbox_parked`. Their next attempt
     is delayed by about as long as the outage has already lasted, so they are tried less often as it continues.
 
     Attributes:

@@ -26,11 +26,11 @@ class OwnedPartition:
     in_flight_max_id: int = 0  # An upper bound on the row IDs that are being published. 0 if there are none.
     busy: bool = False  # A batch of this partition is in flight. There is never more than one.
     releasing: bool = False  # The partition will be released as soon as it is not busy.
-    consecutive_drains: int = 0  # Drains (batches from outbox_parked) since outbox_ready was last read.
+    consecutive_drains: int = 0  # Drains (batches from pillarbox_parked) since pillarbox_ready was last read.
     interrupted_rows: int = 0  # The number of ready rows to read before other partitions (see broker_outage.py).
 
     # The low watermark (see watermark.py)
-    settled_max_id: int = 0  # Up to this ID, every row that the relay has read is no longer in outbox_ready.
+    settled_max_id: int = 0  # Up to this ID, every row that the relay has read is no longer in pillarbox_ready.
     next_watermark: int = 0  # No new row can appear up to this ID. It becomes low_watermark after one more read.
     reset_while_busy: bool = False  # reset_watermark() was called after the batch in flight was read.
 

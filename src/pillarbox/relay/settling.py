@@ -174,5 +174,5 @@ class Settler:
 
 
 def _cap_below_remaining(row_id: int, remaining_id: int | None) -> int:
-    """Limit ``row_id`` so that it is below ``remaining_id``, the first row that stays in ``outbox_ready``."""
+    """Limit ``row_id`` so that it is below ``remaining_id``, the first row that stays in ``pillarbox_ready``."""
     return row_id if remaining_id is None else min(row_id, remaining_id - 1)

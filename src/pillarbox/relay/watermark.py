@@ -1,6 +1,6 @@
 """Advancing a partition's low watermark, the row ID after which the relay starts reading.
 
-``outbox_ready`` is the queue of events to publish. The queue has no row with an ID at or below the watermark, and no
+``pillarbox_ready`` is the queue of events to publish. The queue has no row with an ID at or below the watermark, and no
 open transaction can add one.
 
 Without the watermark, every read would scan the index entries of all rows deleted since the last PostgreSQL vacuum or
@@ -8,7 +8,7 @@ InnoDB purge. A long-running transaction can postpone that cleanup indefinitely.
 
 A transaction with a lower row ID can commit after one with a higher ID. The watermark therefore advances in steps:
 
-1. Propose the highest row ID that has left ``outbox_ready`` as the candidate for each partition.
+1. Propose the highest row ID that has left ``pillarbox_ready`` as the candidate for each partition.
 2. A moment later, list the open transactions that may have added events.
 3. When all of those transactions have ended, the candidate is safe: no row with a lower ID can still commit.
 4. Read once more from the old watermark. If no rows remain up to the candidate, the candidate becomes the watermark.

@@ -1,9 +1,9 @@
 """Archive events before they are deleted, either in two tables or by calling a function that the application provides.
 
-``outbox_archive`` holds the events, and ``outbox_archive_delivery`` holds the outcome of each delivery, taken from
-``outbox_receipt`` (published) or ``outbox_parked`` (dead or discarded). The database copies the rows in the transaction
-that deletes them, so no payload crosses the network. Pillarbox never reads the archive tables, and they have no
-secondary index. You can move, export, partition or truncate them at any time.
+``pillarbox_archive`` holds the events, and ``pillarbox_archive_delivery`` holds the outcome of each delivery, taken
+from ``pillarbox_receipt`` (published) or ``pillarbox_parked`` (dead or discarded). The database copies the rows in the
+transaction that deletes them, so no payload crosses the network. Pillarbox never reads the archive tables, and they
+have no secondary index. You can move, export, partition or truncate them at any time.
 """
 
 from __future__ import annotations
@@ -99,22 +99,23 @@ def copy_to_archive(connection: Connection, ids: Sequence[int]) -> None:
     for chunk in chunked(ids, IDS_PER_STATEMENT):
         condition = dialect.id_in(chunk, "e.id")
         connection.exec_driver_sql(
-            f"INSERT INTO outbox_archive ({', '.join(_EVENT_COLUMNS)}, archived_at)"
-            f" SELECT {source_columns}, {dialect.now} FROM outbox_event e WHERE {condition}"
-            + dialect.on_conflict_ignore("outbox_archive.event_id")
+            f"INSERT INTO pillarbox_archive ({', '.join(_EVENT_COLUMNS)}, archived_at)"
+            f" SELECT {source_columns}, {dialect.now} FROM pillarbox_event e WHERE {condition}"
+            + dialect.on_conflict_ignore("pillarbox_archive.event_id")
         )
         published = (
             "SELECT e.event_id, r.destination_no, 'SENT', r.sent_at, r.relay, r.token, r.broker_partition,"
-            " r.broker_offset, NULL FROM outbox_event e JOIN outbox_receipt r ON r.id = e.id"
+            " r.broker_offset, NULL FROM pillarbox_event e JOIN pillarbox_receipt r ON r.id = e.id"
         )
         failed = (
             "SELECT e.event_id, p.destination_no, p.state, p.error_at, NULL, NULL, NULL, NULL, p.error"
-            f" FROM outbox_event e JOIN outbox_parked p ON p.id = e.id AND p.state IN ({quote_states(DEAD_STATES)})"
+            " FROM pillarbox_event e JOIN pillarbox_parked p ON p.id = e.id"
+            f" AND p.state IN ({quote_states(DEAD_STATES)})"
         )
         for query in (published, failed):
             connection.exec_driver_sql(
-                f"INSERT INTO outbox_archive_delivery ({_DELIVERY_COLUMNS}) {query} WHERE {condition}"
-                + dialect.on_conflict_ignore("outbox_archive_delivery.event_id")
+                f"INSERT INTO pillarbox_archive_delivery ({_DELIVERY_COLUMNS}) {query} WHERE {condition}"
+                + dialect.on_conflict_ignore("pillarbox_archive_delivery.event_id")
             )
 
 

@@ -138,7 +138,9 @@ class BackgroundPruner:
     def _has_old_event(self, connection: Connection) -> bool:
         """Check with one query whether a run is worthwhile. A time in the future comes from a wrong clock."""
         keep = self._settings.keep
-        rows = fetch(connection, f"SELECT {clock.age(connection, 'recorded_at')} FROM outbox_event ORDER BY id LIMIT 2")
+        rows = fetch(
+            connection, f"SELECT {clock.age(connection, 'recorded_at')} FROM pillarbox_event ORDER BY id LIMIT 2"
+        )
         return len(rows) == 2 and not 0 <= rows[0][0] < min(keep.sent, keep.sent if keep.dead is None else keep.dead)
 
     def _report(self, engine: Engine, error: str) -> None:

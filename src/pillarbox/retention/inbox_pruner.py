@@ -2,8 +2,9 @@
 
 An *inbox record* marks an event as processed. An *external effect* records a handler's call to another system.
 
-``inbox_event.applied_at`` has no index, because an index would slow down every insert and pruning runs rarely. The
-pruner scans the primary key instead. Pillarbox's event IDs are ordered by time, so old records are adjacent.
+``pillarbox_inbox_event.applied_at`` has no index, because an index would slow down every insert and pruning runs
+rarely. The pruner scans the primary key instead. Pillarbox's event IDs are ordered by time, so old records are
+adjacent.
 """
 
 from __future__ import annotations
@@ -271,7 +272,7 @@ class InboxPruner:
 
 
 def delete_history(connection: Connection, keep: float, limit: int) -> int:
-    """Delete one batch of ``inbox_repair`` or ``inbox_erasure``, and return its size. Also shorten the audit log."""
+    """Delete one batch of the inbox's repairs or erasures, and return its size. Also shorten the audit log."""
     replay, erasure, cutoff = inbox_repair.c, inbox_erasure.c, text(clock.after(connection, f"{-keep:.3f}"))
     is_parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id == replay.event_id).exists()
     expiries = (replay.seq, (replay.acted_at < cutoff) & ~is_parked), (erasure.event_id, erasure.erased_at < cutoff)

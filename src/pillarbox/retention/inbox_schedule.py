@@ -1,4 +1,4 @@
-"""The table ``inbox_pruning``, with which a consumer's processes take turns at pruning and resume each other's scans.
+"""Let a consumer's processes take turns at pruning and resume each other's scans, in ``pillarbox_inbox_pruning``.
 
 A claim only avoids wasted work, so it needs no fencing token. Concurrent pruners are safe.
 """
@@ -21,13 +21,15 @@ MAX_PAUSE_SECONDS: Final = 86_400.0
 def claim_scan(connection: Connection, consumer: str) -> str | None:
     """Claim the consumer's scan and return its position, or return None if it is not due. This needs no transaction."""
     now = clock.now(connection)
-    select_position = "SELECT after_event_id FROM inbox_pruning WHERE consumer = ?"
+    select_position = "SELECT after_event_id FROM pillarbox_inbox_pruning WHERE consumer = ?"
     if (position := execute(connection, select_position, consumer).scalar()) is None:
-        sql = f"INSERT INTO inbox_pruning (consumer, due_at, after_event_id, problem) VALUES (?, {now}, '', '')"
+        sql = (
+            f"INSERT INTO pillarbox_inbox_pruning (consumer, due_at, after_event_id, problem) VALUES (?, {now}, '', '')"
+        )
         execute(connection, sql + dialect_of(connection).on_conflict_ignore("consumer"), consumer)
     clock_was_set_back = f"due_at > {clock.after(connection, str(2 * MAX_PAUSE_SECONDS))}"
     sql = (
-        f"UPDATE inbox_pruning SET due_at = {clock.after(connection, str(CLAIM_SECONDS))}"
+        f"UPDATE pillarbox_inbox_pruning SET due_at = {clock.after(connection, str(CLAIM_SECONDS))}"
         f" WHERE consumer = ? AND (due_at <= {now} OR {clock_was_set_back})"
     )
     return (position or "") if execute(connection, sql, consumer).rowcount else None
@@ -36,12 +38,12 @@ def claim_scan(connection: Connection, consumer: str) -> str | None:
 def save_position(connection: Connection, consumer: str, position: str, pause: float) -> None:
     """Store the event ID that the scan has reached. Any process may continue there after ``pause`` seconds."""
     due_at = clock.after(connection, f"{min(pause, MAX_PAUSE_SECONDS):.0f}")
-    sql = f"UPDATE inbox_pruning SET due_at = {due_at}, after_event_id = ? WHERE consumer = ?"
+    sql = f"UPDATE pillarbox_inbox_pruning SET due_at = {due_at}, after_event_id = ? WHERE consumer = ?"
     execute(connection, sql, position, consumer)
 
 
 def save_outcome(connection: Connection, consumer: str, problem: str) -> None:
     """Store why expired records were kept, or with an empty ``problem``, that pruning works."""
     success = "" if problem else f", succeeded_at = {clock.now(connection)}"
-    sql = f"UPDATE inbox_pruning SET problem = ?{success} WHERE consumer = ?"
+    sql = f"UPDATE pillarbox_inbox_pruning SET problem = ?{success} WHERE consumer = ?"
     execute(connection, sql, sanitize_error(problem), consumer)

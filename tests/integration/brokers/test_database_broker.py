@@ -56,9 +56,9 @@ class Broker:
 
     def restore(self, *, end: int, committed: int) -> None:
         """Return the only used partition to an earlier state, without closing any connection."""
-        self.sql("DELETE FROM outbox_broker_message WHERE message_offset >= ?", end)
-        self.sql("UPDATE outbox_broker_partition SET next_offset = ? WHERE next_offset > 0", end)
-        self.sql("UPDATE outbox_broker_offset SET next_offset = ? WHERE next_offset > 0", committed)
+        self.sql("DELETE FROM pillarbox_broker_message WHERE message_offset >= ?", end)
+        self.sql("UPDATE pillarbox_broker_partition SET next_offset = ? WHERE next_offset > 0", end)
+        self.sql("UPDATE pillarbox_broker_offset SET next_offset = ? WHERE next_offset > 0", committed)
 
     def prune(self, keep: float = 0.0) -> list[str]:
         """Prune, and return the IDs of the remaining messages."""
@@ -133,8 +133,8 @@ def test_offsets_that_are_used_again_after_a_failover_are_not_skipped(broker: Br
     with broker.member() as member:
         broker.send("lost", key="a")
         fetch(member, 1)
-        broker.sql("DELETE FROM outbox_broker_message")
-        broker.sql("UPDATE outbox_broker_partition SET next_offset = 0")
+        broker.sql("DELETE FROM pillarbox_broker_message")
+        broker.sql("UPDATE pillarbox_broker_partition SET next_offset = 0")
         broker.sql(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
             " WHERE datname = current_database() AND pid <> pg_backend_pid() AND application_name = 'pillarbox'"
@@ -182,7 +182,7 @@ def test_a_stored_offset_beyond_the_end_returns_to_the_oldest_message(broker: Br
 
 def test_messages_that_were_deleted_by_hand_are_reported(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
     broker.send("deleted", "kept", key="a")
-    broker.sql("DELETE FROM outbox_broker_message WHERE message_offset = 0")
+    broker.sql("DELETE FROM pillarbox_broker_message WHERE message_offset = 0")
     with broker.member() as member:
         assert ids(fetch(member, 1)) == ["kept"]
     assert "consumer stock skips 1 message of orders" in caplog.text
@@ -248,7 +248,7 @@ def test_unusual_characters_and_empty_payloads_stay_with_their_messages(broker: 
 def test_the_topic_reader_finds_messages_by_time(broker: Broker) -> None:
     broker.send("old", "new", key="a")
     old_time = broker.topics.database.dialect.now_plus("-7200")
-    broker.sql(f"UPDATE outbox_broker_message SET published_at = {old_time} WHERE message_offset = 0")
+    broker.sql(f"UPDATE pillarbox_broker_message SET published_at = {old_time} WHERE message_offset = 0")
     offsets = broker.topics.offsets("orders", datetime.now(UTC) - timedelta(hours=1))
     ((found,),) = broker.topics.read("orders", offsets)
     assert (found.event_id, found.offset) == ("new", 1)
@@ -281,7 +281,7 @@ def test_a_frozen_member_is_replaced_and_can_change_nothing_when_it_continues(br
     with broker.member() as frozen:
         stale = fetch(frozen, 2)
         # The lease expires by the database's clock, while the frozen process still believes that it is valid.
-        broker.sql("UPDATE outbox_broker_member SET lease_ms = -1")
+        broker.sql("UPDATE pillarbox_broker_member SET lease_ms = -1")
         with broker.member() as successor:
             assert ids(fetch(successor, 2)) == sent
             frozen.acknowledge(stale)
@@ -292,7 +292,7 @@ def test_a_frozen_member_is_replaced_after_the_clock_was_set_back(broker: Broker
     sent = broker.send("1", "2", key="a")
     with broker.member() as frozen:
         fetch(frozen, 2)
-        broker.sql("UPDATE outbox_broker_member SET renewed_at = '2999-01-01 00:00:00', lease_ms = 1000")
+        broker.sql("UPDATE pillarbox_broker_member SET renewed_at = '2999-01-01 00:00:00', lease_ms = 1000")
         with broker.member() as successor:
             assert ids(fetch(successor, 2)) == sent
 
@@ -309,7 +309,7 @@ def test_a_member_checks_an_expired_lease_before_it_handles_a_fetched_message(br
 def test_a_member_that_joins_while_its_consumer_is_retired_subscribes_again(broker: Broker) -> None:
     with broker.member() as first, broker.member() as second:  # The second has joined, but has no partition yet.
         first.close()
-        broker.sql("DELETE FROM outbox_broker_offset")
+        broker.sql("DELETE FROM pillarbox_broker_offset")
         assert broker.send("1") == ids(fetch(second, 1))
 
 
@@ -318,9 +318,9 @@ def test_a_member_that_joins_while_its_consumer_is_retired_subscribes_again(brok
 def test_a_read_that_times_out_is_repeated_with_fewer_messages(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(source, "_TIMEOUT", 2.0)
     sent = broker.send(*numbered("e", 8), key="a")
-    broker.sql("ALTER TABLE outbox_broker_message RENAME TO stored")
+    broker.sql("ALTER TABLE pillarbox_broker_message RENAME TO stored")
     broker.sql(  # Each message takes 0.2 seconds to read, as if it were large and the network slow.
-        "CREATE VIEW outbox_broker_message AS SELECT partition_id, message_offset, message_key, payload,"
+        "CREATE VIEW pillarbox_broker_message AS SELECT partition_id, message_offset, message_key, payload,"
         " headers || CAST(pg_sleep(0.2) AS text) AS headers FROM stored"
     )
     with broker.member() as member:

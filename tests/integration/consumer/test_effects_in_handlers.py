@@ -25,7 +25,7 @@ HEADERS = {"id": "e-1", "eventType": "order.placed", "occurredAt": "2026-01-01T0
 
 def read_dead_letter(engine: Engine) -> Row[Any]:
     with engine.connect() as connection:
-        return connection.execute(text("SELECT * FROM inbox_parked WHERE state = 'DEAD'")).one()
+        return connection.execute(text("SELECT * FROM pillarbox_inbox_parked WHERE state = 'DEAD'")).one()
 
 
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)

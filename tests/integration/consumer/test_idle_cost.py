@@ -59,7 +59,7 @@ class Shop:
 
     def wait_until_idle(self) -> None:
         count = len(self.pillarbox.consumers)
-        wait_until(lambda: self.query("SELECT count(*) FROM outbox_broker_member") == count, interval=0.1)
+        wait_until(lambda: self.query("SELECT count(*) FROM pillarbox_broker_member") == count, interval=0.1)
         wait_until(lambda: self.query(f"SELECT count(*) {OTHER_CONNECTIONS}") <= 5, what=self.describe, interval=0.1)
 
     def describe(self) -> str:
@@ -138,11 +138,12 @@ def test_an_idle_consumer_handles_a_dead_letter_that_an_operator_replays(postgre
     shop.fails = True
     with shop.pillarbox.running():
         shop.add("t0")
-        wait_until(lambda: shop.query("SELECT state FROM inbox_parked") == "DEAD")
+        wait_until(lambda: shop.query("SELECT state FROM pillarbox_inbox_parked") == "DEAD")
         shop.wait_until_idle()
         shop.fails = False
         shop.query(
-            "WITH e AS (UPDATE inbox_parked SET state = 'RETRY') UPDATE inbox_hold SET due_at = now() RETURNING 1"
+            "WITH e AS (UPDATE pillarbox_inbox_parked SET state = 'RETRY')"
+            " UPDATE pillarbox_inbox_hold SET due_at = now() RETURNING 1"
         )
         wait_until(lambda: shop.handled)
 
@@ -152,7 +153,7 @@ def test_an_idle_consumer_notices_that_it_cannot_use_its_database(postgres_url: 
     with shop.pillarbox.running():
         shop.wait_until_idle()
         with shop.engine.begin() as connection:
-            connection.execute(text("ALTER TABLE inbox_hold RENAME TO away"))
+            connection.execute(text("ALTER TABLE pillarbox_inbox_hold RENAME TO away"))
         wait_until(lambda: not shop.pillarbox.consumers["c0"].health().ready)
 
 

@@ -68,6 +68,6 @@ def test_a_consumer_killed_with_a_large_prefetch_loses_nothing(
     assert sorted(harness.effects()) == sorted(message.event_id for message in sent)
     assert harness.notes().count(str(victim.pid)) < len(sent) / 2
     with engine.connect() as connection:
-        assert connection.scalar(text("SELECT count(*) FROM inbox_event")) == len(sent)
+        assert connection.scalar(text("SELECT count(*) FROM pillarbox_inbox_event")) == len(sent)
     engine.dispose()
     rabbit.connection.close()

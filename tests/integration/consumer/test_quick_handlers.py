@@ -154,11 +154,12 @@ def test_member_is_not_removed_after_a_forward_step_of_the_clock(harness: Consum
         first.open()
         with harness.database.begin() as connection:
             past = dialect_of(connection).now_plus("-3600")
-            execute(connection, f"UPDATE outbox_broker_member SET renewed_at = {past} WHERE consumer = ?", name)
+            execute(connection, f"UPDATE pillarbox_broker_member SET renewed_at = {past} WHERE consumer = ?", name)
         second.open()
         with harness.database.begin() as connection:
             assert (
-                execute(connection, "SELECT COUNT(*) FROM outbox_broker_member WHERE consumer = ?", name).scalar() == 2
+                execute(connection, "SELECT COUNT(*) FROM pillarbox_broker_member WHERE consumer = ?", name).scalar()
+                == 2
             )
 
 

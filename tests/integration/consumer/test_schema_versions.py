@@ -138,7 +138,9 @@ def test_newer_version_is_retried_and_then_dead_lettered_with_a_clear_reason(
         running.wait_until(lambda: consumer.stats.dead == 1, WAIT)
     engine = relay_engine(sqlite_url)
     with engine.connect() as connection:
-        reason, body, attempts = connection.exec_driver_sql("SELECT error, payload, attempts FROM inbox_parked").one()
+        reason, body, attempts = connection.exec_driver_sql(
+            "SELECT error, payload, attempts FROM pillarbox_inbox_parked"
+        ).one()
     engine.dispose()
     assert "PB-017" in reason
     assert "has version 4 of 'order.created', but this consumer supports up to 3" in reason

@@ -94,7 +94,7 @@ def test_handler_exceeding_the_shutdown_timeout_in_a_system_call_is_abandoned_an
     assert "ShutdownInterrupted" in err
     assert harness.effects() == []
     with harness.database.connect() as connection:
-        assert connection.scalar(text("SELECT count(*) FROM inbox_event")) == 0
+        assert connection.scalar(text("SELECT count(*) FROM pillarbox_inbox_event")) == 0
 
 
 @pytest.mark.parametrize(

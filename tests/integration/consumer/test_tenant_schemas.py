@@ -68,7 +68,10 @@ def test_later_inbox_records_go_to_the_consumers_own_tables(engine: Engine, tena
         pillarbox.add_all(connection, [Event({}, type="order.created", key="7") for _ in range(3)], to="orders")
     with pillarbox.running():
         wait_until(lambda: consumer.stats.applied == 3)
-    assert (count_rows(engine, "inbox_event"), count_rows(engine, f"{tenant.schema}.inbox_event")) == (3, 0)
+    assert (
+        count_rows(engine, "pillarbox_inbox_event"),
+        count_rows(engine, f"{tenant.schema}.pillarbox_inbox_event"),
+    ) == (3, 0)
 
 
 def test_the_applications_events_are_still_recognized(engine: Engine, tenant: Tenant) -> None:

@@ -90,7 +90,9 @@ def test_an_endpoint_that_hangs_delays_no_other_and_each_gets_its_types_in_order
             wait_until(lambda: len(server.accepted["up"]) == 41 and len(server.requests["down"]) == 16)
         finally:
             recovered.set()
-        wait_until(lambda: len(server.accepted["down"]) == 40 and not column(engine, "SELECT 1 FROM inbox_parked"))
+        wait_until(
+            lambda: len(server.accepted["down"]) == 40 and not column(engine, "SELECT 1 FROM pillarbox_inbox_parked")
+        )
     engine.dispose()
     for name, count in (("down", 40), ("up", 41)):
         numbers = [request.data for request in server.accepted[name]]
@@ -117,7 +119,9 @@ def test_an_async_engine_can_be_created_later_and_an_outage_ends_in_a_dead_lette
     add(engine, "orders", "paid", [0, 1], keys=2)
     caplog.set_level("DEBUG", "pillarbox")
     with relay_for(engine, "database").started(), consumer.start():
-        wait_until(lambda: sent_in_middleware and column(engine, "SELECT state FROM inbox_parked") == ["DEAD"])
+        wait_until(
+            lambda: sent_in_middleware and column(engine, "SELECT state FROM pillarbox_inbox_parked") == ["DEAD"]
+        )
     engine.dispose()
     stored = b"".join(path.read_bytes() for path in Path(engine.url.database).parent.iterdir()).decode("latin-1")
     assert (sent_in_middleware, len(server.requests["shop"])) == ([1], 3)

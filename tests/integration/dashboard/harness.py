@@ -130,4 +130,4 @@ class DashboardHarness:
             Effects("billing", self.engine).call(event_id, "charge", charge)
 
     def states(self) -> dict[Any, Any]:
-        return dict(self.shop.rows("SELECT status, COUNT(*) FROM outbox_status GROUP BY status"))
+        return dict(self.shop.rows("SELECT status, COUNT(*) FROM pillarbox_status GROUP BY status"))

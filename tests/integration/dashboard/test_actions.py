@@ -25,7 +25,7 @@ def test_concurrent_replays_by_two_operators_replay_the_counted_events_once(dash
     with ThreadPoolExecutor() as pool:
         pages = [*pool.map(lambda form: form.send(), forms)]
 
-    ((first, count),) = dashboard.shop.rows("SELECT acted_by, COUNT(*) FROM outbox_repair GROUP BY acted_by")
+    ((first, count),) = dashboard.shop.rows("SELECT acted_by, COUNT(*) FROM pillarbox_repair GROUP BY acted_by")
     assert count == 3
     assert [f"{first} acted first" in page.text for page in pages] == [first == "bo", first == "ann"]
     assert pages[0].go("log").assert_text("it is fixed").text.count("Replayed 3 events") == 1
@@ -84,7 +84,7 @@ def test_discard_and_release_show_their_consequences_and_a_stale_form_does_nothi
 
 def test_acknowledgement_is_visible_to_others_and_orphans_are_requeued(dashboard: DashboardHarness) -> None:
     dashboard.add("a", "b")
-    dashboard.shop.execute("DELETE FROM outbox_ready")
+    dashboard.shop.execute("DELETE FROM pillarbox_ready")
     overview = (
         dashboard.open().assert_text("will never be published").click("Acknowledge").send(reason="asking the DBA")
     )
@@ -100,7 +100,10 @@ def test_consumer_dead_letters_are_replayed_or_discarded_and_effects_are_resolve
     ids = dashboard.add("a", "b", payload={"poison": "no such article"})
     dashboard.relay().run(until_empty=True)
     with dashboard.consumer().start(60):
-        wait_until(lambda: dashboard.shop.rows("SELECT COUNT(*) FROM inbox_parked WHERE state = 'DEAD'") == [(2,)], 60)
+        wait_until(
+            lambda: dashboard.shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_parked WHERE state = 'DEAD'") == [(2,)],
+            60,
+        )
         form = dashboard.open("failures").assert_text("no such article").click("Replay…")
         dashboard.fixed = True
         form.send(first="1").assert_text("the consumer applied it", "Replay 1 event to stock?")
@@ -113,14 +116,16 @@ def test_consumer_dead_letters_are_replayed_or_discarded_and_effects_are_resolve
     form.send(verdict="perhaps").assert_text("PB-001").send(verdict="done", answer="7").assert_text(
         "Resolved", "replay it"
     )
-    assert dashboard.shop.rows("SELECT state, answer FROM inbox_effect WHERE step = 'charge'") == [("done", "7")]
+    assert dashboard.shop.rows("SELECT state, answer FROM pillarbox_inbox_effect WHERE step = 'charge'") == [
+        ("done", "7")
+    ]
 
 
 def test_cancel_says_when_a_relay_was_faster(dashboard: DashboardHarness) -> None:
     dashboard.add("a", "b", available_at=datetime.now(UTC) + timedelta(days=1))
     dashboard.open("waiting").click("Cancel…").send().assert_text("Canceled a scheduled event")
     form = dashboard.open("waiting").click("Cancel…")
-    dashboard.shop.execute("UPDATE outbox_parked SET due_at = '2020-01-01 00:00:00' WHERE state = 'SCHEDULED'")
+    dashboard.shop.execute("UPDATE pillarbox_parked SET due_at = '2020-01-01 00:00:00' WHERE state = 'SCHEDULED'")
     dashboard.relay().run(until_empty=True)
     form.send().assert_text("Too late to cancel")
     assert dashboard.states() == {"CANCELED": 1, "SENT": 1}
@@ -145,8 +150,12 @@ def test_a_consumers_holds_and_dead_letters_have_the_same_actions_as_the_relays(
     form = form.send(reason="obsolete", number="1").click("Discard…")
     form.assert_text("1 event of 1 key will be processed without them").send(reason="obsolete", number="1")
 
-    assert dashboard.shop.rows("SELECT event_id FROM inbox_parked WHERE state = 'DEAD'") == [("d-1",)]
-    assert dashboard.shop.rows("SELECT event_id FROM inbox_event ORDER BY event_id") == [("a-1",), ("b-1",), ("c-1",)]
+    assert dashboard.shop.rows("SELECT event_id FROM pillarbox_inbox_parked WHERE state = 'DEAD'") == [("d-1",)]
+    assert dashboard.shop.rows("SELECT event_id FROM pillarbox_inbox_event ORDER BY event_id") == [
+        ("a-1",),
+        ("b-1",),
+        ("c-1",),
+    ]
     log = page.go("log").text
     assert [log.count(reason) for reason in ("up again", "urgent", "spam", "obsolete")] == [1, 1, 1, 2]
 
@@ -156,7 +165,7 @@ def test_the_audit_log_shows_commands_for_a_consumer(
 ) -> None:
     dashboard.shop.park(*(parked_event(f"e-{n}", None, "KeyError: 1") for n in range(3)))
     inline.run("failures", "replay", "--consumer", "stock", "--all", "--yes", "--by", "bo", env=dashboard.shop.env)
-    dashboard.shop.execute("UPDATE inbox_repair SET acted_at = '2026-01-01 00:00:00.000'")
+    dashboard.shop.execute("UPDATE pillarbox_inbox_repair SET acted_at = '2026-01-01 00:00:00.000'")
     dashboard.open("log").assert_text("Replayed 3 events stock", "bo")
     monkeypatch.setattr("pillarbox.ops.audit._MAX_REPLAY_ROWS", 2)
     dashboard.open("log").assert_text("Replayed 2 events (at least)")
@@ -200,9 +209,9 @@ def test_the_confirmation_warns_of_events_that_inboxes_may_have_pruned(dashboard
     dashboard.block("a", "b")
     dashboard.add("c")
     assert "processed twice" not in dashboard.open("failures").click("Replay…").text
-    dashboard.shop.execute("DELETE FROM outbox_ready")
-    dashboard.shop.execute("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00.000'")
-    ((orphan,),) = dashboard.shop.rows("SELECT event_id FROM outbox_event WHERE event_key = 'c'")
+    dashboard.shop.execute("DELETE FROM pillarbox_ready")
+    dashboard.shop.execute("UPDATE pillarbox_event SET recorded_at = '2020-01-01 00:00:00.000'")
+    ((orphan,),) = dashboard.shop.rows("SELECT event_id FROM pillarbox_event WHERE event_key = 'c'")
 
     dashboard.open("failures").click("Replay…").assert_text("2 events are over 21 days old")
     dashboard.open(f"requeue?id={orphan}").assert_text("1 event is over 21 days old")

@@ -67,12 +67,15 @@ def dashboard_url(dashboard: DashboardHarness) -> Iterator[str]:
     dashboard.add("10039")
     dashboard.block("10042", "10043", "10044", behind=2)
     with dashboard.consumer().start(60):
-        until(lambda: dashboard.shop.rows("SELECT COUNT(*) FROM inbox_parked WHERE state = 'DEAD'") == [(2,)], "two")
+        until(
+            lambda: dashboard.shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_parked WHERE state = 'DEAD'") == [(2,)],
+            "two",
+        )
     dashboard.add("10045", available_at=datetime.now(UTC) + timedelta(days=1))
     dashboard.add("10046", payload={HOSTILE: HOSTILE})
     dashboard.shop.dead_letter_all(f"{HOSTILE} مرحبا {'W' * 300}")
     dashboard.add("10047")
-    dashboard.shop.execute("DELETE FROM outbox_ready")
+    dashboard.shop.execute("DELETE FROM pillarbox_ready")
     dashboard.open("ack?cause=held-keys", "bo").send(reason="raising the limit")
     with socket.create_server(("127.0.0.1", 0)) as listener, running(dashboard.application(name="shop"), listener):
         yield f"http://127.0.0.1:{listener.getsockname()[1]}/ops/outbox/"
@@ -234,7 +237,7 @@ def test_incident_is_shown_and_resolved_in_the_dashboard(
         incident.fix()
         resolve_incident(page, deployment, incident.cause)
         deployment.add(5)
-        until(lambda: not deployment.count("outbox_status WHERE status <> 'SENT'"), "all to be sent", 200)
+        until(lambda: not deployment.count("pillarbox_status WHERE status <> 'SENT'"), "all to be sent", 200)
         page.click(".brand")
         # Most of these deployments run no consumer, which is a finding of its own.
         until(

@@ -23,13 +23,13 @@ def park_events(engine: Engine, keys: int) -> None:
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         connection.exec_driver_sql("SET statement_timeout = 0")
         connection.exec_driver_sql(
-            "INSERT INTO inbox_hold (key_hash, consumer, source, due_at, scheduled_at, claim, crashes, since)"
+            "INSERT INTO pillarbox_inbox_hold (key_hash, consumer, source, due_at, scheduled_at, claim, crashes, since)"
             f" SELECT {key_hash}, 'stock', 'orders', CASE WHEN mod(n, 2) = 0 THEN now() + '1 hour' END,"
             f" now(), '', 0, now() FROM generate_series(1, {keys}) n"
         )
         connection.exec_driver_sql(
-            "INSERT INTO inbox_parked (key_hash, consumer, key_position, event_id, state, parked_at, failed_at, size,"
-            " source, origin, attempts, error, traceback, message_key, headers, payload)"
+            "INSERT INTO pillarbox_inbox_parked (key_hash, consumer, key_position, event_id, state,"
+            " parked_at, failed_at, size, source, origin, attempts, error, traceback, message_key, headers, payload)"
             f" SELECT {key_hash}, 'stock', n, n,"
             f" CASE WHEN n > {keys} THEN 'HELD' WHEN mod(n, 2) = 0 THEN 'RETRY' ELSE 'DEAD' END, clock_timestamp(),"
             " now(), 1000, 'orders', '', 1, 'KeyError', '', '\"key\"', '{}', CAST(repeat('x', 1000) AS bytea)"
@@ -43,8 +43,8 @@ def vacuum_tables(connection: Connection) -> bool:
 
     An older snapshot prevents that, and a background worker of the server can hold one at any time.
     """
-    connection.exec_driver_sql("VACUUM ANALYZE inbox_hold, inbox_parked")
-    query = "SELECT relallvisible = relpages FROM pg_class WHERE oid = 'inbox_parked'::regclass"
+    connection.exec_driver_sql("VACUUM ANALYZE pillarbox_inbox_hold, pillarbox_inbox_parked")
+    query = "SELECT relallvisible = relpages FROM pg_class WHERE oid = 'pillarbox_inbox_parked'::regclass"
     return bool(connection.exec_driver_sql(query).scalar_one())
 
 

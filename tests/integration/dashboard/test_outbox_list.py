@@ -34,7 +34,7 @@ def open_list(dashboard: DashboardHarness, user: str = "ann", **databases: str) 
 def test_the_worst_outbox_is_listed_first(dashboard: DashboardHarness, other: Shop, user: str) -> None:
     dashboard.block("order 1")
     dashboard.add("order 2")
-    dashboard.shop.execute("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00'")
+    dashboard.shop.execute("UPDATE pillarbox_event SET recorded_at = '2020-01-01 00:00:00'")
     down = "mysql://user:hunter2@127.0.0.1:1/shop"
     page = open_list(dashboard, user, quiet=other.database, blocked=dashboard.shop.database, down=down)
     assert re.findall(r'id="outbox-(\w+)"', page.response.text) == ["down", "blocked", "quiet"]
@@ -60,7 +60,7 @@ def test_events_of_another_outbox_are_not_ghosts(dashboard: DashboardHarness, ot
     dashboard.relay().run(until_empty=True)
     _, ghost = other.add_events(2)
     DashboardHarness(other, dashboard.stack).relay().run(until_empty=True)
-    for table in ("outbox_receipt", "outbox_event"):
+    for table in ("pillarbox_receipt", "pillarbox_event"):
         other.execute(f"DELETE FROM {table} WHERE id = 2")
     outboxes = {
         name: Config(database=shop.database, broker=shop.broker)

@@ -94,7 +94,7 @@ def test_headline_names_a_consumer_whose_events_wait_for_a_retry(dashboard: Dash
     failed = parking.NewEvent(parking.hash_key("orders", "a"), "e1", "orders", "0/1", "a", {}, b"{}", failure)
     with dashboard.engine.begin() as connection:
         parking.park(connection, "stock", [failed], {})
-        connection.exec_driver_sql("UPDATE inbox_parked SET parked_at = '2020-01-01 00:00:00.000'")
+        connection.exec_driver_sql("UPDATE pillarbox_inbox_parked SET parked_at = '2020-01-01 00:00:00.000'")
 
     (headline,) = re.findall(r"<h1.*?</h1>", dashboard.open().response.text, re.S)
     assert "is retrying 1 event" in headline
@@ -139,7 +139,7 @@ def test_dashboard_can_be_mounted_in_litestar_with_an_async_login(dashboard: Das
 def test_consumer_statistics_come_from_its_heartbeat(dashboard: DashboardHarness, cli: Cli) -> None:
     dashboard.add("a", payload={"text": "fine"})
     dashboard.relay().run(until_empty=True)
-    dashboard.shop.execute("DELETE FROM outbox_receipt")
+    dashboard.shop.execute("DELETE FROM pillarbox_receipt")
     dashboard.open("requeue").send()
     dashboard.relay().run(until_empty=True)
     (cli.folder / "shop.py").write_text(

@@ -60,7 +60,7 @@ def check_bridge(url: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Non
         while move():
             pass
         with engine.connect() as connection:
-            rows = connection.execute(text("SELECT event_key, payload FROM outbox_event ORDER BY id")).all()
+            rows = connection.execute(text("SELECT event_key, payload FROM pillarbox_event ORDER BY id")).all()
     finally:
         engine.dispose()
 

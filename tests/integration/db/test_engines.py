@@ -47,7 +47,7 @@ def test_a_relay_session_uses_read_committed_and_utc(outbox: SqlOutbox) -> None:
 def test_waiting_for_a_lock_times_out(outbox: SqlOutbox) -> None:
     outbox.add([event()])
     engine = relay_engine(outbox.url, timeouts=Timeouts(lock=1, statement=FOREVER))
-    change = "UPDATE outbox_ready SET attempts = 1"
+    change = "UPDATE pillarbox_ready SET attempts = 1"
     with outbox.engine.begin() as holder:
         holder.exec_driver_sql(change)
         with (
@@ -63,7 +63,7 @@ def test_a_slow_statement_times_out(outbox: SqlOutbox) -> None:
     if outbox.dialect == "sqlite":
         return  # there is no server to wait for
     engine = relay_engine(outbox.url, timeouts=Timeouts(statement=1))
-    sleep = f"SELECT SLEEP({FOREVER}) FROM outbox_meta FOR UPDATE"
+    sleep = f"SELECT SLEEP({FOREVER}) FROM pillarbox_meta FOR UPDATE"
     if outbox.dialect == "postgresql":
         sleep = f"SELECT pg_sleep({FOREVER})"
     with pytest.raises((DBAPIError, AssertionError)), engine.begin() as connection:
@@ -116,14 +116,14 @@ def test_a_missing_database_is_reported_as_missing_tables_or_access_denied(outbo
 def test_check_schema_detects_missing_tables_and_a_wrong_version(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
         check_schema(connection)
-        with pytest.raises(TablesMissingError, match="inbox_event"):
+        with pytest.raises(TablesMissingError, match="pillarbox_inbox_event"):
             check_schema(connection, "inbox")
         assert connection.execute(text("SELECT 1")).scalar() == 1  # the transaction is still usable
     with outbox.engine.connect() as connection:
-        connection.exec_driver_sql("UPDATE outbox_meta SET schema_version = 99")
+        connection.exec_driver_sql("UPDATE pillarbox_meta SET schema_version = 99")
         with pytest.raises(SchemaMismatchError, match="99"):
             check_schema(connection)
-        connection.exec_driver_sql("DELETE FROM outbox_meta")
+        connection.exec_driver_sql("DELETE FROM pillarbox_meta")
         with pytest.raises(TablesMissingError, match="did not finish"):
             check_schema(connection)
         connection.rollback()

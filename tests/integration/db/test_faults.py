@@ -203,11 +203,11 @@ def test_a_lock_conflict_is_retried_and_raises_database_busy_if_it_persists(outb
     relay = ManualRelay(store).enter()
     deliveries = relay.read()
     with outbox.engine.connect() as other:
-        other.exec_driver_sql("UPDATE outbox_partition SET crashes = crashes")
+        other.exec_driver_sql("UPDATE pillarbox_partition SET crashes = crashes")
         unblocking_store = SqlStore(engine, relay_id="a", lease=60.0, pause=lambda _: other.rollback())
         assert unblocking_store.settle(relay.settlement(sent=deliveries)) == SettleResult(1, 0)
         unblocking_store.database.close()
-        other.exec_driver_sql("UPDATE outbox_partition SET crashes = crashes")
+        other.exec_driver_sql("UPDATE pillarbox_partition SET crashes = crashes")
         with pytest.raises(DatabaseBusyError):
             store.renew(60.0, relay.leases)
         other.rollback()

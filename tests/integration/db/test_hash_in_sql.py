@@ -22,7 +22,7 @@ def check_sql_writer(url: str, sql: str) -> None:
             for key in KEYS:
                 for statement in sql.split(";")[:-1]:
                     connection.execute(text(statement), {"event_id": str(uuid4()), "key": key, "payload": b"{}"})
-            rows = connection.execute(text("SELECT key_hash, partition_no FROM outbox_ready ORDER BY id")).all()
+            rows = connection.execute(text("SELECT key_hash, partition_no FROM pillarbox_ready ORDER BY id")).all()
     finally:
         engine.dispose()
     assert [tuple(row) for row in rows] == [(hash_of(key), partition_of(hash_of(key))) for key in KEYS]

@@ -42,7 +42,7 @@ def user(owner: Engine) -> Iterator[Engine]:
 def test_row_level_security_is_named_as_the_cause_until_a_policy_allows_access(owner: Engine, user: Engine) -> None:
     with user.connect() as connection:
         check_schema(connection)
-    for table in ("outbox_ready", "outbox_meta"):
+    for table in ("pillarbox_ready", "pillarbox_meta"):
         with owner.begin() as connection:
             connection.execute(text(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY"))
         with user.connect() as connection:
@@ -60,10 +60,10 @@ def test_row_level_security_is_named_as_the_cause_until_a_policy_allows_access(o
         check_schema,
         add_missing_partitions,
     ):  # the first runs at startup, the second while a relay is running
-        with user.connect() as connection, pytest.raises(AccessDeniedError, match=r"hides the rows of outbox_meta"):
+        with user.connect() as connection, pytest.raises(AccessDeniedError, match=r"hides the rows of pillarbox_meta"):
             check(connection)
     with owner.begin() as connection:
-        for table in ("outbox_ready", "outbox_meta"):
+        for table in ("pillarbox_ready", "pillarbox_meta"):
             connection.execute(text(f"CREATE POLICY all_of_it ON {table} USING (true) WITH CHECK (true)"))
     with user.connect() as connection:
         check_schema(connection)

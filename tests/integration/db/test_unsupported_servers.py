@@ -91,7 +91,7 @@ def test_an_event_is_not_reported_as_committed_when_the_transaction_flag_is_wron
         ):
             Outbox(bind=engine).add(connection, Event({}, type="t"), to="orders")
         engine.dispose()
-        assert world.count("outbox_event") == 0
+        assert world.count("pillarbox_event") == 0
 
 
 def test_an_error_in_one_check_does_not_stop_the_doctor(mysql_url: str, rewrite_sql: dict[str, str]) -> None:
@@ -104,9 +104,9 @@ def test_an_error_in_one_check_does_not_stop_the_doctor(mysql_url: str, rewrite_
 
 
 def test_a_cached_sequence_is_refused_by_init_writers_and_relays(postgres_url: str) -> None:
-    refusal = r"PB-156.*ALTER SEQUENCE shop_outbox_event_id_seq CACHE 1"
+    refusal = r"PB-156.*ALTER SEQUENCE pillarbox_shop_event_id_seq CACHE 1"
     with open_outbox_harness(postgres_url, prefix="shop_") as world:
-        world.sql("ALTER SEQUENCE shop_outbox_event_id_seq CACHE 30000")
+        world.sql("ALTER SEQUENCE pillarbox_shop_event_id_seq CACHE 30000")
         with pytest.raises(UnorderedIdsError, match=refusal):
             world.add()
         with pytest.raises(UnorderedIdsError, match=refusal), world.app.begin() as connection:
@@ -115,7 +115,7 @@ def test_a_cached_sequence_is_refused_by_init_writers_and_relays(postgres_url: s
             world.drain()
         with pytest.raises(UnorderedIdsError, match=refusal):
             install(postgres_url, table_prefix="shop_")
-        assert world.count("outbox_event") == 0
+        assert world.count("pillarbox_event") == 0
 
 
 def test_a_running_relay_stops_while_the_sequence_is_cached(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,9 +123,9 @@ def test_a_running_relay_stops_while_the_sequence_is_cached(postgres_url: str, m
     with open_outbox_harness(postgres_url) as world, world.relay().started() as relay:
         world.add()
         wait_until(lambda: world.arrived == [1])
-        world.sql("ALTER SEQUENCE outbox_event_id_seq CACHE 30000")
+        world.sql("ALTER SEQUENCE pillarbox_event_id_seq CACHE 30000")
         wait_until(lambda: "PB-156" in str(relay.health()))
-        world.sql("ALTER SEQUENCE outbox_event_id_seq CACHE 1")
+        world.sql("ALTER SEQUENCE pillarbox_event_id_seq CACHE 1")
         world.add()
         wait_until(lambda: 2 in world.arrived)
 
@@ -134,11 +134,11 @@ def test_a_server_that_identifies_as_tidb_needs_auto_id_cache_1(mysql_url: str, 
     with open_outbox_harness(mysql_url) as world:
         rewrite_sql["SELECT VERSION()"] = "SELECT '8.0.11-TiDB-v8.5.0'"
         # MySQL has no such table option, so a comment puts TiDB's text into SHOW CREATE TABLE.
-        world.sql("ALTER TABLE outbox_event COMMENT '/*T![auto_id_cache] AUTO_ID_CACHE=100 */'")
+        world.sql("ALTER TABLE pillarbox_event COMMENT '/*T![auto_id_cache] AUTO_ID_CACHE=100 */'")
         for action in (world.add, world.drain):
             with pytest.raises(UnorderedIdsError, match=r"PB-156.*AUTO_ID_CACHE=1.*not been tested on TiDB"):
                 action()
         assert examine(Config(database=mysql_url), Options(only=["auto-increment"])).with_verdict(Verdict.FAIL)
-        world.sql("ALTER TABLE outbox_event COMMENT '/*T![auto_id_cache] AUTO_ID_CACHE=1 */'")
+        world.sql("ALTER TABLE pillarbox_event COMMENT '/*T![auto_id_cache] AUTO_ID_CACHE=1 */'")
         world.add()
         assert len(world.drain()) == 1

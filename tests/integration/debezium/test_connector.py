@@ -56,14 +56,14 @@ def test_events_arrive_in_order_after_a_switch_to_debezium_and_back(
         added += harness.add(4)
         assert harness.debezium("confirm").json == {"confirmed": 7}
         assert (harness.sent(), harness.problems()) == (added, {})
-        assert harness.sql("SELECT status FROM outbox_status") == ["SENT"] * 9
+        assert harness.sql("SELECT status FROM pillarbox_status") == ["SENT"] * 9
         assert "task RUNNING" in harness.run("debezium", "check", "--connect", harness.connect).out
 
         harness.connector.stop()
         added += harness.add(2)
         assert [*harness.problems()] == ["not-running"]
         assert harness.run("prune", "--keep", "0s").code == 0
-        assert harness.sql("SELECT status FROM outbox_status") == ["PENDING"] * 2
+        assert harness.sql("SELECT status FROM pillarbox_status") == ["PENDING"] * 2
         harness.debezium("remove")
         relay_for(harness.url, harness.kafka, table_prefix="shop_").run(until_empty=True)
         assert (harness.sent(), harness.connector.settings()) == (added, None)
@@ -110,7 +110,7 @@ def test_open_transactions_delay_neither_confirm_nor_the_switch_back_and_lose_no
         assert harness.debezium("confirm").json == {"confirmed": 1}
     assert harness.debezium("confirm").json == {"confirmed": 1}
     assert harness.run("prune", "--keep", "0s").code == 0
-    counts = [harness.sql(f"SELECT COUNT(*) FROM outbox_{table}")[0] for table in ("ready", "event", "receipt")]
+    counts = [harness.sql(f"SELECT COUNT(*) FROM pillarbox_{table}")[0] for table in ("ready", "event", "receipt")]
     assert counts == [0, 1, 1]  # The newest event is never pruned.
 
     with harness.engine.begin() as connection:
@@ -131,10 +131,10 @@ def test_a_transaction_that_is_open_during_the_switch_cannot_give_debezium_a_sch
 
     def write() -> None:
         with application.begin() as connection:
-            connection.exec_driver_sql("SELECT COUNT(*) FROM outbox_event")  # This takes the snapshot.
+            connection.exec_driver_sql("SELECT COUNT(*) FROM pillarbox_event")  # This takes the snapshot.
             if not adds_before_the_switch:
                 is_open.set()
-                wait_until(lambda: harness.sql("SELECT mode FROM outbox_meta") == ["debezium"])
+                wait_until(lambda: harness.sql("SELECT mode FROM pillarbox_meta") == ["debezium"])
             try:
                 Outbox().add(
                     connection, Event({}, type="t"), harness.topic, available_at=datetime(2200, 1, 1, tzinfo=UTC)
@@ -142,7 +142,7 @@ def test_a_transaction_that_is_open_during_the_switch_cannot_give_debezium_a_sch
             except UnsupportedWithDebeziumError:
                 refused.append("add")
             is_open.set()
-            wait_until(lambda: len(attempts) > 1 or harness.sql("SELECT mode FROM outbox_meta") == ["debezium"])
+            wait_until(lambda: len(attempts) > 1 or harness.sql("SELECT mode FROM pillarbox_meta") == ["debezium"])
 
     def switch_during_the_transaction(*arguments: Any, **options: Any) -> None:
         if not attempts:
@@ -162,10 +162,10 @@ def test_a_transaction_that_is_open_during_the_switch_cannot_give_debezium_a_sch
     application.dispose()
 
     if refused:
-        assert (result.code, harness.sql("SELECT id FROM outbox_event")) == (0, [])
+        assert (result.code, harness.sql("SELECT id FROM pillarbox_event")) == (0, [])
     else:
         result.assert_stderr("PB-114")
-        assert (harness.sql("SELECT mode FROM outbox_meta"), harness.connector.settings()) == (["polling"], None)
+        assert (harness.sql("SELECT mode FROM pillarbox_meta"), harness.connector.settings()) == (["polling"], None)
     assert harness.sent() == []
 
 
@@ -219,7 +219,7 @@ def test_failed_login_leaves_the_outbox_in_polling_mode(harness: DebeziumHarness
         "--set", "database.user=nobody", "--set", "database.password=s3cret", code=1
     ).assert_stderr("PB-113")
     assert "s3cret" not in result.err
-    assert harness.sql("SELECT mode FROM outbox_meta") == ["polling"]
+    assert harness.sql("SELECT mode FROM pillarbox_meta") == ["polling"]
 
 
 def test_manually_changed_settings_and_a_dropped_slot_are_detected(harness_for: OpenHarness, postgres_url: str) -> None:
@@ -281,7 +281,7 @@ def assert_skipped_events_are_reported_and_recovered(harness: DebeziumHarness, s
     harness.debezium("confirm", code=1).assert_stderr("PB-135", f"{len(skipped)} events")
     assert "--snapshot" in harness.problems()["events-skipped"]
     assert harness.run("prune", "--keep", "0s").code == 0
-    assert harness.sql("SELECT event_id FROM outbox_status WHERE status = 'PENDING' ORDER BY id") == skipped
+    assert harness.sql("SELECT event_id FROM pillarbox_status WHERE status = 'PENDING' ORDER BY id") == skipped
 
     harness.register("--snapshot")
     assert harness.debezium("confirm").json == {"confirmed": len(skipped)}
@@ -305,7 +305,7 @@ def test_events_of_a_session_that_logs_no_rows_get_no_receipt(harness: DebeziumH
     assert_skipped_events_are_reported_and_recovered(harness, skipped)
 
 
-@pytest.mark.parametrize("change", ["DROP TABLE outbox_event", "SET TABLE outbox_event WHERE (id < 0)"])
+@pytest.mark.parametrize("change", ["DROP TABLE pillarbox_event", "SET TABLE pillarbox_event WHERE (id < 0)"])
 def test_events_temporarily_excluded_from_the_publication_get_no_receipt(
     harness_for: OpenHarness, postgres_url: str, change: str
 ) -> None:
@@ -315,7 +315,7 @@ def test_events_temporarily_excluded_from_the_publication_get_no_receipt(
         harness.sql(f"ALTER PUBLICATION {harness.connector.name} {change}")
         skipped = harness.add(2)
         assert "position-lost" in harness.problems()
-        harness.sql(f"ALTER PUBLICATION {harness.connector.name} SET TABLE outbox_event")
+        harness.sql(f"ALTER PUBLICATION {harness.connector.name} SET TABLE pillarbox_event")
         assert_skipped_events_are_reported_and_recovered(harness, skipped)
 
 

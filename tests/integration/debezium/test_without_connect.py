@@ -69,7 +69,7 @@ def test_a_running_application_is_refused_unsupported_features_until_the_switch_
             with pytest.raises(UnsupportedWithDebeziumError):
                 add(connection)
         outbox.add(connection, EVENT, "a")  # The transaction is still usable.
-        assert connection.exec_driver_sql("SELECT COUNT(*) FROM outbox_event").scalar() == 2
+        assert connection.exec_driver_sql("SELECT COUNT(*) FROM pillarbox_event").scalar() == 2
     with (
         open_client("psycopg" if engine.name == "postgresql" else "pymysql", database_url) as client,
         pytest.raises(UnsupportedWithDebeziumError),
@@ -88,7 +88,7 @@ def test_a_running_relay_is_idle_until_the_switch_back(database_url: str, inline
         wait_until(lambda: relay.stats.sent == 1)
         switch_to_debezium(harness.engine)
         harness.add()
-        wait_until(lambda: "PB-103" in str(harness.sql("SELECT * FROM outbox_relay")))
+        wait_until(lambda: "PB-103" in str(harness.sql("SELECT * FROM pillarbox_relay")))
         with pytest.raises(PublisherMismatchError):
             harness.drain()
         assert (harness.arrived, findings(harness)) == ([1], {})
@@ -146,17 +146,17 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
         assert write_receipts(tables, topic_reader) == 2
         assert list_unconfirmed(tables, highest_id=3) == {2}
         assert tables.write(partial(record_skipped, row_ids={1, 2})) == SkippedEvents(1, 2, 2)
-        assert column("SELECT broker_offset FROM outbox_receipt ORDER BY id") == [0, 2]
-        assert column("SELECT id FROM outbox_ready ORDER BY id") == [2, 4]
+        assert column("SELECT broker_offset FROM pillarbox_receipt ORDER BY id") == [0, 2]
+        assert column("SELECT id FROM pillarbox_ready ORDER BY id") == [2, 4]
         assert inline.run("prune", "--database", database_url, "--keep", "0s").code == 0
-        assert column("SELECT id FROM outbox_status WHERE status = 'PENDING' ORDER BY id") == [2, 4]
+        assert column("SELECT id FROM pillarbox_status WHERE status = 'PENDING' ORDER BY id") == [2, 4]
         assert column(tables.read(locate_table).snapshot) == [2, 4]
         assert causes() == ["debezium-skipped"]
 
         publish(topic, skipped, newest)
         assert write_receipts(tables, topic_reader) == 2
         assert tables.write(partial(record_skipped, row_ids={2})) is None
-        assert (causes(), column("SELECT id FROM outbox_ready")) == ([], [])
+        assert (causes(), column("SELECT id FROM pillarbox_ready")) == ([], [])
 
 
 def test_config_masks_secrets_and_reports_invalid_input(engine: Engine, database_url: str, inline: Inline) -> None:
@@ -174,7 +174,7 @@ def test_config_masks_secrets_and_reports_invalid_input(engine: Engine, database
         .assert_stderr("PB-002")
         .err
     )
-    assert config["table.include.list"].endswith(r"\.outbox_event")
+    assert config["table.include.list"].endswith(r"\.pillarbox_event")
     inline.run("debezium", "config", "--set", "snapshot.mode=no_data", env=environment).assert_stderr(
         "PB-001", "snapshot.mode"
     )

@@ -31,7 +31,7 @@ def test_orders_committed_separately_from_their_events_are_detected(doctor: Doct
 
     # Pruning and later updates of a row must not be reported.
     since = doctor.binlog_options()
-    doctor.execute("DELETE FROM outbox_event WHERE id = 1", "UPDATE orders SET state = 1")
+    doctor.execute("DELETE FROM pillarbox_event WHERE id = 1", "UPDATE orders SET state = 1")
     doctor.assert_verdict("atomic-writes", "unknown", **since)
 
 
@@ -94,21 +94,25 @@ def test_idle_transaction_is_reported_and_its_fix_ends_it(doctor: DoctorHarness)
 def test_changes_to_prefixed_postgres_tables_are_detected_and_fixed(postgres_url: str) -> None:
     doctor = DoctorHarness(postgres_url, "a_")
     doctor.assert_detects_and_fixes(
-        "unique-event-id", "fail", "ALTER TABLE a_outbox_event DROP CONSTRAINT a_outbox_event_event_id"
-    )
-    doctor.assert_detects_and_fixes("indexes", "fail", "ALTER TABLE a_outbox_ready DROP CONSTRAINT a_outbox_ready_pkey")
-    doctor.assert_detects_and_fixes("indexes", "fail", "DROP INDEX a_outbox_parked_due")
-    doctor.assert_detects_and_fixes("indexes", "warn", "ALTER TABLE a_outbox_ready SET (autovacuum_enabled = off)")
-    doctor.assert_detects_and_fixes(
-        "inbox-unique-key", "fail", "ALTER TABLE inbox_event DROP CONSTRAINT inbox_event_pkey"
+        "unique-event-id", "fail", "ALTER TABLE pillarbox_a_event DROP CONSTRAINT pillarbox_a_event_event_id"
     )
     doctor.assert_detects_and_fixes(
-        "inbox-unique-key", "warn", "ALTER TABLE inbox_event ALTER event_id TYPE varchar(100)"
+        "indexes", "fail", "ALTER TABLE pillarbox_a_ready DROP CONSTRAINT pillarbox_a_ready_pkey"
     )
-    doctor.assert_detects_and_fixes("sequence-cache", "fail", "ALTER SEQUENCE a_outbox_event_id_seq CACHE 20")
-    trigger = "BEFORE UPDATE ON a_outbox_partition FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()"
+    doctor.assert_detects_and_fixes("indexes", "fail", "DROP INDEX pillarbox_a_parked_due")
+    doctor.assert_detects_and_fixes("indexes", "warn", "ALTER TABLE pillarbox_a_ready SET (autovacuum_enabled = off)")
+    doctor.assert_detects_and_fixes(
+        "inbox-unique-key", "fail", "ALTER TABLE pillarbox_inbox_event DROP CONSTRAINT pillarbox_inbox_event_pkey"
+    )
+    doctor.assert_detects_and_fixes(
+        "inbox-unique-key", "warn", "ALTER TABLE pillarbox_inbox_event ALTER event_id TYPE varchar(100)"
+    )
+    doctor.assert_detects_and_fixes("sequence-cache", "fail", "ALTER SEQUENCE pillarbox_a_event_id_seq CACHE 20")
+    trigger = (
+        "BEFORE UPDATE ON pillarbox_a_partition FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()"
+    )
     doctor.assert_detects_and_fixes("fencing", "warn", f"CREATE TRIGGER quiet {trigger}")
-    doctor.execute("CREATE PUBLICATION other FOR TABLE a_outbox_event")
+    doctor.execute("CREATE PUBLICATION other FOR TABLE pillarbox_a_event")
     doctor.assert_verdict("relays", "fail", "the publication other")
     with doctor.engine.begin() as connection:
         doctor.outbox.add_all(connection, [Event({}, type="placed")] * 1_001, to="orders")
@@ -120,15 +124,15 @@ def test_changes_to_prefixed_postgres_tables_are_detected_and_fixed(postgres_url
 def test_changes_to_prefixed_mysql_tables_are_detected_and_fixed(database_url: str) -> None:
     doctor = DoctorHarness(database_url, "a_")
     doctor.assert_detects_and_fixes(
-        "unique-event-id", "fail", "ALTER TABLE a_outbox_event DROP INDEX a_outbox_event_event_id"
+        "unique-event-id", "fail", "ALTER TABLE pillarbox_a_event DROP INDEX pillarbox_a_event_event_id"
     )
-    doctor.assert_detects_and_fixes("indexes", "fail", "ALTER TABLE a_outbox_ready DROP PRIMARY KEY")
-    doctor.assert_detects_and_fixes("inbox-unique-key", "fail", "ALTER TABLE inbox_event DROP PRIMARY KEY")
+    doctor.assert_detects_and_fixes("indexes", "fail", "ALTER TABLE pillarbox_a_ready DROP PRIMARY KEY")
+    doctor.assert_detects_and_fixes("inbox-unique-key", "fail", "ALTER TABLE pillarbox_inbox_event DROP PRIMARY KEY")
     doctor.assert_detects_and_fixes(
-        "inbox-unique-key", "warn", "ALTER TABLE inbox_event CONVERT TO CHARACTER SET utf8mb4"
+        "inbox-unique-key", "warn", "ALTER TABLE pillarbox_inbox_event CONVERT TO CHARACTER SET utf8mb4"
     )
     doctor.assert_detects_and_fixes(
-        "fencing", "warn", "CREATE TRIGGER t BEFORE UPDATE ON a_outbox_partition FOR EACH ROW SET NEW.token = 0"
+        "fencing", "warn", "CREATE TRIGGER t BEFORE UPDATE ON pillarbox_a_partition FOR EACH ROW SET NEW.token = 0"
     )
     since = doctor.binlog_options()
     doctor.order(1)
@@ -154,12 +158,12 @@ def test_operational_problems_are_detected(doctor: DoctorHarness) -> None:
     with doctor.engine.begin() as connection:
         insert_record(connection, "stock", "one")
     effect = (
-        "INSERT INTO inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
+        "INSERT INTO pillarbox_inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
         f" VALUES ('a', 'stock', 'one', 'charge', 'unknown', 1, '', {LONG_AGO})"
     )
     for check, statement in {
-        "inbox-in-use": f"UPDATE inbox_event SET applied_at = {LONG_AGO}",
-        "pruning": f"UPDATE outbox_receipt SET sent_at = {LONG_AGO}",
+        "inbox-in-use": f"UPDATE pillarbox_inbox_event SET applied_at = {LONG_AGO}",
+        "pruning": f"UPDATE pillarbox_receipt SET sent_at = {LONG_AGO}",
         "external-effects": effect,
     }.items():
         doctor.assert_verdict(check, "pass")
@@ -171,7 +175,7 @@ def test_operational_problems_are_detected(doctor: DoctorHarness) -> None:
     doctor.assert_verdict("dead-letters", "unknown", "no dead letter")
     shop.dead_letter_all()
     doctor.assert_verdict("dead-letters", "warn", "1 dead letter")
-    doctor.execute("UPDATE outbox_partition SET crashes = 3 WHERE partition_no = 7")
+    doctor.execute("UPDATE pillarbox_partition SET crashes = 3 WHERE partition_no = 7")
     doctor.assert_verdict("leases", "fail", "crashed 3 times in a row")
 
 
@@ -208,9 +212,9 @@ def test_pruning_is_unknown_until_there_is_evidence_of_a_pruner(doctor: DoctorHa
     shop.add_events(102)
     shop.send_all()
     doctor.assert_verdict("pruning", "unknown", "the oldest published event")
-    doctor.execute("DELETE FROM outbox_receipt WHERE id = 1", "DELETE FROM outbox_event WHERE id = 1")
+    doctor.execute("DELETE FROM pillarbox_receipt WHERE id = 1", "DELETE FROM pillarbox_event WHERE id = 1")
     doctor.assert_verdict("pruning", "unknown")  # A rollback leaves the same gap.
-    doctor.execute("DELETE FROM outbox_receipt WHERE id <= 100", "DELETE FROM outbox_event WHERE id <= 100")
+    doctor.execute("DELETE FROM pillarbox_receipt WHERE id <= 100", "DELETE FROM pillarbox_event WHERE id <= 100")
     doctor.assert_verdict("pruning", "pass", "no event before row 101")
 
 
@@ -229,7 +233,7 @@ def test_check_without_privileges_is_unknown_until_the_suggested_grant_is_run(do
 def test_read_only_user_gets_a_complete_report(doctor: DoctorHarness) -> None:
     doctor.order(1)
     with doctor.user() as (name, doctor.settings["database"]):
-        for check, prefix in (("unique-event-id", "outbox_"), ("inbox-transaction", "inbox_")):
+        for check, prefix in (("unique-event-id", "pillarbox_"), ("inbox-transaction", "pillarbox_inbox_")):
             result = doctor.run_check(check)
             assert all(line.startswith(f"GRANT SELECT ON {prefix}") for line in result.evidence[0].fix.split("\n"))
             doctor.apply_fix(result)
@@ -249,7 +253,7 @@ def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(doctor: D
         result = doctor.assert_verdict("privileges", "fail", roles=roles)
         assert any("EXECUTE" in evidence.fix for evidence in result.evidence) is not doctor.postgres
         doctor.apply_fix(result)
-        doctor.execute(f"GRANT DELETE ON outbox_event TO {writer[0]}")
+        doctor.execute(f"GRANT DELETE ON pillarbox_event TO {writer[0]}")
         doctor.apply_fix(doctor.assert_verdict("privileges", "warn", "more privileges", roles=roles))
         doctor.assert_verdict("privileges", "pass", roles=roles)
 
@@ -267,7 +271,7 @@ def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(doctor: D
             running.wait_until(lambda: running.stats.applied and running_relay.stats.sent, timeout=60)
             for check in ("relays", "leases", "broker-confirms"):
                 doctor.assert_verdict(check, "pass", within=30)
-    doctor.execute("UPDATE outbox_receipt SET broker_offset = NULL")
+    doctor.execute("UPDATE pillarbox_receipt SET broker_offset = NULL")
     doctor.assert_verdict("broker-confirms", "warn", "0 of the newest 1")
     with doctor.engine.connect() as connection:
         doctor.assert_verdict("privileges", "warn", roles={"relay": connection.scalar(text("SELECT CURRENT_USER"))})
@@ -277,13 +281,13 @@ def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(doctor: D
 def test_a_consumer_must_be_able_to_read_the_outbox_in_its_database(doctor: DoctorHarness) -> None:
     with doctor.user() as (name, _):
         result = doctor.assert_verdict("privileges", "fail", roles={"consumer": name})
-    assert any("outbox_event" in evidence.fix for evidence in result.evidence)
+    assert any("pillarbox_event" in evidence.fix for evidence in result.evidence)
 
 
 @on_servers
 def test_locked_table_affects_only_the_checks_that_read_it(doctor: DoctorHarness) -> None:
     with doctor.engine.connect() as connection:
-        connection.execute(text(f"LOCK TABLE outbox_relay {'' if doctor.postgres else 'WRITE'}"))
+        connection.execute(text(f"LOCK TABLE pillarbox_relay {'' if doctor.postgres else 'WRITE'}"))
         report = examine(Config(**doctor.settings), Options(only=["relays", "unique-event-id"]))
         connection.invalidate()
     assert [result.verdict for result in report.results] == ["pass", "unknown"]

@@ -47,7 +47,7 @@ def test_postgres_settings_that_can_lose_commits_are_detected_and_fixed(
         doctor.assert_detects_and_fixes(
             "durable-commits", "fail", "ALTER DATABASE postgres SET synchronous_commit = off"
         )
-        doctor.assert_detects_and_fixes("durable-commits", "fail", "ALTER TABLE outbox_ready SET UNLOGGED")
+        doctor.assert_detects_and_fixes("durable-commits", "fail", "ALTER TABLE pillarbox_ready SET UNLOGGED")
         doctor.assert_verdict("connections", "pass")
         doctor.assert_verdict("replicas", "pass", "no replica")
         receiver = binaries(Layout.of_checkout()) / "pg_receivewal"

@@ -94,8 +94,8 @@ def test_in_test_mode_the_relay_follows_the_test_engine_and_ignores_the_developm
     with TestClient(app):
         assert (pillarbox.relay is None) == (overrides == "before the start")
         add(pillarbox, test_engine)
-        wait_until(lambda: count(f"{sqlite_url}2", "outbox_receipt") == 1, interval=0.1)
-    assert count(sqlite_url, "outbox_receipt") == 0
+        wait_until(lambda: count(f"{sqlite_url}2", "pillarbox_receipt") == 1, interval=0.1)
+    assert count(sqlite_url, "pillarbox_receipt") == 0
 
 
 def test_in_production_another_database_causes_a_warning_and_is_not_followed(
@@ -111,7 +111,7 @@ def test_in_production_another_database_causes_a_warning_and_is_not_followed(
     app = FastAPI(lifespan=pillarbox.lifespan)
     app.dependency_overrides[add] = add  # some applications use overrides in production
     with TestClient(app):
-        wait_until(lambda: count(sqlite_url, "outbox_receipt") == 1, interval=0.1)
+        wait_until(lambda: count(sqlite_url, "pillarbox_receipt") == 1, interval=0.1)
 
 
 def test_a_mounted_relay_runs_inside_the_applications_lifespan_and_can_restart(sqlite_url: str) -> None:
@@ -128,7 +128,7 @@ def test_a_mounted_relay_runs_inside_the_applications_lifespan_and_can_restart(s
         with TestClient(app) as client:
             assert client.app_state == {"mine": 1}
             add(pillarbox, engines[-1])
-            wait_until(lambda: count(sqlite_url, "outbox_receipt") == len(engines), interval=0.1)
+            wait_until(lambda: count(sqlite_url, "pillarbox_receipt") == len(engines), interval=0.1)
 
 
 def consuming_application(url: str, **options: bool) -> Pillarbox:
@@ -199,7 +199,7 @@ def test_async_sessions_are_awaited_and_a_forgotten_await_is_refused(postgres_ur
         async with pillarbox.lifespan(), AsyncSession(engine) as session:
             await pillarbox.add_all(session, [EVENT, EVENT])
             await session.commit()
-            wait_until(lambda: count(postgres_url, "outbox_receipt") == 2, interval=0.1)
+            wait_until(lambda: count(postgres_url, "pillarbox_receipt") == 2, interval=0.1)
             pillarbox.add(session, EVENT)
             with pytest.raises(PillarboxError, match="PB-026"):
                 await session.commit()
@@ -227,7 +227,7 @@ def test_an_unresponsive_broker_does_not_block_startup_or_shutdown(
         with TestClient(FastAPI(lifespan=pillarbox.lifespan)):
             add(pillarbox, engine)
         test_is_over.set()
-    assert count(sqlite_url, "outbox_ready") == 1
+    assert count(sqlite_url, "pillarbox_ready") == 1
 
 
 def test_commands_read_their_configuration_from_the_app_object(tmp_path: Path) -> None:

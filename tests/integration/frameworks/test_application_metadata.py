@@ -40,7 +40,7 @@ def test_create_all_builds_an_outbox_that_survives_emptying_and_drop_all_removes
     metadata.create_all(engine)
     with engine.begin() as connection:
         emptied = {table.name for table in metadata.sorted_tables if connection.execute(table.delete()).rowcount}
-    assert emptied == {f"{prefix}outbox_{name}" for name in ("event", "receipt", "stats", "state")}
+    assert emptied == {f"pillarbox_{prefix}{name}" for name in ("event", "receipt", "stats", "state")}
     assert can_publish(engine, prefix)
     metadata.drop_all(engine)
     assert inspect(engine).get_table_names() + inspect(engine).get_view_names() == []
@@ -56,7 +56,7 @@ def test_a_create_all_that_fails_leaves_no_table_without_its_keys(
     metadata.remove(invalid_table)
     assert set(inspect(engine).get_table_names()) <= {"item"}
     with engine.begin() as connection:  # simulate a kill between creating the table and its keys
-        connection.execute(sqlalchemy.schema.CreateTable(metadata.tables["inbox_event"]))
+        connection.execute(sqlalchemy.schema.CreateTable(metadata.tables["pillarbox_inbox_event"]))
     with pytest.raises(PillarboxError, match="no primary key"):
         metadata.create_all(engine)
 
@@ -69,12 +69,12 @@ def test_autogenerate_emits_one_install_and_then_nothing_until_the_revision_chan
         context = MigrationContext.configure(connection)
         script = produce_migrations(context, metadata)
         up, down = render_python_code(script.upgrade_ops), render_python_code(script.downgrade_ops)
-        assert "outbox_" not in up + down
+        assert "pillarbox_" not in up + down
         exec(f"if True:\n    {up}", {"op": Operations(context), "sa": sqlalchemy})
     assert can_publish(engine, prefix)
     with engine.begin() as connection:
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
-        connection.exec_driver_sql("DELETE FROM inbox_revision")
+        connection.exec_driver_sql("DELETE FROM pillarbox_inbox_revision")
         assert [difference[0] for difference in compare_metadata(MigrationContext.configure(connection), metadata)] == [
             "install_pillarbox"
         ]

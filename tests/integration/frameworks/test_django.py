@@ -159,23 +159,23 @@ def test_kills_of_producer_relay_and_consumer_leave_one_reservation_for_each_ord
     project = Project(tmp_path, database_url, BROKER=f"{rabbitmq_url}?declare=classic", RELAY=relay)
     project.migrate()
     project.killed_at("outbox.before-commit:3", *PLACE_THREE)
-    assert (count(database_url, "shop_order"), count(database_url, "outbox_event")) == (2, 2)
+    assert (count(database_url, "shop_order"), count(database_url, "pillarbox_event")) == (2, 2)
     project.killed_at("outbox.after-commit:3", *PLACE_THREE)
-    assert (count(database_url, "shop_order"), count(database_url, "outbox_event")) == (5, 5)
+    assert (count(database_url, "shop_order"), count(database_url, "pillarbox_event")) == (5, 5)
 
     project.killed_at("relay.after-confirm", "pillarbox", "relay")
     with project.running(MANAGE, "pillarbox", "relay"):
-        wait_until(lambda: count(database_url, "outbox_receipt") == 5, interval=0.1)
+        wait_until(lambda: count(database_url, "pillarbox_receipt") == 5, interval=0.1)
 
     project.killed_at("consumer.after-handler", "pillarbox", "consume")
-    assert (count(database_url, "shop_reservation"), count(database_url, "inbox_event")) == (0, 0)
+    assert (count(database_url, "shop_reservation"), count(database_url, "pillarbox_inbox_event")) == (0, 0)
     project.killed_at("consumer.after-commit", "pillarbox", "consume")
     # Other workers may have committed too, even all five events. The next process therefore gets three new ones.
-    assert count(database_url, "shop_reservation") == count(database_url, "inbox_event") >= 1
+    assert count(database_url, "shop_reservation") == count(database_url, "pillarbox_inbox_event") >= 1
     project.manage(*PLACE_THREE)
     project.manage("pillarbox", "relay", "--until-empty")
     with project.running(MANAGE, "pillarbox", "consume", "stock", "--json", stdout=subprocess.PIPE) as consumer:
-        wait_until(lambda: count(database_url, "inbox_event") == 8, interval=0.1)
+        wait_until(lambda: count(database_url, "pillarbox_inbox_event") == 8, interval=0.1)
         consumer.terminate()
         assert json.loads(consumer.communicate(timeout=30)[0])["duplicates"] >= 1
     assert count(database_url, "shop_reservation") == 8
@@ -200,10 +200,10 @@ def test_an_asgi_worker_starts_and_stops_a_relay(postgres_url: str, tmp_path: Pa
     serve = ("-m", "uvicorn", "asgi:application", "--fd")
     with listening() as (socket, address), project.running(*serve, str(socket), pass_fds=[socket]) as server:
         httpx.post(f"{address}/orders", data={"total": 1}, timeout=60, trust_env=False).raise_for_status()
-        wait_until(lambda: count(postgres_url, "outbox_receipt") == 1, interval=0.1)
+        wait_until(lambda: count(postgres_url, "pillarbox_receipt") == 1, interval=0.1)
         server.terminate()
         server.wait(30)
-    assert count(postgres_url, "outbox_partition WHERE owner <> ''") == 0
+    assert count(postgres_url, "pillarbox_partition WHERE owner <> ''") == 0
 
 
 @pytest.mark.long
@@ -217,7 +217,7 @@ def test_runserver_reports_no_crash_after_its_reloader_has_killed_the_previous_s
         with log.open("w") as file, project.running(MANAGE, "runserver", str(port), stderr=file) as reloader:
             with httpx.Client(transport=httpx.HTTPTransport(retries=8), timeout=60, trust_env=False) as client:
                 client.post(f"http://127.0.0.1:{port}/orders", data={"total": 1}).raise_for_status()
-            wait_until(lambda: count(postgres_url, "outbox_receipt") == number, interval=0.1)  # noqa: B023
+            wait_until(lambda: count(postgres_url, "pillarbox_receipt") == number, interval=0.1)  # noqa: B023
             reloader.terminate()
             reloader.wait(30)
     assert "POST /orders" in log.read_text()
@@ -248,7 +248,7 @@ def test_commands_use_the_options_of_each_database_in_each_process(
     project.migrate("--database=second-one")
     project.manage(*PLACE_THREE)
     project.manage("pillarbox", "relay", "--until-empty", "--settings", "case_settings")
-    assert count(postgres_url, "shop.outbox_receipt") == 3
+    assert count(postgres_url, "shop.pillarbox_receipt") == 3
     project.manage("pillarbox", "status", "--database", "second-one")
     assert "== default, second_one ==" in project.manage("pillarbox", "failures", "list")
     assert "Choose one of: stock" in project.manage("pillarbox", "consume", "stok", status=3)
@@ -296,4 +296,4 @@ connection.cursor().execute("CREATE SCHEMA tenant; SET search_path TO tenant, pu
 call_command("migrate", "pillarbox", "0001")
 """
     project.manage("shell", "-c", script)
-    assert [count(postgres_url, f"events.{part}_revision") for part in ("outbox", "inbox")] == [1, 1]
+    assert [count(postgres_url, f"events.pillarbox_{part}revision") for part in ("", "inbox_")] == [1, 1]

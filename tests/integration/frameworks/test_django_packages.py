@@ -73,7 +73,7 @@ def test_events_of_all_tenants_are_published_with_the_app_in_tenant_apps(postgre
     """
     run_script(project, script)
     assert [count(postgres_url, table) for table in ("acme.shop_order", "beta.shop_order")] == [1, 1]
-    assert count(postgres_url, "public.outbox_receipt") == 2
+    assert count(postgres_url, "public.pillarbox_receipt") == 2
 
 
 def test_a_broken_consumers_module_stops_only_consumers_that_may_need_it(sqlite_url: str, tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ def test_the_tasks_in_the_guide_run_once(postgres_url: str, tmp_path: Path, kill
     if kill_at:
         project.killed_at(kill_at, *consume)
     project.manage(*consume, "--until-empty")
-    assert count(postgres_url, "inbox_event") == count(postgres_url, "shop_reservation") == 3
+    assert count(postgres_url, "pillarbox_inbox_event") == count(postgres_url, "shop_reservation") == 3
 
 
 POOLED_TASK = """

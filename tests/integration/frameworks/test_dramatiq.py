@@ -60,7 +60,7 @@ def test_the_publisher_enqueues_due_messages_and_rejects_other_events(engine):
 
     def settled():
         with engine.connect() as connection:
-            rows = connection.execute(text("SELECT event_id, status FROM outbox_status")).all()
+            rows = connection.execute(text("SELECT event_id, status FROM pillarbox_status")).all()
         return {(message_id, "SENT"), (str(other_event.id), "DEAD")} <= set(rows)
 
     with relay_for(engine, DramatiqPublisher(reserve.broker)).started():
@@ -143,7 +143,7 @@ def test_a_middleware_runs_after_the_commit_and_its_refusal_delays_no_other_mess
 
     def statuses():
         with engine.connect() as connection:
-            return sorted(connection.scalars(text("SELECT status FROM outbox_status")))
+            return sorted(connection.scalars(text("SELECT status FROM pillarbox_status")))
 
     with relay_for(engine, DramatiqPublisher(reserve.broker)).started():
         wait_until(lambda: statuses() == ["RETRY"] * 2 + ["SENT"] * 4)

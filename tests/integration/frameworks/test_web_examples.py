@@ -74,14 +74,14 @@ def test_each_worker_runs_a_relay_and_releases_its_leases_at_shutdown(
         for _ in range(20):
             client.post(f"{address}/items?name=lamp").raise_for_status()
         wait_until(
-            lambda: (count(postgres_url, "outbox_relay"), count(postgres_url, "outbox_receipt")) == (workers, 20),
+            lambda: (count(postgres_url, "pillarbox_relay"), count(postgres_url, "pillarbox_receipt")) == (workers, 20),
             interval=0.1,
         )
         with process(python("pillarbox --app shop:pillarbox consume search"), **options):
             wait_until(lambda: count(postgres_url, "item WHERE indexed") == 20, interval=0.1)
         serving.terminate()
         serving.wait(60)
-    assert count(postgres_url, "outbox_partition WHERE owner <> ''") == 0
+    assert count(postgres_url, "pillarbox_partition WHERE owner <> ''") == 0
 
 
 def test_the_core_imports_no_framework_and_an_integration_names_the_missing_one() -> None:

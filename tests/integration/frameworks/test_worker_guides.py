@@ -55,7 +55,7 @@ def test_a_relay_sends_through_the_publisher_in_a_guide(framework, postgres_url,
         for arguments in (["-c", "import shop; shop.place_order(7)"], relay.split()):
             with worker(tmp_path, *arguments, **variables) as run:
                 assert run.wait(60) == 0
-        assert connection.scalars(text("SELECT status FROM outbox_status")).all() == ["SENT"]
+        assert connection.scalars(text("SELECT status FROM pillarbox_status")).all() == ["SENT"]
 
 
 @pytest.mark.parametrize("framework", COMMANDS)

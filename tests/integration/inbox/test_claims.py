@@ -195,7 +195,7 @@ def test_hold_counts_as_a_retry_only_after_a_failed_attempt(
     process.park("a")
     process.claim()
     process.claimant.release(connection, [Release(KEY, failed=("a", RETRY._replace(attempts=attempts)))])
-    assert connection.exec_driver_sql("SELECT is_retry FROM inbox_hold").scalar_one() == bool(attempts)
+    assert connection.exec_driver_sql("SELECT is_retry FROM pillarbox_inbox_hold").scalar_one() == bool(attempts)
 
 
 def test_only_a_failed_event_is_parked_with_the_values_for_an_early_retry(
@@ -203,14 +203,16 @@ def test_only_a_failed_event_is_parked_with_the_values_for_an_early_retry(
 ) -> None:
     process.park("a", RETRY._replace(fingerprint=42, min_delay=5))
     process.park("b")
-    sql = "SELECT fingerprint, min_delay, failed_at IS NOT NULL FROM inbox_parked ORDER BY key_position"
+    sql = "SELECT fingerprint, min_delay, failed_at IS NOT NULL FROM pillarbox_inbox_parked ORDER BY key_position"
     assert connection.exec_driver_sql(sql).all() == [(42, 5, True), (None, None, False)]
 
 
 @pytest.mark.parametrize("seconds", [-3600, 3600])
 def test_claim_is_early_only_before_the_regular_retry(connection: Connection, process: Process, seconds: int) -> None:
     process.park("a", RETRY)
-    connection.execute(text(f"UPDATE inbox_parked SET regular_retry_at = {clock.after(connection, str(seconds))}"))
+    connection.execute(
+        text(f"UPDATE pillarbox_inbox_parked SET regular_retry_at = {clock.after(connection, str(seconds))}")
+    )
     assert (process.claim().events[0].seconds_early > 0) == (seconds > 0)
 
 

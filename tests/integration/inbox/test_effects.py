@@ -116,7 +116,9 @@ def test_an_effect_in_doubt_does_not_wait_for_a_clock_that_was_set_back(effects:
         effects.call(event, "charge", provider)
     with engine.begin() as connection:
         started_at = clock.after(connection, "3600")
-        connection.execute(text(f"UPDATE inbox_effect SET started_at = {started_at} WHERE event_id = '{event}'"))
+        connection.execute(
+            text(f"UPDATE pillarbox_inbox_effect SET started_at = {started_at} WHERE event_id = '{event}'")
+        )
         assert event in [effect.event_id for effect in effects_sql.in_doubt(connection, limit=1_000)]
     with pytest.raises(EffectInDoubtError, match=r"started 0\.0 s ago"):
         effects.call(event, "charge", provider, in_doubt=Lookup(lambda key: None, wait=60.0))
@@ -389,7 +391,7 @@ def test_expired_effects_are_deleted_unless_they_are_in_doubt(engine: Engine) ->
         assert delete_expired_effects(connection, keep=3_600, limit=10_000) == 0
         ids = [idempotency_key("billing", event_id, "charge") for event_id in (done, doubtful)]
         for effect_id in ids:
-            sql = text("UPDATE inbox_effect SET started_at = '2020-01-01 00:00:00' WHERE effect_id = :id")
+            sql = text("UPDATE pillarbox_inbox_effect SET started_at = '2020-01-01 00:00:00' WHERE effect_id = :id")
             connection.execute(sql, {"id": effect_id})
         assert delete_expired_effects(connection, keep=3_600, limit=10_000) == 1
         assert read_details(connection, ids[1]).effect.state == "unknown"

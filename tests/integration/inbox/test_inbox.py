@@ -99,7 +99,7 @@ def test_savepoint_that_sqlite_would_commit_independently_is_rejected(shops: Any
 def test_conflict_on_another_unique_index_is_not_a_duplicate(database_url: str) -> None:
     with installed(database_url) as engine:
         with engine.begin() as connection:
-            connection.execute(text("CREATE UNIQUE INDEX of_another ON inbox_event (event_id)"))
+            connection.execute(text("CREATE UNIQUE INDEX of_another ON pillarbox_inbox_event (event_id)"))
         with Session(engine) as session, session.begin():
             assert Inbox("stock").once(session, "e")
         with Session(engine) as session, pytest.raises(IntegrityError):

@@ -68,7 +68,7 @@ def test_batch_with_an_invalid_id_inserts_nothing(engine: Engine) -> None:
 def test_conflict_on_another_unique_index_is_not_a_duplicate_in_a_batch(database_url: str) -> None:
     with installed(database_url) as engine:
         with engine.begin() as connection:
-            connection.execute(text("CREATE UNIQUE INDEX of_another ON inbox_event (event_id)"))
+            connection.execute(text("CREATE UNIQUE INDEX of_another ON pillarbox_inbox_event (event_id)"))
             insert_record(connection, "stock", "e")
         with engine.connect() as connection, pytest.raises(IntegrityError):
             insert_records(connection, "mail", ["d", "e"])
@@ -91,7 +91,7 @@ def test_second_transaction_waits_for_the_first_and_sees_its_outcome(
 
     def second() -> bool:
         with Session(isolated_engine) as session, session.begin():
-            session.execute(text("SELECT count(*) FROM inbox_event"))  # takes the snapshot
+            session.execute(text("SELECT count(*) FROM pillarbox_inbox_event"))  # takes the snapshot
             started.set()
             if batch:
                 new = insert_records(session.connection(), "stock", ids)
@@ -173,7 +173,9 @@ def test_inbox_record_is_inserted_before_pending_orm_changes_are_flushed(engine:
         assert inbox.once(session, f"{name}-a")
         assert inbox.once_each(session, [f"{name}-b"]) == [f"{name}-b"]
         assert order.id is None
-    record_inserts = [index for index, sql in enumerate(statements) if sql.endswith("INSERT INTO inbox_event")]
+    record_inserts = [
+        index for index, sql in enumerate(statements) if sql.endswith("INSERT INTO pillarbox_inbox_event")
+    ]
     assert len(record_inserts) == 2
     assert max(record_inserts) < statements.index("INSERT INTO orders")
 
@@ -224,7 +226,7 @@ def test_async_drivers_recognize_the_inbox_constraint_by_name(async_engine: Asyn
             assert await AsyncInbox("stock").once(first, name)
         isolated_engine = async_engine.execution_options(isolation_level="REPEATABLE READ")
         async with AsyncSession(isolated_engine) as second, second.begin():
-            await second.execute(text("SELECT 1 FROM inbox_event LIMIT 1"))
+            await second.execute(text("SELECT 1 FROM pillarbox_inbox_event LIMIT 1"))
             async with AsyncSession(async_engine) as other, other.begin():
                 assert await AsyncInbox("stock").once(other, f"{name}-2")
             assert not await AsyncInbox("stock").once(second, f"{name}-2")  # committed after the snapshot

@@ -33,7 +33,7 @@ _LOCK_WAITS_SQL = {
     " WHERE datname = current_database() AND wait_event_type = 'Lock'",
     # InnoDB's tables of lock waits are cached. While the hold is locked, any running statement on it is waiting.
     "mysql": "SELECT COUNT(*) FROM information_schema.processlist"
-    " WHERE db = DATABASE() AND id <> CONNECTION_ID() AND info LIKE '%inbox_hold%'",
+    " WHERE db = DATABASE() AND id <> CONNECTION_ID() AND info LIKE '%pillarbox_inbox_hold%'",
 }
 
 
@@ -174,12 +174,15 @@ def test_finishing_an_event_does_not_read_the_parked_events_of_another_key(datab
     key, count = Key(database), 2_000
     blocked = [NewEvent(KEY + 1, f"held-{number}", "orders", "", "other", {}, b"") for number in range(count)]
     key.run(partial(parking.park, consumer=key.consumer, events=blocked))
-    key.run(lambda connection: connection.execute(text("ANALYZE inbox_parked")))
+    key.run(lambda connection: connection.execute(text("ANALYZE pillarbox_inbox_parked")))
     key.run(key.park("a"))
     key.run(key.claim("first"))
 
     def count_rows_read(connection: Connection) -> int:
-        sql = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relid = 'inbox_parked'::regclass"
+        sql = (
+            "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables"
+            " WHERE relid = 'pillarbox_inbox_parked'::regclass"
+        )
         before = connection.scalar(text(sql))
         key.release("first", "a")(connection)
         return int(connection.scalar(text(sql)) - before)
@@ -215,18 +218,23 @@ def test_parking_does_not_read_all_parked_events_with_a_plan_for_an_empty_table(
     """The table is usually empty. After a vacuum, the server plans a prepared statement again for that state."""
     consumer, count = Key(database).consumer, 200
     with database.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-        connection.execute(text("VACUUM FULL ANALYZE inbox_parked"))
+        connection.execute(text("VACUUM FULL ANALYZE pillarbox_inbox_parked"))
     with database.connect() as connection:
         connection.connection.driver_connection.prepare_threshold = 0
         POSTGRES.prefer_indexes(connection)
         connection.execute(text("SET LOCAL plan_cache_mode = force_generic_plan"))
         for number in range(count):
             parking.park(connection, consumer, [NewEvent(KEY + number, f"e-{number}", "orders", "", "k", {}, b"")])
-        sql = "SELECT pg_stat_get_xact_tuples_returned('inbox_parked_state'::regclass)"
+        sql = "SELECT pg_stat_get_xact_tuples_returned('pillarbox_inbox_parked_state'::regclass)"
         assert connection.scalar(text(sql)) == 0
         # For an empty table, the other indexes cost as little, and the choice depends on the server's version.
-        for constraint in (inspect(connection).get_pk_constraint("inbox_parked")["name"], "inbox_parked_event"):
-            connection.execute(text(f"ALTER TABLE inbox_parked DROP CONSTRAINT {constraint}"))  # never committed
+        for constraint in (
+            inspect(connection).get_pk_constraint("pillarbox_inbox_parked")["name"],
+            "pillarbox_inbox_parked_event",
+        ):
+            connection.execute(
+                text(f"ALTER TABLE pillarbox_inbox_parked DROP CONSTRAINT {constraint}")
+            )  # never committed
         parking.read_usage(connection, consumer)
         assert connection.scalar(text(sql)) >= count, "counting must be able to use the partial index"
         connection.invalidate()

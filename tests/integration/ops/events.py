@@ -41,4 +41,4 @@ def arrived(broker: MemoryPublisher, destination: str = "orders") -> list[str]:
 
 
 def statuses(outbox: SqlOutbox) -> list[object]:
-    return [status for (status,) in outbox.rows("SELECT status FROM outbox_status ORDER BY id, destination_no")]
+    return [status for (status,) in outbox.rows("SELECT status FROM pillarbox_status ORDER BY id, destination_no")]

@@ -87,8 +87,8 @@ def test_each_event_that_races_with_a_relay_is_either_canceled_or_published(outb
 def test_canceled_events_are_pruned_like_published_ones_but_discarded_ones_stay(outbox: SqlOutbox) -> None:
     event_ids = add(outbox, "canceled", "discarded", "scheduled", "newest", available_at=TOMORROW)
     cancel(outbox, event_ids[0])
-    second = outbox.rows("SELECT id FROM outbox_event ORDER BY id")[1][0]
-    outbox.run(f"UPDATE outbox_parked SET state = 'DISCARDED' WHERE id = {second}")
+    second = outbox.rows("SELECT id FROM pillarbox_event ORDER BY id")[1][0]
+    outbox.run(f"UPDATE pillarbox_parked SET state = 'DISCARDED' WHERE id = {second}")
     for keep, first_status in ((3_600, "CANCELED"), (0, "DISCARDED")):
         pruner = Pruner(outbox.engine, PruneSettings(RetentionPeriods(sent=keep)))
         wait_until(lambda: pruner.step().finished)  # noqa: B023
@@ -99,7 +99,7 @@ def test_canceled_events_are_pruned_like_published_ones_but_discarded_ones_stay(
 @pytest.mark.parametrize("shared_outbox", ["sqlite"], indirect=True)
 def test_debezium_events_cannot_be_canceled(outbox: SqlOutbox) -> None:
     (event_id,) = add(outbox, "later", available_at=TOMORROW)
-    outbox.run("UPDATE outbox_meta SET mode = 'debezium'")
+    outbox.run("UPDATE pillarbox_meta SET mode = 'debezium'")
     with pytest.raises(UnsupportedWithDebeziumError):
         cancel(outbox, event_id)
-    outbox.run("UPDATE outbox_meta SET mode = 'polling'")
+    outbox.run("UPDATE pillarbox_meta SET mode = 'polling'")

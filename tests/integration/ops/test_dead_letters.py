@@ -55,7 +55,7 @@ def test_deliveries_are_counted_by_state_with_the_age_of_the_oldest_unconfirmed(
     counts = {"PENDING": 4, "PROCESSING": 3, "RETRY": 1, "DEAD": 1, "SENT": 1, "SCHEDULED": 1}
     with outbox.engine.begin() as connection:
         result = count_deliveries(connection)
-        shown = connection.exec_driver_sql("SELECT status, COUNT(*) FROM outbox_status GROUP BY status").all()
+        shown = connection.exec_driver_sql("SELECT status, COUNT(*) FROM pillarbox_status GROUP BY status").all()
     assert result.counts == dict(map(tuple, shown)) == counts
     outbox.advance_time(61)
     with outbox.engine.begin() as connection:
@@ -88,7 +88,9 @@ def test_dead_letter_without_an_event_is_listed_but_never_replayed(outbox: SqlOu
     lost, kept = event(), event()
     add_dead_letters(outbox, [lost, kept])
     with outbox.engine.begin() as connection:
-        row_id = connection.exec_driver_sql(f"SELECT id FROM outbox_event WHERE event_id = '{lost.event_id}'").scalar()
+        row_id = connection.exec_driver_sql(
+            f"SELECT id FROM pillarbox_event WHERE event_id = '{lost.event_id}'"
+        ).scalar()
     outbox.delete_event_row(row_id)
     with outbox.engine.begin() as connection:
         assert [letter.event_id for letter in read_page(connection, FailureFilter(), 5)[0]] == [
@@ -108,17 +110,17 @@ def test_discarding_the_dead_letter_of_a_deleted_event_unblocks_its_key_and_is_p
     outbox.delete_event_row(first)
     with outbox.engine.begin() as connection:
         assert discard(connection, [f"row:{first}"], by="me", reason="deleted by hand") == 1
-    assert outbox.rows("SELECT mode FROM outbox_hold") == [("drain",)]
-    outbox.run("DELETE FROM outbox_hold")
+    assert outbox.rows("SELECT mode FROM pillarbox_hold") == [("drain",)]
+    outbox.run("DELETE FROM pillarbox_hold")
     run(Pruner(outbox.engine, PruneSettings(RetentionPeriods(sent=0, dead=0))))
     assert outbox.states() == {(second, 0): "HELD", (last, 0): "PENDING"}
-    assert outbox.rows("SELECT COUNT(*) FROM outbox_repair") == [(0,)]
+    assert outbox.rows("SELECT COUNT(*) FROM pillarbox_repair") == [(0,)]
 
 
 def test_replaying_an_orphan_publishes_it_to_every_destination(outbox: SqlOutbox) -> None:
     message = event(key="k")
     (row_id,) = outbox.add([message], [Destination("audit", "a")])
-    outbox.run("DELETE FROM outbox_ready")
+    outbox.run("DELETE FROM pillarbox_ready")
     with outbox.engine.begin() as connection:
         assert replay(connection, [message.event_id], by="me", reason="") == 2
         assert replay(connection, [message.event_id], by="me", reason="") == 0
@@ -174,7 +176,7 @@ def test_replay_by_type_affects_only_that_type(outbox: SqlOutbox) -> None:
         assert replay_matching(connection, one_type, by="ann", reason="") == 20
         assert replay_matching(connection, one_type, by="ann", reason="") == 0
         assert len(take_snapshot(connection, FailureFilter())[0]) == 40
-        audit = connection.exec_driver_sql("SELECT acted_by, attempts FROM outbox_repair").all()
+        audit = connection.exec_driver_sql("SELECT acted_by, attempts FROM pillarbox_repair").all()
     assert [tuple(row) for row in audit] == [("ann", 1)] * 20
     assert {delivery.message.event_type for delivery in due_deliveries(outbox)} == {"type-1"}
 
@@ -198,7 +200,7 @@ def test_a_replay_that_is_rolled_back_changes_nothing(outbox: SqlOutbox) -> None
     with outbox.engine.connect() as connection:
         assert replay(connection, [message.event_id], by="ann", reason="") == 1
         connection.rollback()
-        assert connection.exec_driver_sql("SELECT COUNT(*) FROM outbox_repair").scalar() == 0
+        assert connection.exec_driver_sql("SELECT COUNT(*) FROM pillarbox_repair").scalar() == 0
     assert list(outbox.states().values()) == ["DEAD"]
 
 
@@ -218,7 +220,7 @@ def test_concurrent_replays_move_each_dead_letter_once(outbox: SqlOutbox) -> Non
     moved: list[int] = []
 
     def wait_for_other_replay(conn: object, cursor: object, statement: str, *rest: object) -> None:
-        if "outbox_parked" in statement and "FOR UPDATE" in statement:
+        if "pillarbox_parked" in statement and "FOR UPDATE" in statement:
             both_have_read.wait()
 
     def work() -> None:
@@ -236,7 +238,7 @@ def test_concurrent_replays_move_each_dead_letter_once(outbox: SqlOutbox) -> Non
         sqlalchemy_event.remove(outbox.engine, "before_cursor_execute", wait_for_other_replay)
     assert sorted(moved) == [0, 50]
     with outbox.engine.begin() as connection:
-        assert connection.exec_driver_sql("SELECT COUNT(*) FROM outbox_repair").scalar() == 50
+        assert connection.exec_driver_sql("SELECT COUNT(*) FROM pillarbox_repair").scalar() == 50
 
 
 def test_replay_requires_a_valid_operator_name(outbox: SqlOutbox) -> None:

@@ -83,7 +83,7 @@ def test_an_event_that_is_still_retried_is_neither_listed_nor_changed(shop: Shop
     (event_id,) = shop.add("a")
     shop.reject_all()
     (letter,) = shop.dead_letters.list()
-    shop.execute(f"UPDATE {PREFIX}outbox_parked SET state = 'RETRY'")
+    shop.execute(f"UPDATE pillarbox_{PREFIX}parked SET state = 'RETRY'")
     assert shop.dead_letters.list() == shop.dead_letters.find(event_id) == []
     assert shop.dead_letters.discard(letter, **AUDIT) == shop.dead_letters.replay(letter, **AUDIT) == 0
 
@@ -120,7 +120,7 @@ def test_each_consumer_is_repaired_separately_and_in_order(shop: Shop) -> None:
             running.wait_until(lambda: second in handled, 60)
         assert handled == expected
     with shop.engine.connect() as connection:
-        audit = connection.execute(text("SELECT consumer, action, acted_by, reason FROM inbox_repair")).all()
+        audit = connection.execute(text("SELECT consumer, action, acted_by, reason FROM pillarbox_inbox_repair")).all()
     assert sorted(audit) == [("mail", "discard", "ann", "fixed"), ("stock", "replay", "ann", "fixed")]
     with pytest.raises(OperationError, match="PB-050"):
         shop.dead_letters.show(stock)
@@ -159,7 +159,7 @@ def test_many_dead_letters_are_filtered_paged_and_replayed(shop: Shop, database_
 def test_an_old_event_is_replayed_only_on_request(shop: Shop) -> None:
     shop.add("a")
     shop.reject_all()
-    shop.execute("UPDATE shop_outbox_event SET recorded_at = '2020-01-01 00:00:00.000000'")
+    shop.execute("UPDATE pillarbox_shop_event SET recorded_at = '2020-01-01 00:00:00.000000'")
     letters = shop.dead_letters.list()
     with pytest.raises(ConfigError, match="allow_old=True"):
         shop.dead_letters.replay(letters, **AUDIT)
@@ -169,9 +169,9 @@ def test_an_old_event_is_replayed_only_on_request(shop: Shop) -> None:
 def test_a_damaged_event_can_be_shown_and_a_deleted_one_discarded(shop: Shop) -> None:
     shop.add("a")
     shop.reject_all()
-    shop.execute("UPDATE shop_outbox_event SET headers = '[]'")
+    shop.execute("UPDATE pillarbox_shop_event SET headers = '[]'")
     assert shop.dead_letters.show(shop.dead_letters.list()[0]).payload == b'{"n":0}'
-    shop.execute("DELETE FROM shop_outbox_event")
+    shop.execute("DELETE FROM pillarbox_shop_event")
     letters = shop.dead_letters.list()
     assert (shop.dead_letters.replay(letters, **AUDIT), shop.dead_letters.discard(letters, **AUDIT)) == (0, 1)
 

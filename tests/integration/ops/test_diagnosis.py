@@ -71,13 +71,13 @@ def test_a_crashed_relay_does_not_date_the_finding_if_another_relay_ran_later(
     outbox.relay("crashed")
     with outbox.engine.begin() as connection:
         minute_ago = dialect_of(connection).now_plus("-60")
-        connection.execute(text(f"UPDATE outbox_relay SET alive_until = {minute_ago}"))
-        connection.execute(text(f"UPDATE outbox_partition SET leased_until = {minute_ago}"))
+        connection.execute(text(f"UPDATE pillarbox_relay SET alive_until = {minute_ago}"))
+        connection.execute(text(f"UPDATE pillarbox_partition SET leased_until = {minute_ago}"))
     finding = findings_by_cause(monitor)["no-relay"]
     assert finding.since is not None
     assert "the lease of relay crashed expired" in finding.evidence[0]
     outbox.relay("successor").leave()
-    assert column(outbox, "SELECT relay_id FROM outbox_relay") == ["crashed"]
+    assert column(outbox, "SELECT relay_id FROM pillarbox_relay") == ["crashed"]
     finding = findings_by_cause(monitor)["no-relay"]
     assert (finding.since, finding.evidence) == (None, ["no relay is registered"])
 
@@ -90,7 +90,7 @@ def test_a_scheduled_event_is_late_once_its_time_has_passed(outbox: SqlOutbox, m
     for year, severity in ((2999, "warning"), (2001, "critical")):
         with outbox.engine.begin() as connection:
             connection.exec_driver_sql(
-                f"UPDATE outbox_parked SET state = 'SCHEDULED', due_at = '{year}-06-01 00:00:00'"
+                f"UPDATE pillarbox_parked SET state = 'SCHEDULED', due_at = '{year}-06-01 00:00:00'"
             )
         assert findings_by_cause(monitor)["no-relay"].severity == severity
     assert findings_by_cause(monitor)["no-relay"].since.year == 2001
@@ -136,11 +136,11 @@ def test_minute_statistics_are_summed_and_pruned(outbox: SqlOutbox, monitor: Mon
     assert relay_journal.record_counts({"things": 3}, {})
     transactions.write(backlog.record_backlog)
     assert relay_journal.record_counts({"things": 4}, {"things": 1})
-    outbox.run("INSERT INTO outbox_stats VALUES ('2020-01-01 00:00:00', 'old', 0, 0, 0, 0)")
+    outbox.run("INSERT INTO pillarbox_stats VALUES ('2020-01-01 00:00:00', 'old', 0, 0, 0, 0)")
     transactions.write(journal.prune_journal)
     minutes = monitor.status().facts.stats
     assert [sum(getattr(minute, name) for minute in minutes) for name in ("waiting", "sent", "dead")] == [1, 7, 1]
-    assert set(column(outbox, "SELECT destination FROM outbox_stats")) == {"things"}
+    assert set(column(outbox, "SELECT destination FROM pillarbox_stats")) == {"things"}
 
 
 def test_attempts_are_deleted_with_their_event(outbox: SqlOutbox) -> None:
@@ -152,9 +152,9 @@ def test_attempts_are_deleted_with_their_event(outbox: SqlOutbox) -> None:
         [(Attempt(key, "unknown", "no answer"), n) for n, key in enumerate(keys)]
     )
     transactions.write(lambda connection: delete_events(connection, [deleted.id]))
-    assert column(outbox, "SELECT id FROM outbox_attempt ORDER BY id") == [kept.id, kept.id + 1]
+    assert column(outbox, "SELECT id FROM pillarbox_attempt ORDER BY id") == [kept.id, kept.id + 1]
     transactions.write(journal.prune_journal)
-    assert column(outbox, "SELECT id FROM outbox_attempt") == [kept.id]
+    assert column(outbox, "SELECT id FROM pillarbox_attempt") == [kept.id]
 
 
 def test_orphans_are_not_forgotten_when_newer_events_come(
@@ -162,7 +162,7 @@ def test_orphans_are_not_forgotten_when_newer_events_come(
 ) -> None:
     monkeypatch.setattr(orphans, "WINDOW_SIZE", 10)
     outbox.add([event(), event()])
-    outbox.run("DELETE FROM outbox_ready")
+    outbox.run("DELETE FROM pillarbox_ready")
     assert findings_by_cause(monitor)["orphans"].events == 2
     outbox.add([event() for _ in range(30)])
     relay, transactions = outbox.relay(), Transactions(outbox.engine)
@@ -170,7 +170,7 @@ def test_orphans_are_not_forgotten_when_newer_events_come(
     while transactions.write(lambda connection: orphans.scan_next_window(connection, "a")):
         pass
     assert findings_by_cause(monitor)["orphans"].events == 2
-    outbox.run("DELETE FROM outbox_event WHERE id NOT IN (SELECT id FROM outbox_receipt)")
+    outbox.run("DELETE FROM pillarbox_event WHERE id NOT IN (SELECT id FROM pillarbox_receipt)")
     transactions.write(orphans.remove_resolved_incidents)
     assert (
         findings_by_cause(monitor),
@@ -182,7 +182,7 @@ def test_lost_commits_are_reported_until_an_operator_resolves_the_finding(outbox
     outbox.add([event(key="k") for _ in range(5)])
     relay = outbox.relay()
     relay.settle(sent=(sent := relay.read()))
-    for table in ("outbox_event", "outbox_receipt"):
+    for table in ("pillarbox_event", "pillarbox_receipt"):
         outbox.run(f"DELETE FROM {table} WHERE id > {sent[1].key.id}")
     with pytest.raises(DatabaseUnavailableError, match="lost commits"):
         relay.store.has_work([])
@@ -205,11 +205,11 @@ def test_lost_commits_are_distinguished_from_pruning_after_a_reconnect(
         relay.settle(sent=(sent := relay.read()))
     outbox.add([event(key="k")])
     partition, row_id, _ = sent[0].key
-    for table in ("outbox_receipt", "outbox_event")[: 1 if deleted == "receipt" else 2]:
+    for table in ("pillarbox_receipt", "pillarbox_event")[: 1 if deleted == "receipt" else 2]:
         outbox.run(f"DELETE FROM {table} WHERE id {'<=' if deleted == 'pruned' else '='} {row_id}")
     if deleted == "receipt":
         outbox.run(
-            "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash)"
+            "INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash)"
             f" VALUES ({partition}, {row_id}, 0, {partition})"
         )
     relay.store._engine.dispose()
@@ -223,13 +223,13 @@ def test_missing_statistics_table_causes_a_warning_and_a_partial_view_finding(
     outbox: SqlOutbox, monitor: Monitor, caplog: pytest.LogCaptureFixture
 ) -> None:
     relay = outbox.relay()
-    outbox.run("ALTER TABLE outbox_stats RENAME TO elsewhere")
+    outbox.run("ALTER TABLE pillarbox_stats RENAME TO elsewhere")
     try:
         assert not relay.store.journal.record_counts({"things": 1}, {})
         assert relay.store.renew(60.0, relay.leases) == []
         assert findings_by_cause(monitor)["partial-view"].commands == ["pillarbox init"]
     finally:
-        outbox.run("ALTER TABLE elsewhere RENAME TO outbox_stats")
+        outbox.run("ALTER TABLE elsewhere RENAME TO pillarbox_stats")
     assert "events are published without it" in caplog.text
 
 
@@ -244,16 +244,16 @@ def test_lock_is_reported_with_its_holder_and_the_suggested_statement_releases_i
 ) -> None:
     monkeypatch.setattr(locks, "MIN_LOCK_SECONDS", 0)
     outbox.add([event()])
-    outbox.run("UPDATE outbox_event SET recorded_at = '2026-01-01 00:00:00'")
-    table = "LOCK TABLE outbox_ready" + ("" if outbox.dialect == "postgresql" else " WRITE")
+    outbox.run("UPDATE pillarbox_event SET recorded_at = '2026-01-01 00:00:00'")
+    table = "LOCK TABLE pillarbox_ready" + ("" if outbox.dialect == "postgresql" else " WRITE")
     statement, engine = (
-        table if lock_type == "table" else "SELECT * FROM outbox_ready FOR UPDATE",
+        table if lock_type == "table" else "SELECT * FROM pillarbox_ready FOR UPDATE",
         create_engine(outbox.url, poolclass=NullPool),
     )
 
     def wait() -> None:
         with engine.begin() as connection:
-            connection.exec_driver_sql("DELETE FROM outbox_ready")
+            connection.exec_driver_sql("DELETE FROM pillarbox_ready")
 
     holder, waiters = engine.connect(), [threading.Thread(target=wait) for _ in range(2)]
     try:

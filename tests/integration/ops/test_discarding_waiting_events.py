@@ -34,7 +34,7 @@ def column(engine: Engine, sql: str) -> list[Any]:
 
 
 def wait_for(engine: Engine, **states: int) -> None:
-    wait_until(lambda: Counter(column(engine, "SELECT status FROM outbox_status")) == states, interval=0.05)
+    wait_until(lambda: Counter(column(engine, "SELECT status FROM pillarbox_status")) == states, interval=0.05)
 
 
 @pytest.fixture
@@ -52,13 +52,13 @@ def test_retried_held_and_pending_events_can_be_discarded(
         broker.down = True
         add(engine, "refunds", 1, 11)
         wait_until(lambda: not relay.broker_reachable)
-        retried, held, _, pending, _ = column(engine, "SELECT event_id FROM outbox_event ORDER BY id")
+        retried, held, _, pending, _ = column(engine, "SELECT event_id FROM pillarbox_event ORDER BY id")
         result = inline.run("failures", "discard", retried, held, pending, "--reason", "x", "--database", database_url)
         assert "Discarded 3 events." in result.out
         broker.down = False
         wait_for(engine, DISCARDED=3, SENT=2)
     assert sorted(message.payload for message in broker.arrived) == [b"11", b"20"]
-    assert column(engine, "SELECT action FROM outbox_repair") == ["discard"] * 3
+    assert column(engine, "SELECT action FROM pillarbox_repair") == ["discard"] * 3
 
 
 @pytest.mark.parametrize("database_name", ["sqlite"], indirect=True)
@@ -75,6 +75,6 @@ def test_event_is_not_published_while_it_is_discarded_together_with_the_failure_
     with relay_for(database_url, broker, RelaySettings(probe_interval=0.05)).started():
         add(engine, "orders", 0, 10, 20)
         wait_for(engine, RETRY=1, HELD=2)
-        retried, held, _ = column(engine, "SELECT event_id FROM outbox_event ORDER BY id")
+        retried, held, _ = column(engine, "SELECT event_id FROM pillarbox_event ORDER BY id")
         assert inline.run("failures", "discard", retried, held, "--reason", "x", "--database", database_url).code == 0
     assert [message.payload for message in broker.arrived] == [b"20"]

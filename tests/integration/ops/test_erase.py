@@ -74,14 +74,14 @@ def test_the_data_is_erased_from_every_table(outbox: SqlOutbox) -> None:
     calls.call(sent, "look up", lambda key: SECRET)
     with suppress(TimeoutError):
         calls.call(sent, "send", fail)
-    ((effect_id,),) = outbox.rows("SELECT effect_id FROM inbox_effect WHERE step = 'send'")
+    ((effect_id,),) = outbox.rows("SELECT effect_id FROM pillarbox_inbox_effect WHERE step = 'send'")
     decision = effects.Decision("not_done", "bo", SECRET, None)
     transactions.write(lambda connection: effects.resolve(connection, str(effect_id), decision))
     add(outbox, SECRET)
     before = set(tables_with(outbox, SECRET))
     assert before == {
-        *(f"outbox_{name}" for name in ("event", "archive", "parked", "hold", "attempt", "repair", "audit")),
-        *("inbox_effect", "inbox_audit"),
+        *(f"pillarbox_{name}" for name in ("event", "archive", "parked", "hold", "attempt", "repair", "audit")),
+        *("pillarbox_inbox_effect", "pillarbox_inbox_audit"),
     }
 
     with pytest.raises(UnsentEventsError, match="4 unsent events"):
@@ -90,7 +90,7 @@ def test_the_data_is_erased_from_every_table(outbox: SqlOutbox) -> None:
     erase(outbox, cancel_unsent=True)
 
     assert [*tables_with(outbox, SECRET)] == []
-    assert [*tables_with(outbox, "another user")] == ["outbox_event"]
+    assert [*tables_with(outbox, "another user")] == ["pillarbox_event"]
     assert statuses(outbox) == ["SENT", "DISCARDED", "DISCARDED", "CANCELED", "SENT", "DISCARDED"]
     assert calls.call(sent, "look up", fail) is None  # The call is not repeated.
     entries = transactions.read(audit.read_outbox_entries) + transactions.read(audit.read_inbox_entries)
@@ -127,4 +127,4 @@ def test_an_id_that_differs_by_a_trailing_space_belongs_to_another_aggregate(out
     pruner = Pruner(outbox.engine, PruneSettings(RetentionPeriods(sent=0), archive="table"))
     wait_until(lambda: pruner.step().finished)
     erase(outbox)
-    assert set(tables_with(outbox, "another user")) == {"outbox_event", "outbox_archive"}
+    assert set(tables_with(outbox, "another user")) == {"pillarbox_event", "pillarbox_archive"}

@@ -44,10 +44,10 @@ def dead_letter_rows(outbox: SqlOutbox, row_ids: list[int]) -> None:
     """Turn these ready rows into dead letters, as a relay does."""
     ids = ",".join(map(str, row_ids))
     outbox.run(
-        "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, attempts, error, error_at)"
-        f" SELECT partition_no, key_hash, id, destination_no, 'DEAD', 1, 'refused', '2026-01-01' FROM outbox_ready"
+        "INSERT INTO pillarbox_parked (partition_no, key_hash, id, destination_no, state, attempts, error, error_at)"
+        f" SELECT partition_no, key_hash, id, destination_no, 'DEAD', 1, 'refused', '2026-01-01' FROM pillarbox_ready"
         f" WHERE id IN ({ids})",
-        f"DELETE FROM outbox_ready WHERE id IN ({ids})",
+        f"DELETE FROM pillarbox_ready WHERE id IN ({ids})",
     )
 
 
@@ -63,10 +63,10 @@ def hold_key(outbox: SqlOutbox, key: str, behind: int = 2, mode: str = "dead", s
     key_hash, destination_hash, ids = hash_of(key), hash_of("things"), ",".join(map(str, row_ids[1:])) or "0"
     due = "NULL" if mode == "dead" else "'2100-01-01'"
     outbox.run(
-        f"UPDATE outbox_parked SET state = 'HELD', attempts = 0, destination_hash = {destination_hash}"
+        f"UPDATE pillarbox_parked SET state = 'HELD', attempts = 0, destination_hash = {destination_hash}"
         f" WHERE id IN ({ids})",
-        f"UPDATE outbox_parked SET state = '{state}', isolated_attempts = 2 WHERE id = {row_ids[0]}",
-        "INSERT INTO outbox_hold (partition_no, key_hash,"
+        f"UPDATE pillarbox_parked SET state = '{state}', isolated_attempts = 2 WHERE id = {row_ids[0]}",
+        "INSERT INTO pillarbox_hold (partition_no, key_hash,"
         " destination_hash, mode, head_id, due_at, since, destination, reason)"
         f" VALUES ({partition_of(key_hash)}, {key_hash}, {destination_hash}, '{mode}', {row_ids[0]}, {due},"
         " '2026-01-01', 'things', 'refused')",
@@ -76,8 +76,8 @@ def hold_key(outbox: SqlOutbox, key: str, behind: int = 2, mode: str = "dead", s
 
 def modes(outbox: SqlOutbox) -> dict[int, str]:
     with outbox.engine.connect() as connection:
-        rows = connection.execute(text("SELECT key_hash, mode FROM outbox_hold")).all()
-        due = connection.execute(text("SELECT count(*) FROM outbox_hold WHERE mode = 'drain' AND due_at IS NULL"))
+        rows = connection.execute(text("SELECT key_hash, mode FROM pillarbox_hold")).all()
+        due = connection.execute(text("SELECT count(*) FROM pillarbox_hold WHERE mode = 'drain' AND due_at IS NULL"))
         assert due.scalar_one() == 0
     return {row[0]: row[1] for row in rows}
 
@@ -86,8 +86,8 @@ def parked(outbox: SqlOutbox) -> Parked:
     with outbox.engine.connect() as connection:
         rows = connection.execute(
             text(
-                "SELECT e.event_id, p.state, p.attempts, p.isolated_attempts FROM outbox_parked p"
-                " JOIN outbox_event e ON e.id = p.id ORDER BY p.id"
+                "SELECT e.event_id, p.state, p.attempts, p.isolated_attempts FROM pillarbox_parked p"
+                " JOIN pillarbox_event e ON e.id = p.id ORDER BY p.id"
             )
         )
         return {row[0]: (row[1], row[2], row[3]) for row in rows}
@@ -97,7 +97,9 @@ def audit(outbox: SqlOutbox) -> list[Any]:
     with outbox.engine.connect() as connection:
         return [
             tuple(row)
-            for row in connection.execute(text("SELECT action, acted_by, reason, attempts, error FROM outbox_repair"))
+            for row in connection.execute(
+                text("SELECT action, acted_by, reason, attempts, error FROM pillarbox_repair")
+            )
         ]
 
 
@@ -118,8 +120,8 @@ def test_a_replay_stays_parked_and_sets_its_key_to_drain(outbox: SqlOutbox) -> N
 
 def test_a_replay_of_one_that_is_not_the_head_waits_for_its_turn(outbox: SqlOutbox) -> None:
     held = hold_key(outbox, "a")
-    ids = f"(SELECT id FROM outbox_event WHERE event_id = '{held.messages[1].event_id}')"
-    outbox.run(f"UPDATE outbox_parked SET state = 'DEAD' WHERE id = {ids}")
+    ids = f"(SELECT id FROM pillarbox_event WHERE event_id = '{held.messages[1].event_id}')"
+    outbox.run(f"UPDATE pillarbox_parked SET state = 'DEAD' WHERE id = {ids}")
     with outbox.engine.begin() as connection:
         assert replay(connection, [held.messages[1].event_id], by="ann", reason="") == 1
     assert modes(outbox) == {hash_of("a"): "dead"}
@@ -128,7 +130,7 @@ def test_a_replay_of_one_that_is_not_the_head_waits_for_its_turn(outbox: SqlOutb
 
 def test_replay_of_a_key_that_is_not_held_becomes_due_immediately(outbox: SqlOutbox) -> None:
     held = hold_key(outbox, "a", behind=0)
-    outbox.run("DELETE FROM outbox_hold")
+    outbox.run("DELETE FROM pillarbox_hold")
     with outbox.engine.begin() as connection:
         assert replay_matching(connection, FailureFilter(), by="ann", reason="") == 1
     assert parked(outbox)[held.head] == ("RETRY", 0, 0)
@@ -141,10 +143,10 @@ def test_large_replay_sets_each_hold_to_drain(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
         connection.execute(
             text(
-                "INSERT INTO outbox_hold (partition_no, key_hash,"
+                "INSERT INTO pillarbox_hold (partition_no, key_hash,"
                 " destination_hash, mode, head_id, since, destination, reason)"
                 f" SELECT partition_no, key_hash, {hash_of('things')}, 'dead', id, '2026-01-01', 'things', ''"
-                " FROM outbox_parked"
+                " FROM pillarbox_parked"
             )
         )
     with outbox.engine.begin() as connection:
@@ -167,14 +169,14 @@ def test_discarded_dead_letter_is_kept_for_auditing_and_unblocks_its_key(outbox:
     assert audit(outbox) == [("discard", "ann", "obsolete", 1, "refused")]
     assert (result.counts["DISCARDED"], result.counts["HELD"], result.counts["DEAD"]) == (1, 2, 0)
     with outbox.engine.connect() as connection:
-        shown = connection.execute(text("SELECT status FROM outbox_status ORDER BY id")).scalars().all()
+        shown = connection.execute(text("SELECT status FROM pillarbox_status ORDER BY id")).scalars().all()
     assert shown == ["DISCARDED", "HELD", "HELD"]
 
 
 def test_holds_are_listed_with_their_reason(outbox: SqlOutbox) -> None:
     first, second = hold_key(outbox, "ключ"), hold_key(outbox, "b", behind=1, mode="backoff", state="RETRY")
     destination_hold = (
-        "INSERT INTO outbox_hold (partition_no, key_hash,"
+        "INSERT INTO pillarbox_hold (partition_no, key_hash,"
         " destination_hash, mode, head_id, due_at, since, destination, reason)"
         f" VALUES (3, -1, {hash_of('things')}, 'outage', 0, '2100-01-01', '2026-02-01', 'things', 'no leader')"
     )
@@ -217,9 +219,9 @@ def test_releasing_a_destination_unblocks_only_its_own_keys(outbox: SqlOutbox) -
     for key in ("a", "b", "c"):
         hold_key(outbox, key, behind=0)
     outbox.run(
-        f"UPDATE outbox_hold SET destination_hash = 9, destination = 'x' WHERE key_hash = {hash_of('c')}",
-        "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
-        f" VALUES (3, {EVERY_KEY}, {hash_of('things')}, 'outage', 0, '2026-02-01', 'things', '')",
+        f"UPDATE pillarbox_hold SET destination_hash = 9, destination = 'x' WHERE key_hash = {hash_of('c')}",
+        "INSERT INTO pillarbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since,"
+        f" destination, reason) VALUES (3, {EVERY_KEY}, {hash_of('things')}, 'outage', 0, '2026-02-01', 'things', '')",
     )
     assert repair(outbox.engine, "release", destination="things") == 2
     assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "drain", EVERY_KEY: "outage", hash_of("c"): "dead"}
@@ -247,8 +249,8 @@ def test_only_the_deliveries_to_the_held_destination_are_touched(outbox: SqlOutb
     key_hash = hash_of("a")
     for name, destination_no in (("things", 0), ("audit", 1)):
         outbox.run(
-            f"UPDATE outbox_parked SET destination_hash = {hash_of(name)} WHERE destination_no = {destination_no}",
-            "INSERT INTO outbox_hold (partition_no, key_hash,"
+            f"UPDATE pillarbox_parked SET destination_hash = {hash_of(name)} WHERE destination_no = {destination_no}",
+            "INSERT INTO pillarbox_hold (partition_no, key_hash,"
             " destination_hash, mode, head_id, since, destination, reason)"
             f" VALUES ({partition_of(key_hash)}, {key_hash}, {hash_of(name)}, 'dead', {row_id}, '2026-01-01',"
             f" '{name}', '')",
@@ -256,9 +258,9 @@ def test_only_the_deliveries_to_the_held_destination_are_touched(outbox: SqlOutb
     assert repair(outbox.engine, "discard", destination="audit") == 1
     with outbox.engine.connect() as connection:
         states = connection.execute(
-            text("SELECT destination_no, state FROM outbox_parked ORDER BY destination_no")
+            text("SELECT destination_no, state FROM pillarbox_parked ORDER BY destination_no")
         ).all()
-        held = connection.execute(text("SELECT destination, mode FROM outbox_hold")).all()
+        held = connection.execute(text("SELECT destination, mode FROM pillarbox_hold")).all()
     assert [tuple(row) for row in states] == [(0, "DEAD"), (1, "DISCARDED")]
     assert {tuple(row) for row in held} == {("things", "dead"), ("audit", "drain")}
 

@@ -88,6 +88,6 @@ def test_no_rows_are_locked_while_events_are_in_flight(outbox: SqlOutbox, busine
     relay = outbox.relay()
     deliveries = relay.read()
     with business.begin() as other:
-        for table in ("outbox_ready", "outbox_event", "outbox_partition"):
+        for table in ("pillarbox_ready", "pillarbox_event", "pillarbox_partition"):
             assert other.exec_driver_sql(f"SELECT 1 FROM {table} FOR UPDATE").fetchall()
     assert relay.settle(sent=deliveries).sent == 50

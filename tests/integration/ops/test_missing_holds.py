@@ -24,19 +24,19 @@ def held(outbox: SqlOutbox) -> None:
         if row_id == key_hash and (partition, key_hash) != (1, UNHELD_KEY)
     ]
     with outbox.engine.begin() as connection:
-        for table in ("outbox_hold", "outbox_parked"):
+        for table in ("pillarbox_hold", "pillarbox_parked"):
             connection.exec_driver_sql(f"DELETE FROM {table}")
         values = ", ".join(
             f"({n}, {row_id}, 0, {key_hash}, 'HELD', 1, 7, '', {moment})" for n, key_hash, row_id in rows
         )
         connection.exec_driver_sql(
-            "INSERT INTO outbox_parked (partition_no, id, destination_no, key_hash, state, attempts,"
+            "INSERT INTO pillarbox_parked (partition_no, id, destination_no, key_hash, state, attempts,"
             " destination_hash, error, error_at)"
             f" VALUES {values}"
         )
         values = ", ".join(f"({n}, {key_hash}, 7, 'dead', 1, {moment}, 'things', '')" for n, key_hash in holds)
         connection.exec_driver_sql(
-            "INSERT INTO outbox_hold (partition_no, key_hash,"
+            "INSERT INTO pillarbox_hold (partition_no, key_hash,"
             " destination_hash, mode, head_id, since, destination, reason)"
             f" VALUES {values}"
         )
@@ -56,18 +56,18 @@ def test_only_rows_without_a_hold_become_due(outbox: SqlOutbox) -> None:
         assert release_unheld_rows(connection, [(1, UNHELD_KEY), (1, UNHELD_KEY + 1), (0, LONG_KEY)]) == 1
     with outbox.engine.begin() as connection:
         assert in_retry(connection) == [(1, UNHELD_KEY)]
-        connection.exec_driver_sql("DELETE FROM outbox_hold WHERE key_hash = 5")
+        connection.exec_driver_sql("DELETE FROM pillarbox_hold WHERE key_hash = 5")
         assert release_unheld_rows(connection, [(0, LONG_KEY)]) == 3 * SCAN_PAGE_SIZE + 1
 
 
 def test_hold_on_the_whole_destination_covers_every_key(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
-        connection.exec_driver_sql("UPDATE outbox_hold SET key_hash = -1 WHERE partition_no = 1 AND key_hash = 1")
+        connection.exec_driver_sql("UPDATE pillarbox_hold SET key_hash = -1 WHERE partition_no = 1 AND key_hash = 1")
         scanner = LostHoldScanner()
         assert [scanner.scan(connection, [0, 1]) for _ in range(4)] == [[]] * 4
         assert release_unheld_rows(connection, [(1, UNHELD_KEY), (1, 1)]) == 0
 
 
 def in_retry(connection: Connection) -> list[tuple[int, int]]:
-    rows = connection.exec_driver_sql("SELECT partition_no, key_hash FROM outbox_parked WHERE state = 'RETRY'").all()
+    rows = connection.exec_driver_sql("SELECT partition_no, key_hash FROM pillarbox_parked WHERE state = 'RETRY'").all()
     return [(row[0], row[1]) for row in rows]

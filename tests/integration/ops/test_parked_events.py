@@ -129,10 +129,10 @@ def test_an_effect_in_doubt_must_be_resolved_before_its_dead_letter_is_replayed(
 
 def test_a_long_retry_is_lag_but_only_overdue_events_mean_that_the_consumer_is_behind(stock: Stock) -> None:
     stock.park("e1", RETRY)
-    stock.run(f"UPDATE inbox_parked SET parked_at = {LONG_AGO}")
+    stock.run(f"UPDATE pillarbox_inbox_parked SET parked_at = {LONG_AGO}")
     assert stock.severities() == {"consumer-retries": "warning"}
     assert (Monitor(stock.outbox.engine).backlog().consumers[0].lag or 0) > 86_400
-    stock.run(f"UPDATE inbox_hold SET due_at = {LONG_AGO}")
+    stock.run(f"UPDATE pillarbox_inbox_hold SET due_at = {LONG_AGO}")
     assert stock.severities()["consumer-behind"] == "critical"
 
 
@@ -143,7 +143,7 @@ def test_the_totals_are_exact_although_holds_are_sampled(stock: Stock, monkeypat
             stock.park(f"{key}{number}", None if number else failure, key=key)
     (parked,) = Monitor(stock.outbox.engine).status().facts.parked
     assert (parked.count("HELD"), {group.hold for group in parked.select("HELD")}) == (7, {"dead", "backoff"})
-    assert sum(group.size for group in parked.groups) == sum(stock.column("SELECT size FROM inbox_parked"))
+    assert sum(group.size for group in parked.groups) == sum(stock.column("SELECT size FROM pillarbox_inbox_parked"))
 
 
 def test_running_events_are_not_a_problem(stock: Stock) -> None:
@@ -187,7 +187,8 @@ def test_trace_and_reconcile_show_parked_events_and_do_not_report_them_as_missin
     applied, dead, held, retried = ids = add(stock.outbox, "a", "b", "c", "d")
     relay(stock.outbox, MemoryPublisher()).run(until_empty=True)
     stock.run(
-        f"INSERT INTO inbox_event SELECT 'stock', event_id, recorded_at FROM outbox_event WHERE event_id = '{applied}'"
+        "INSERT INTO pillarbox_inbox_event SELECT 'stock', event_id, recorded_at FROM pillarbox_event"
+        f" WHERE event_id = '{applied}'"
     )
     stock.park(dead, DEAD, key="a")
     stock.park(held, None, key="a")
@@ -218,7 +219,7 @@ def test_erasure_deletes_parked_events_and_a_running_handler_cannot_park_them_ag
         assert erasure.erase_parked(stock.transactions, event_ids) == expected
     assert not stock.park(running, RETRY)
     assert [*tables_with(stock.outbox, SECRET)] == []
-    assert stock.column("SELECT key_hash FROM inbox_hold") == []
+    assert stock.column("SELECT key_hash FROM pillarbox_inbox_hold") == []
 
 
 def test_erasure_is_committed_before_it_searches_the_parked_events(
@@ -234,7 +235,7 @@ def test_erasure_is_committed_before_it_searches_the_parked_events(
     monkeypatch.setattr(Erasure, "find_parked", fail_after_the_search)
     stock.park("of another user", RETRY, user="8")
     Erasure("user", "7", "bo", "request 1").erase_parked(stock.transactions, ["running"])
-    assert stock.column("SELECT event_id FROM inbox_parked") == ["of another user"]
+    assert stock.column("SELECT event_id FROM pillarbox_inbox_parked") == ["of another user"]
 
 
 def test_pruning_keeps_the_effects_and_the_audit_entries_of_a_parked_event(stock: Stock) -> None:
@@ -244,21 +245,25 @@ def test_pruning_keeps_the_effects_and_the_audit_entries_of_a_parked_event(stock
     stock.act("parked", "replay")
     stock.act("discarded", "discard")
     Erasure("user", "7", "bo", "request 1").erase_parked(stock.transactions, ["old erasure"])
-    for table, column in (("inbox_effect", "started_at"), ("inbox_repair", "acted_at"), ("inbox_erasure", "erased_at")):
+    for table, column in (
+        ("pillarbox_inbox_effect", "started_at"),
+        ("pillarbox_inbox_repair", "acted_at"),
+        ("pillarbox_inbox_erasure", "erased_at"),
+    ):
         stock.run(f"UPDATE {table} SET {column} = {LONG_AGO}")
     Erasure("user", "7", "bo", "request 2").erase_parked(stock.transactions, ["new erasure"])
     pruner = InboxPruner(stock.outbox.engine, InboxPruneSettings())
     wait_until(lambda: pruner.step().finished)
-    assert stock.column("SELECT event_id FROM inbox_effect") == ["parked"]
-    assert stock.column("SELECT event_id FROM inbox_repair") == ["parked"]
-    assert stock.column("SELECT event_id FROM inbox_erasure") == ["new erasure"]
+    assert stock.column("SELECT event_id FROM pillarbox_inbox_effect") == ["parked"]
+    assert stock.column("SELECT event_id FROM pillarbox_inbox_repair") == ["parked"]
+    assert stock.column("SELECT event_id FROM pillarbox_inbox_erasure") == ["new erasure"]
 
 
 def test_retiring_discards_only_the_parked_events_of_the_given_sources(stock: Stock) -> None:
     stock.park("first", DEAD, key="a")
     stock.park("second", None, key="a")
     discard_parked(stock.transactions, "stock", ["payments"], Operator("bo", "gone"))
-    assert stock.column("SELECT event_id FROM inbox_parked") == ["first", "second"]
+    assert stock.column("SELECT event_id FROM pillarbox_inbox_parked") == ["first", "second"]
     discard_parked(stock.transactions, "stock", ["orders"], Operator("bo", "gone"))
     assert stock.severities() == {}
-    assert stock.column("SELECT action FROM inbox_repair") == ["discard", "discard"]
+    assert stock.column("SELECT action FROM pillarbox_inbox_repair") == ["discard", "discard"]

@@ -55,7 +55,7 @@ def test_each_filter_finds_its_events_newest_first(outbox: SqlOutbox, transactio
     dead_letter_all(outbox, "100% full")
     b, c, d = outbox.add([event(key="ключ", event_type="rare"), event(aggregate_id="8"), event(aggregate_type="x")])
     for day, number in enumerate((a, b, c, d), 1):
-        outbox.run(f"UPDATE outbox_event SET recorded_at = '2020-01-0{day} 12:00:00' WHERE id = {number}")
+        outbox.run(f"UPDATE pillarbox_event SET recorded_at = '2020-01-0{day} 12:00:00' WHERE id = {number}")
     assert found_ids(transactions, key="ключ") == [b, a]
     assert found_ids(transactions, event_type="rare") == [b]
     assert found_ids(transactions, aggregate_type="thing", aggregate_id="7") == [b, a]
@@ -86,7 +86,7 @@ def test_search_reports_how_far_it_got_and_can_be_continued(
 
 def test_concurrent_requeues_restore_a_lost_delivery_once(outbox: SqlOutbox, transactions: Transactions) -> None:
     ids = outbox.add([event(key=str(n)) for n in range(5)], [Destination("", "queue")])
-    outbox.run("DELETE FROM outbox_ready WHERE destination_no = 1")
+    outbox.run("DELETE FROM pillarbox_ready WHERE destination_no = 1")
     relay = outbox.relay()
     relay.settle(sent=relay.read())
     orphans = [*requeue.find_orphans(transactions)]
@@ -100,7 +100,7 @@ def test_concurrent_requeues_restore_a_lost_delivery_once(outbox: SqlOutbox, tra
 def test_event_that_is_pruned_during_the_search_is_not_an_orphan(outbox: SqlOutbox, transactions: Transactions) -> None:
     ids = outbox.add([event()])
     rows = transactions.read(lambda c: events.get_by_row_ids(c, ids))
-    outbox.run("DELETE FROM outbox_ready", "DELETE FROM outbox_event")
+    outbox.run("DELETE FROM pillarbox_ready", "DELETE FROM pillarbox_event")
     assert transactions.read(lambda c: read_deliveries(c, rows)) == []
 
 
@@ -118,9 +118,9 @@ def test_held_event_shows_its_head_and_is_unblocked_when_the_head_is_requeued(
     with outbox.engine.connect() as connection:
         pages = [holds.list_holds(connection, destination=None, limit=9, key=key) for key in ("a b", "other")]
     assert [(len(page.keys), page.total) for page in pages] == [(1, 1), (0, 0)]
-    outbox.run("DELETE FROM outbox_parked WHERE state = 'DEAD'")
+    outbox.run("DELETE FROM pillarbox_parked WHERE state = 'DEAD'")
     assert requeue.requeue(transactions, requeue.find_orphans(transactions), **AUDIT).requeued == 1
-    assert outbox.rows("SELECT mode FROM outbox_hold") == [("drain",)]
+    assert outbox.rows("SELECT mode FROM pillarbox_hold") == [("drain",)]
 
 
 def test_replay_ignores_events_that_failed_after_its_snapshot(outbox: SqlOutbox, transactions: Transactions) -> None:
@@ -148,23 +148,31 @@ def test_reconcile_pages_through_the_inbox_and_custom_queries_cannot_write(
     relay.settle(sent=relay.read())
     now = transactions.read(clock.now)
     outbox.run(
-        f"INSERT INTO inbox_event SELECT 'stock', event_id, {now} FROM outbox_event WHERE id > {ids[4]}",
-        "INSERT INTO inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
-        f" SELECT event_id, 'stock', event_id, 'pay', 'unknown', 1, '', {now} FROM outbox_event WHERE id <= {ids[4]}",
+        f"INSERT INTO pillarbox_inbox_event SELECT 'stock', event_id, {now} FROM pillarbox_event WHERE id > {ids[4]}",
+        "INSERT INTO pillarbox_inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
+        f" SELECT event_id, 'stock', event_id, 'pay', 'unknown', 1, '', {now} FROM pillarbox_event"
+        f" WHERE id <= {ids[4]}",
     )
     systems = Systems((OutboxAccess("outbox", transactions),), (InboxAccess("own", transactions),))
-    report = reconcile(systems, Scope(business="SELECT event_id FROM outbox_event WHERE recorded_at > :since", grace=0))
+    report = reconcile(
+        systems, Scope(business="SELECT event_id FROM pillarbox_event WHERE recorded_at > :since", grace=0)
+    )
     assert (report.read, report.found) == ({"outbox": 45, "business": 45, "inbox": 40, "effect": 5}, {"in_doubt": 5})
     assert [trace(systems, messages[n].event_id).verdict.name for n in (0, 9)] == ["in_doubt", "applied"]
-    for sql in ("DELETE FROM inbox_event", "DROP TABLE inbox_event", "SELECT nothing FROM nowhere", "SELECT :other"):
+    for sql in (
+        "DELETE FROM pillarbox_inbox_event",
+        "DROP TABLE pillarbox_inbox_event",
+        "SELECT nothing FROM nowhere",
+        "SELECT :other",
+    ):
         assert [gap.reason[:8] for gap in reconcile(systems, Scope(business=sql)).gaps if gap.failed] == ["[PB-079]"]
-    assert transactions.write(lambda c: c.execute(text("DELETE FROM inbox_event")).rowcount) == 40
+    assert transactions.write(lambda c: c.execute(text("DELETE FROM pillarbox_inbox_event")).rowcount) == 40
 
 
 ROWS_READ = {
     "mysql": "SHOW SESSION STATUS LIKE 'Handler_read_next'",
     "postgresql": "SELECT 0, SUM(pg_stat_get_xact_tuples_returned(indexrelid)) FROM pg_index"
-    " WHERE indrelid = CAST('outbox_parked' AS regclass)",
+    " WHERE indrelid = CAST('pillarbox_parked' AS regclass)",
 }
 
 
@@ -174,8 +182,8 @@ def test_listing_and_replaying_one_page_does_not_scan_all_dead_letters(database_
     with closing(SqlOutbox(database_url)) as outbox:
         outbox.add([event() for _ in range(20_000)])
         outbox.run(
-            "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, attempts, error, error_at)"
-            " SELECT MOD(id, 16), id, id, 0, 'DEAD', 1, 'no', recorded_at FROM outbox_event"
+            "INSERT INTO pillarbox_parked (partition_no, key_hash, id, destination_no, state, attempts,"
+            " error, error_at) SELECT MOD(id, 16), id, id, 0, 'DEAD', 1, 'no', recorded_at FROM pillarbox_event"
         )
         with outbox.engine.begin() as connection:
             _, before = connection.execute(text(ROWS_READ[outbox.dialect])).one()

@@ -40,7 +40,7 @@ def test_status_suggests_the_name_and_the_events_arrive_in_order_before_newer_on
     relay(outbox, broker).run(until_empty=True)
 
     assert (arrived(broker), arrived(broker, "audit")) == ([*"0123456"], ["3"])
-    assert outbox.rows("SELECT * FROM outbox_hold") == []
+    assert outbox.rows("SELECT * FROM pillarbox_hold") == []
     (entry,) = audit.merge_entries(transactions.read(audit.read_outbox_entries))
     assert (entry.action, entry.subject, entry.by, entry.count) == ("redirect", "ordres → orders", "ann", 5)
 

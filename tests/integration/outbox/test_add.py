@@ -130,7 +130,7 @@ def test_add_returns_the_id_that_is_stored(engine: Engine, outbox: Outbox) -> No
     with engine.begin() as connection:
         generated = outbox.add(connection, order_created(name), to="orders")
         explicit = outbox.add(connection, order_created(name, id=event_id), to="orders")
-    stored = "SELECT event_id FROM outbox_event WHERE aggregate_id = :name ORDER BY id"
+    stored = "SELECT event_id FROM pillarbox_event WHERE aggregate_id = :name ORDER BY id"
     with engine.connect() as connection:
         ids = connection.execute(text(stored), {"name": name}).scalars().all()
     assert ids == [str(generated.id), str(event_id)]
@@ -147,8 +147,8 @@ def test_add_all_keeps_the_order_and_uses_a_constant_number_of_statements(engine
                 outbox.add_all(connection, map(order_created, batch), to=["orders", "audit"])
             assert len(statements) <= 3
     query = (
-        "SELECT e.aggregate_id, count(*) FROM outbox_event e JOIN outbox_ready r ON r.id = e.id "
-        "WHERE e.id >= (SELECT id FROM outbox_event WHERE aggregate_id = :first) "
+        "SELECT e.aggregate_id, count(*) FROM pillarbox_event e JOIN pillarbox_ready r ON r.id = e.id "
+        "WHERE e.id >= (SELECT id FROM pillarbox_event WHERE aggregate_id = :first) "
         "GROUP BY e.id, e.aggregate_id ORDER BY e.id"
     )
     with engine.connect() as connection:
@@ -169,7 +169,7 @@ def test_a_delivery_references_its_event_even_if_a_listener_inserts_another_row(
     """An audit listener changes the connection's last insert ID, so that ID no longer belongs to the event."""
 
     def audit(connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
-        if statement.startswith("INSERT INTO outbox_event"):
+        if statement.startswith("INSERT INTO pillarbox_event"):
             insert_order(connection, "audited")
 
     name = unique_order_name()

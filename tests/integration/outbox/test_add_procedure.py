@@ -47,7 +47,7 @@ def test_add_is_one_statement_and_queues_every_destination(engine: Engine) -> No
     outbox, name = Outbox(engine), unique_order_name()
     list_statements_of_add(engine, outbox, unique_order_name())  # The first event also inspects the tables.
     assert list_statements_of_add(engine, outbox, name, ["orders", "billing", "audit"]) == ["CALL"]
-    sql = "SELECT destination FROM outbox_status WHERE aggregate_id = :name AND status = 'PENDING' ORDER BY 1"
+    sql = "SELECT destination FROM pillarbox_status WHERE aggregate_id = :name AND status = 'PENDING' ORDER BY 1"
     with engine.connect() as connection:
         assert connection.scalars(text(sql), {"name": name}).all() == ["audit", "billing", "orders"]
 
@@ -55,7 +55,7 @@ def test_add_is_one_statement_and_queues_every_destination(engine: Engine) -> No
 def test_add_works_without_the_procedure_and_install_restores_it(engine: Engine) -> None:
     outbox, name = Outbox(engine), unique_order_name()
     with engine.connect() as connection:
-        connection.execute(text("DROP PROCEDURE outbox_add"))
+        connection.execute(text("DROP PROCEDURE pillarbox_add"))
     assert list_statements_of_add(engine, outbox, name)[-3:] == ["CALL", "INSERT", "INSERT"]
     assert list_statements_of_add(engine, outbox, name + "-2") == ["INSERT", "INSERT"]
     assert (count_orders(engine, name), count_events(engine, name)) == (1, 1)
@@ -65,7 +65,7 @@ def test_add_works_without_the_procedure_and_install_restores_it(engine: Engine)
 
 def test_the_commit_is_refused_if_the_procedure_failed_after_inserting_the_event(engine: Engine) -> None:
     outbox, name = Outbox(engine), unique_order_name()
-    with failing_inserts(engine, "outbox_ready"), Session(engine) as session:
+    with failing_inserts(engine, "pillarbox_ready"), Session(engine) as session:
         session.add(Order(name=name))
         with pytest.raises(DBAPIError, match="required"):
             outbox.add(session, order_created(name), to="orders")
@@ -76,7 +76,7 @@ def test_the_commit_is_refused_if_the_procedure_failed_after_inserting_the_event
 
 def test_the_transaction_stays_usable_if_the_procedure_inserted_nothing(engine: Engine) -> None:
     outbox, name = Outbox(engine), unique_order_name()
-    with failing_inserts(engine, "outbox_event"), Session(engine) as session, session.begin():
+    with failing_inserts(engine, "pillarbox_event"), Session(engine) as session, session.begin():
         session.add(Order(name=name))
         with pytest.raises(DBAPIError, match="required"):
             outbox.add(session, order_created(name), to="orders")
@@ -86,7 +86,7 @@ def test_the_transaction_stays_usable_if_the_procedure_inserted_nothing(engine: 
 def test_a_scheduled_event_stores_the_hash_of_each_destination(engine: Engine) -> None:
     name, due, destinations = unique_order_name(), datetime(2100, 1, 1, tzinfo=UTC), ["orders", "billing", "audit"]
     sql = (
-        "SELECT destination_hash FROM outbox_parked JOIN outbox_event USING (id) WHERE aggregate_id = :name"
+        "SELECT destination_hash FROM pillarbox_parked JOIN pillarbox_event USING (id) WHERE aggregate_id = :name"
         " ORDER BY destination_no"
     )
     with engine.begin() as connection:

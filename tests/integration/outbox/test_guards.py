@@ -206,7 +206,7 @@ def test_missing_tables_are_reported_and_the_transaction_stays_usable(database_u
     Base.metadata.create_all(engine)
     for outbox in (Outbox(), Outbox(engine)):
         with Session(engine) as session, session.begin():
-            with pytest.raises(TablesMissingError, match=r"PB-006.*outbox_meta.*pillarbox init"):
+            with pytest.raises(TablesMissingError, match=r"PB-006.*pillarbox_meta.*pillarbox init"):
                 outbox.add(session, order_created("x"), to="orders")
             session.add(Order(name="kept"))
     with engine.connect() as connection:
@@ -219,12 +219,12 @@ def test_another_schema_version_or_hash_is_refused_and_the_check_runs_once(datab
     with installed(database_url) as engine:
         with engine.begin() as connection:
             already_checked.add(connection, order_created(unique_order_name()), to="orders")
-            connection.execute(text("UPDATE outbox_meta SET schema_version = 99"))
+            connection.execute(text("UPDATE pillarbox_meta SET schema_version = 99"))
         with engine.begin() as connection:
             already_checked.add(connection, order_created(unique_order_name()), to="orders")
             with pytest.raises(SchemaMismatchError, match=r"PB-007.*99"):
                 Outbox().add(connection, order_created("x"), to="orders")
-            connection.execute(text(f"UPDATE outbox_meta SET schema_version = {SCHEMA_VERSION}, hash_name = 'crc'"))
+            connection.execute(text(f"UPDATE pillarbox_meta SET schema_version = {SCHEMA_VERSION}, hash_name = 'crc'"))
             with pytest.raises(SchemaMismatchError, match="crc"):
                 Outbox().add(connection, order_created("x"), to="orders")
 
@@ -424,11 +424,11 @@ def test_a_partial_add_blocks_the_commit_unless_its_savepoint_is_rolled_back(eng
     with Session(engine) as session:
         outbox.add(session, order_created(kept), to="orders")
         savepoint = session.begin_nested()
-        with failing_statements(session.connection(), "INSERT INTO outbox_ready"), pytest.raises(OperationalError):
+        with failing_statements(session.connection(), "INSERT INTO pillarbox_ready"), pytest.raises(OperationalError):
             outbox.add_all(session, [order_created(name), order_created(name)], to="orders")
         savepoint.rollback()
         session.commit()
-        with failing_statements(session.connection(), "INSERT INTO outbox_ready"), pytest.raises(OperationalError):
+        with failing_statements(session.connection(), "INSERT INTO pillarbox_ready"), pytest.raises(OperationalError):
             outbox.add_all(session, [order_created(name), order_created(name)], to="orders")
         with pytest.raises(TransactionAbortedError, match="PB-029"):
             session.commit()

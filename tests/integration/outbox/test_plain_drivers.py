@@ -76,7 +76,14 @@ def get_engine(request: pytest.FixtureRequest) -> Iterator[Callable[[str], Engin
 @pytest.fixture
 def database(get_engine: Callable[[str], Engine], driver: str) -> Engine:
     engine = get_engine(driver.partition("-")[0])
-    for table in ("outbox_ready", "outbox_parked", "outbox_receipt", "outbox_event", "inbox_event", "business"):
+    for table in (
+        "pillarbox_ready",
+        "pillarbox_parked",
+        "pillarbox_receipt",
+        "pillarbox_event",
+        "pillarbox_inbox_event",
+        "business",
+    ):
         query(engine, f"DELETE FROM {table}")
     return engine
 
@@ -106,7 +113,7 @@ def query(engine: Engine, sql: str) -> list[Any]:
 
 
 def payloads(engine: Engine) -> list[Any]:
-    return [json.loads(bytes(payload)) for payload in query(engine, "SELECT payload FROM outbox_event ORDER BY id")]
+    return [json.loads(bytes(payload)) for payload in query(engine, "SELECT payload FROM pillarbox_event ORDER BY id")]
 
 
 def events(*numbers: int) -> list[Event[int]]:
@@ -134,7 +141,7 @@ def use_every_feature(client: Client, database: Engine) -> None:
     others = [(message.payload, message.key, message.occurred_at) for message in arrived if message.key != "k"]
     assert others == [(body, binary.key, occurred_at)] * 2
     assert len(broker.arrived) == 6
-    assert query(database, "SELECT state FROM outbox_parked ORDER BY id") == ["CANCELED", "SCHEDULED", "SCHEDULED"]
+    assert query(database, "SELECT state FROM pillarbox_parked ORDER BY id") == ["CANCELED", "SCHEDULED", "SCHEDULED"]
 
 
 # Transactions
@@ -145,7 +152,7 @@ def test_events_and_inbox_records_commit_and_roll_back_with_the_business_data(cl
         assert client.once("e")
         client.execute(f"INSERT INTO business VALUES ({number})")
         client.add(number)
-        assert payloads(database) == query(database, "SELECT event_id FROM inbox_event") == []
+        assert payloads(database) == query(database, "SELECT event_id FROM pillarbox_inbox_event") == []
 
     with suppress(KeyError), client.transaction():
         write(1)
@@ -153,7 +160,7 @@ def test_events_and_inbox_records_commit_and_roll_back_with_the_business_data(cl
     with client.transaction():
         write(2)
     assert payloads(database) == query(database, "SELECT id FROM business") == [2]
-    assert query(database, "SELECT event_id FROM inbox_event") == ["e"]
+    assert query(database, "SELECT event_id FROM pillarbox_inbox_event") == ["e"]
 
 
 def test_every_call_outside_a_transaction_is_refused(client: Client, database: Engine) -> None:
@@ -163,8 +170,8 @@ def test_every_call_outside_a_transaction_is_refused(client: Client, database: E
     for call in (client.add, lambda: client.once("e"), cancel):
         with pytest.raises(errors.NoTransactionError, match=r"PB-020.*connection\.(begin|transaction)\(\)"):
             call()
-    assert query(database, "SELECT status FROM outbox_status") == ["SCHEDULED"]
-    assert query(database, "SELECT event_id FROM inbox_event") == []
+    assert query(database, "SELECT status FROM pillarbox_status") == ["SCHEDULED"]
+    assert query(database, "SELECT event_id FROM pillarbox_inbox_event") == []
 
 
 @only(*PSYCOPG, *MYSQL)
@@ -334,7 +341,7 @@ def test_a_table_prefix_and_a_schema_are_applied(connect: Connect, postgres_url:
     client.outbox = AsyncOutbox(table_prefix="shop_", schema="events")
     with client.transaction():
         client.add()
-    assert client.call(client.connection.fetchval, "SELECT COUNT(*) FROM events.shop_outbox_ready") == 1
+    assert client.call(client.connection.fetchval, "SELECT COUNT(*) FROM events.pillarbox_shop_ready") == 1
 
 
 # Mistakes
@@ -410,7 +417,7 @@ def test_the_application_object_adds_events_with_the_current_trace(client: Clien
         client.transaction(),
     ):
         client.call(application.add, client.connection, *events(1), "orders")
-    assert f"{span.get_span_context().trace_id:032x}" in query(database, "SELECT headers FROM outbox_event")[0]
+    assert f"{span.get_span_context().trace_id:032x}" in query(database, "SELECT headers FROM pillarbox_event")[0]
     assert application.database == url_of(database)
 
 

@@ -41,7 +41,7 @@ def parked_rows(engine: Engine, name: str) -> list[Any]:
                 text(
                     "SELECT p.partition_no, p.key_hash, p.destination_no, p.state, p.due_at, p.attempts,"
                     " p.destination_hash, p.error"
-                    " FROM outbox_parked p JOIN outbox_event e ON e.id = p.id WHERE e.aggregate_id = :name"
+                    " FROM pillarbox_parked p JOIN pillarbox_event e ON e.id = p.id WHERE e.aggregate_id = :name"
                     " ORDER BY p.id, p.destination_no"
                 ),
                 {"name": name},
@@ -71,7 +71,7 @@ def test_a_scheduled_event_is_parked_with_its_due_time(engine: Engine, count: in
     ] * count
     with engine.connect() as connection:
         statuses = connection.execute(
-            text("SELECT DISTINCT status, last_error FROM outbox_status WHERE aggregate_id = :name"), {"name": name}
+            text("SELECT DISTINCT status, last_error FROM pillarbox_status WHERE aggregate_id = :name"), {"name": name}
         ).all()
     assert statuses == [("SCHEDULED", None)]
     assert count_orders(engine, name) == 1

@@ -1,4 +1,4 @@
-"""The ``outbox_status`` view has one row per event and destination, with a readable status."""
+"""The ``pillarbox_status`` view has one row per event and destination, with a readable status."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ IN_AN_HOUR = {
 
 def rows(engine: Engine, where: str, order: str = "id, destination_no") -> list[dict[str, Any]]:
     with engine.connect() as connection:
-        result = connection.execute(text(f"SELECT * FROM outbox_status WHERE {where} ORDER BY {order}"))
+        result = connection.execute(text(f"SELECT * FROM pillarbox_status WHERE {where} ORDER BY {order}"))
         return [dict(row) for row in result.mappings()]
 
 
@@ -42,24 +42,24 @@ def test_each_state_is_shown_with_its_details(database_url: str) -> None:
                 outbox.add(connection, Event({"é": name}, type=name, aggregate=("order", name)), to="orders")
 
             def change(sql: str, name: str) -> None:
-                condition = f"id = (SELECT id FROM outbox_event WHERE event_type = '{name}')"
+                condition = f"id = (SELECT id FROM pillarbox_event WHERE event_type = '{name}')"
                 connection.execute(text(sql.replace("{where}", condition)))
 
             park = (
-                "INSERT INTO outbox_parked"
+                "INSERT INTO pillarbox_parked"
                 " (partition_no, key_hash, id, destination_no, state, due_at, attempts, error, error_at) "
                 f"SELECT partition_no, key_hash, id, destination_no, '{{state}}', {{due}}, 3, 'refused', {future} "
-                "FROM outbox_ready WHERE {where}"
+                "FROM pillarbox_ready WHERE {where}"
             )
             receipt = (
-                "INSERT INTO outbox_receipt"
+                "INSERT INTO pillarbox_receipt"
                 " (id, destination_no, sent_at, relay, token, broker_partition, broker_offset) "
-                f"SELECT id, 0, {future}, 'relay-1', 9, 4, 5000000000 FROM outbox_ready WHERE {{where}}"
+                f"SELECT id, 0, {future}, 'relay-1', 9, 4, 5000000000 FROM pillarbox_ready WHERE {{where}}"
             )
-            change("UPDATE outbox_ready SET attempts = 2 WHERE {where}", "processing")
-            in_flight_id = "(SELECT id FROM outbox_event WHERE event_type = 'processing')"
+            change("UPDATE pillarbox_ready SET attempts = 2 WHERE {where}", "processing")
+            in_flight_id = "(SELECT id FROM pillarbox_event WHERE event_type = 'processing')"
             claim = (
-                f"UPDATE outbox_partition SET owner = 'relay-1', leased_until = {future},"
+                f"UPDATE pillarbox_partition SET owner = 'relay-1', leased_until = {future},"
                 f" in_flight_max_id = {in_flight_id}"
             )
             connection.execute(text(claim))
@@ -67,7 +67,7 @@ def test_each_state_is_shown_with_its_details(database_url: str) -> None:
                 change(park.replace("{state}", state.upper()).replace("{due}", due), state)
             change(receipt, "sent")
             for name in (*parked, "sent", "orphan"):
-                change("DELETE FROM outbox_ready WHERE {where}", name)
+                change("DELETE FROM pillarbox_ready WHERE {where}", name)
 
         by_state = {row["event_type"]: row for row in rows(engine, "aggregate_type = 'order'")}
         assert {name: row["status"] for name, row in by_state.items()} == {name: name.upper() for name in by_state}
@@ -107,7 +107,7 @@ def test_only_in_flight_events_under_a_valid_lease_are_processing(database_url: 
         relay.store.settle(Settlement(relay.progress([second.key.partition_no], in_flight_max_id=second.key.id)))
         assert statuses() == ["PROCESSING", "PROCESSING", "PENDING", "PENDING"]
         with engine.begin() as connection:
-            connection.execute(text("UPDATE outbox_partition SET leased_until = '2020-01-01'"))
+            connection.execute(text("UPDATE pillarbox_partition SET leased_until = '2020-01-01'"))
         assert statuses() == ["PENDING"] * 4, "the lease has expired"
         relay.store.close()
 
@@ -145,5 +145,5 @@ def test_a_delivery_whose_event_was_deleted_is_still_shown(database_url: str) ->
     with installed(database_url) as engine:
         with engine.begin() as connection:
             Outbox(engine).add(connection, Event({}, type="t"), to="orders")
-            connection.execute(text("DELETE FROM outbox_event"))
+            connection.execute(text("DELETE FROM pillarbox_event"))
         assert [(row["event_id"], row["status"]) for row in rows(engine, "1 = 1")] == [(None, "PENDING")]

@@ -20,7 +20,7 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.lock import MigrationTarget, migration_lock
 from pillarbox.db.migrations.metadata import include_object
 from pillarbox.db.migrations.offline import ddl
-from pillarbox.db.naming import NAMES, with_table_prefix
+from pillarbox.db.naming import NAMES, Naming, with_table_prefix
 from pillarbox.errors import (
     ImplicitCommitError,
     InvalidEventError,
@@ -80,7 +80,7 @@ def engine(shared: Engine) -> Engine:
     with shared.begin() as connection:
         for prefix in PREFIXES:
             for table in TABLES:
-                connection.exec_driver_sql(f"DELETE FROM {prefix}{table}")
+                connection.exec_driver_sql(f"DELETE FROM {Naming(prefix).name(table)}")
     return shared
 
 
@@ -95,7 +95,9 @@ def add_events(engine: Engine, outbox: Outbox, *names: str) -> list[str]:
 
 def stored_ids(engine: Engine, prefix: str) -> list[str]:
     """Return the IDs of the events that have a ready row, in insertion order."""
-    sql = f"SELECT e.event_id FROM {prefix}outbox_event e JOIN {prefix}outbox_ready r ON r.id = e.id ORDER BY e.id"
+    sql = (
+        f"SELECT e.event_id FROM pillarbox_{prefix}event e JOIN pillarbox_{prefix}ready r ON r.id = e.id ORDER BY e.id"
+    )
     with engine.connect() as connection:
         return [str(event_id) for event_id in connection.scalars(text(sql))]
 
@@ -104,17 +106,21 @@ def test_every_outbox_object_has_the_prefix_and_inbox_objects_have_none(empty_en
     install(empty_engine, table_prefix="shop_")
     inspector = inspect(empty_engine)
     tables = {*inspector.get_table_names(), *inspector.get_view_names()}
-    expected_names = {name for name in NAMES if not name.startswith("outbox_archive")}
-    assert {"inbox_event", "inbox_revision"} <= tables
-    assert {name for name in tables if not name.startswith("inbox_")} <= {f"shop_{name}" for name in expected_names}
+    expected_names = {name for name in NAMES if not name.startswith("pillarbox_archive")}
+    assert {"pillarbox_inbox_event", "pillarbox_inbox_revision"} <= tables
+    assert {name for name in tables if not name.startswith("pillarbox_inbox_")} <= {
+        Naming("shop_").name(name) for name in expected_names
+    }
     index_names = {str(index["name"]) for table in tables for index in inspector.get_indexes(table)} - {"None"}
-    outbox_indexes = {name for name in index_names if not name.startswith(("sqlite_autoindex", "inbox_"))}
-    assert outbox_indexes <= {f"shop_{name}" for name in NAMES}
-    assert {"shop_outbox_parked_due", "shop_outbox_hold_mode"} <= index_names
+    outbox_indexes = {name for name in index_names if not name.startswith(("sqlite_autoindex", "pillarbox_inbox_"))}
+    assert outbox_indexes <= {Naming("shop_").name(name) for name in NAMES}
+    assert {"pillarbox_shop_parked_due", "pillarbox_shop_hold_mode"} <= index_names
     if empty_engine.dialect.name == "postgresql":
         with empty_engine.connect() as connection:
             query = "SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace"
-            assert all(name.startswith(("shop_outbox_", "inbox_")) for name in connection.scalars(text(query)))
+            assert all(
+                name.startswith(("pillarbox_shop_", "pillarbox_inbox_")) for name in connection.scalars(text(query))
+            )
     assert not any(include_object(None, name, "table", True, None) for name in tables - set(inspector.get_view_names()))
 
 
@@ -164,9 +170,9 @@ def test_a_duplicate_event_id_is_refused_only_within_the_same_outbox(engine: Eng
 
 
 def test_a_missing_outbox_is_reported_with_its_prefix(engine: Engine) -> None:
-    with pytest.raises(TablesMissingError, match=r"no table refunds_outbox_meta.*init --table-prefix refunds_ "):
+    with pytest.raises(TablesMissingError, match=r"no table pillarbox_refunds_meta.*init --table-prefix refunds_ "):
         add_events(engine, Outbox(table_prefix="refunds_"), "a")
-    with pytest.raises(TablesMissingError, match="no table outbox_meta"):
+    with pytest.raises(TablesMissingError, match="no table pillarbox_meta"):
         add_events(engine, Outbox(), "a")
 
 
@@ -209,12 +215,12 @@ def test_each_outbox_is_claimed_counted_archived_and_pruned_separately(engine: E
         shop_lock.release()
     assert pruner.removed == 2  # the event with the highest ID is kept
     with engine.connect() as connection:
-        assert connection.scalar(text("SELECT COUNT(*) FROM shop_outbox_archive_delivery")) == 2
-        assert connection.scalars(text("SELECT status FROM billing_outbox_status")).all() == ["PENDING"]
+        assert connection.scalar(text("SELECT COUNT(*) FROM pillarbox_shop_archive_delivery")) == 2
+        assert connection.scalars(text("SELECT status FROM pillarbox_billing_status")).all() == ["PENDING"]
     with shop_engine.connect() as connection:
         assert count_deliveries(connection).counts["SENT"] == 1
-    assert not inspect(engine).has_table("outbox_archive")
-    assert not inspect(engine).has_table("billing_outbox_archive")
+    assert not inspect(engine).has_table("pillarbox_archive")
+    assert not inspect(engine).has_table("pillarbox_billing_archive")
 
 
 @pytest.mark.parametrize("shared", ["postgres", "mysql"], indirect=True)
@@ -240,7 +246,7 @@ def test_the_async_outbox_accepts_a_prefix(engine: Engine) -> None:
 
 @pytest.mark.parametrize("database_name", ["postgres", "mysql57"], indirect=True)
 def test_the_longest_prefix_works_from_install_to_prune(empty_engine: Engine) -> None:
-    prefix = "a" * 32
+    prefix = "a" * 29 + "_"
     install(empty_engine, ["outbox"], table_prefix=prefix)
     add_events(empty_engine, Outbox(table_prefix=prefix), "a", "b")
     relay = ManualRelay(SqlStore(with_table_prefix(empty_engine, prefix), relay_id="r", lease=60.0)).enter()

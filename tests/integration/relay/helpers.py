@@ -78,19 +78,22 @@ def lost_or_dead(harness: RelayHarness, messages: Sequence[Message]) -> list[str
     """Describe the events that did not arrive, have no receipt, or are dead letters."""
     arrived_ids = {message.event_id for message in messages}
     rows = harness.rows(
-        "SELECT e.event_id, e.id, r.id FROM outbox_event e LEFT JOIN outbox_receipt r ON r.id = e.id ORDER BY e.id"
+        "SELECT e.event_id, e.id, r.id FROM pillarbox_event e LEFT JOIN pillarbox_receipt r ON r.id = e.id"
+        " ORDER BY e.id"
     )
     lost = [
         f"lost: {row_id}, receipt {receipt}"
         for event, row_id, receipt in rows
         if event not in arrived_ids or not receipt
     ]
-    return lost + [f"dead: {row}" for row in harness.rows("SELECT id, error FROM outbox_parked WHERE state = 'DEAD'")]
+    return lost + [
+        f"dead: {row}" for row in harness.rows("SELECT id, error FROM pillarbox_parked WHERE state = 'DEAD'")
+    ]
 
 
 def out_of_order(harness: RelayHarness, messages: Sequence[Message]) -> list[str]:
     """Describe the keys whose events did not first arrive in the order of their row IDs."""
-    row_ids = dict(harness.rows("SELECT event_id, id FROM outbox_event"))
+    row_ids = dict(harness.rows("SELECT event_id, id FROM pillarbox_event"))
     first: dict[str | None, dict[int, None]] = defaultdict(dict)
     for message in messages:
         first[message.key].setdefault(row_ids[message.event_id])

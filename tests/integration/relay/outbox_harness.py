@@ -12,6 +12,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
+from pillarbox.db.naming import Naming
 from pillarbox.ops.status import Monitor
 from pillarbox.relay import Relay
 
@@ -75,10 +76,10 @@ class OutboxHarness:
             return last.all() if last.returns_rows else []
 
     def count(self, table: str) -> int:
-        return int(self.sql(f"SELECT COUNT(*) FROM {self.prefix}{table}")[0][0])
+        return int(self.sql(f"SELECT COUNT(*) FROM {Naming(self.prefix).name(table)}")[0][0])
 
     def states(self) -> dict[str, int]:
-        return dict(Counter(row[0] for row in self.sql(f"SELECT status FROM {self.prefix}outbox_status")))
+        return dict(Counter(row[0] for row in self.sql(f"SELECT status FROM pillarbox_{self.prefix}status")))
 
 
 @contextmanager

@@ -40,7 +40,7 @@ def test_without_skip_locked_a_claim_ends_after_two_locked_rows_and_the_next_one
     timed_out: set[int] = set()
     with outbox.engine.begin() as hanging_relay:
         for number in (0, 1):
-            hanging_relay.exec_driver_sql(f"SELECT 1 FROM outbox_partition WHERE partition_no = {number} FOR UPDATE")
+            hanging_relay.exec_driver_sql(f"SELECT 1 FROM pillarbox_partition WHERE partition_no = {number} FOR UPDATE")
         assert (acquire(outbox, claim(0, 1, 2), timed_out), timed_out) == ([], {0, 1})
         assert len(acquire(outbox, claim(0, 1, 2), timed_out)) == 1
     assert len(acquire(outbox, claim(0, 1), timed_out)) == 2

@@ -90,9 +90,9 @@ def delivery_problems(harness: RelayHarness, proxied: ProxiedBroker) -> list[str
 def counted_failures(harness: RelayHarness) -> int:
     """Return 0 if no event has a counted attempt and there are no dead letters."""
     return int(
-        harness.scalar("SELECT COALESCE(MAX(attempts), 0) FROM outbox_ready")
-        + harness.scalar("SELECT COALESCE(MAX(attempts), 0) FROM outbox_parked")
-        + harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'")
+        harness.scalar("SELECT COALESCE(MAX(attempts), 0) FROM pillarbox_ready")
+        + harness.scalar("SELECT COALESCE(MAX(attempts), 0) FROM pillarbox_parked")
+        + harness.scalar("SELECT COUNT(*) FROM pillarbox_parked WHERE state = 'DEAD'")
     )
 
 

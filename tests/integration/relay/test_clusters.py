@@ -43,7 +43,7 @@ def nodes(cluster: list[OwnMySQL]) -> Iterator[Nodes]:
     cluster[0].execute(f"CREATE DATABASE {name}")
     urls = [make_url(server.url).set(database=name).render_as_string(hide_password=False) for server in cluster]
     with open_outbox_harness(urls[0]) as first:
-        first.sql("ALTER TABLE outbox_event AUTO_INCREMENT = 1000000")  # Relays always read the lowest IDs.
+        first.sql("ALTER TABLE pillarbox_event AUTO_INCREMENT = 1000000")  # Relays always read the lowest IDs.
         first.sql("CREATE TABLE orders (id INT PRIMARY KEY, version INT)", "INSERT INTO orders VALUES (1, 0)")
         tables = f"SELECT 1 FROM information_schema.tables WHERE table_schema = '{name}' AND table_name = 'orders'"
         second, other_database = OutboxHarness(urls[1]), OutboxHarness(cluster[1].url)
@@ -87,7 +87,7 @@ def test_a_transaction_that_stays_open_on_another_node_keeps_its_place_in_the_or
         with second.app.begin() as slow:
             second.add(on=slow)
             wait_until(publish_more)
-        wait_until(lambda: second.count("outbox_event") == first.added + 1)
+        wait_until(lambda: second.count("pillarbox_event") == first.added + 1)
         second.add()
         wait_until(lambda: 2 in arrived())
     assert arrived() == [1, 2]

@@ -69,24 +69,24 @@ def wait_until_locks_held(harness: RelayHarness, count: int) -> None:
     is_held = "IS_USED_LOCK(CONCAT('pillarbox.relay.', session_lock)) IS NOT NULL"
     if harness.database.is_postgres:
         is_held = "NOT pg_try_advisory_xact_lock_shared(session_lock)"
-    wait_until(lambda: harness.scalar(f"SELECT COUNT(*) FROM outbox_relay WHERE {is_held}") == count, 30)
+    wait_until(lambda: harness.scalar(f"SELECT COUNT(*) FROM pillarbox_relay WHERE {is_held}") == count, 30)
 
 
 @pytest.mark.parametrize("database_name", ["postgres", "mysql", "mysql57", "mariadb"], indirect=True)
 def test_leases_are_revoked_only_after_the_connection_has_closed(harness: RelayHarness, join: Join) -> None:
     a, b = join("a", 0), join("b", 1)
-    harness.execute("UPDATE outbox_partition SET in_flight_max_id = 1000 WHERE partition_no = 0")
+    harness.execute("UPDATE pillarbox_partition SET in_flight_max_id = 1000 WHERE partition_no = 0")
     harness.add("k6")
-    harness.execute("UPDATE outbox_ready SET partition_no = 0")
+    harness.execute("UPDATE pillarbox_ready SET partition_no = 0")
     b.check()
     assert not b.sees_free(0)
-    assert harness.rows("SELECT status FROM outbox_status") == [("PROCESSING",)]
+    assert harness.rows("SELECT status FROM pillarbox_status") == [("PROCESSING",)]
 
     a.session.close()
 
     wait_until(lambda: b.sees_free(0), 30)
     assert b.store.members().relays == ["b"]
-    assert harness.rows("SELECT status FROM outbox_status") == [("PENDING",)]
+    assert harness.rows("SELECT status FROM pillarbox_status") == [("PENDING",)]
     assert [partition.crashes for partition in b.store.acquire([0])] == [1]
 
 
@@ -146,7 +146,7 @@ def test_first_relay_to_reconnect_after_a_restart_revokes_nothing(
 def test_relay_behind_a_pooler_takes_no_lock_and_keeps_its_leases(harness: RelayHarness, join: Join) -> None:
     with own_pgbouncer(harness.url) as pooled_url:
         join("a", 0, pooled_url)
-        assert harness.rows("SELECT session_lock FROM outbox_relay") == [(None,)]
+        assert harness.rows("SELECT session_lock FROM pillarbox_relay") == [(None,)]
     b = join("b", 1)
     b.check()
     assert not b.sees_free(0)

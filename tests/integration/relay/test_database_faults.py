@@ -53,7 +53,7 @@ def run_with_fault(
 
 def fairly_shared(harness: RelayHarness, names: tuple[str, ...]) -> bool:
     counts = [harness.owned_by(name) for name in names]
-    return sum(counts) == harness.scalar("SELECT COUNT(*) FROM outbox_partition") and max(counts) - min(counts) <= 1
+    return sum(counts) == harness.scalar("SELECT COUNT(*) FROM pillarbox_partition") and max(counts) - min(counts) <= 1
 
 
 @pytest.mark.long
@@ -100,7 +100,7 @@ def test_relay_waits_for_rows_locked_by_another_session(harness: RelayHarness, b
     """The locks are held for longer than the lock timeout and longer than half a lease."""
 
     def lock() -> None:
-        for table in ("outbox_partition", "outbox_ready"):
+        for table in ("pillarbox_partition", "pillarbox_ready"):
             with harness.database.engine.connect() as other_session:
                 wait_until(partial(lock_all_rows, other_session, table), 30, f"locking {table}")
                 time.sleep(1.5)  # how long the locks are held
@@ -117,21 +117,21 @@ def test_deadlocks_with_another_session_are_retried(harness: RelayHarness, broke
         for _ in range(10):
             # The server may choose this session as the deadlock victim.
             with suppress(DBAPIError), harness.database.engine.begin() as other_session:
-                other_session.exec_driver_sql("SELECT id FROM outbox_ready FOR UPDATE").all()
-                other_session.exec_driver_sql("UPDATE outbox_partition SET lease_ms = lease_ms")
+                other_session.exec_driver_sql("SELECT id FROM pillarbox_ready FOR UPDATE").all()
+                other_session.exec_driver_sql("UPDATE pillarbox_partition SET lease_ms = lease_ms")
 
     run_with_fault(harness, broker, provoke)
 
 
 EDITS = [
-    "DELETE FROM outbox_partition",
-    "DELETE FROM outbox_relay",
-    "UPDATE outbox_partition SET owner = 'nobody', token = token + 5",
-    "UPDATE outbox_partition SET nonce = 1, low_watermark = 0, in_flight_max_id = 0",
-    "UPDATE outbox_partition SET low_watermark = 1000000000, in_flight_max_id = 1000000000, owner = '', token = 0",
-    "UPDATE outbox_meta SET partitions = 8",
-    "UPDATE outbox_meta SET partitions = 32",
-    f"UPDATE outbox_meta SET partitions = {PARTITIONS}",
+    "DELETE FROM pillarbox_partition",
+    "DELETE FROM pillarbox_relay",
+    "UPDATE pillarbox_partition SET owner = 'nobody', token = token + 5",
+    "UPDATE pillarbox_partition SET nonce = 1, low_watermark = 0, in_flight_max_id = 0",
+    "UPDATE pillarbox_partition SET low_watermark = 1000000000, in_flight_max_id = 1000000000, owner = '', token = 0",
+    "UPDATE pillarbox_meta SET partitions = 8",
+    "UPDATE pillarbox_meta SET partitions = 32",
+    f"UPDATE pillarbox_meta SET partitions = {PARTITIONS}",
 ]
 
 
@@ -153,12 +153,12 @@ def test_held_events_whose_hold_was_deleted_are_published_after_the_next_sweep(h
     harness.add("k", "k", "k")
     with running_relay(harness.url, broker):
         wait_until(
-            lambda: harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state = 'HELD'") == 3, 10, "the hold"
+            lambda: harness.scalar("SELECT COUNT(*) FROM pillarbox_parked WHERE state = 'HELD'") == 3, 10, "the hold"
         )
-    harness.execute("DELETE FROM outbox_hold")
+    harness.execute("DELETE FROM pillarbox_hold")
     with running_relay(harness.url, broker):  # a new relay starts with a sweep
         wait_until(lambda: harness.sent() == 3, 10, "the held events")
-    assert harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'") == 1
+    assert harness.scalar("SELECT COUNT(*) FROM pillarbox_parked WHERE state = 'DEAD'") == 1
 
 
 def test_relays_survive_the_database_clock_jumping_by_an_hour_and_back(
@@ -171,8 +171,8 @@ def test_relays_survive_the_database_clock_jumping_by_an_hour_and_back(
         for sign in "-+":
             with harness.database.engine.begin() as connection:
                 # Update the tables in the same order as a renewal, to avoid a deadlock.
-                connection.exec_driver_sql(f"UPDATE outbox_relay SET alive_until = alive_until {sign} {hour}")
-                connection.exec_driver_sql(f"UPDATE outbox_partition SET leased_until = leased_until {sign} {hour}")
+                connection.exec_driver_sql(f"UPDATE pillarbox_relay SET alive_until = alive_until {sign} {hour}")
+                connection.exec_driver_sql(f"UPDATE pillarbox_partition SET leased_until = leased_until {sign} {hour}")
             sent = harness.sent()
             wait_until(lambda sent=sent: harness.sent() > sent + 50, 15, "publishing to continue")
 
@@ -231,9 +231,9 @@ def test_relay_waits_while_its_account_is_locked_or_out_of_connections(
 
 
 def test_relay_waits_while_the_schema_has_another_version(harness: RelayHarness, broker: MemoryPublisher) -> None:
-    harness.execute("UPDATE outbox_meta SET schema_version = 99")
+    harness.execute("UPDATE pillarbox_meta SET schema_version = 99")
     with running_relay(harness.url, broker) as active_relay:
         harness.add("k0")
         wait_until(lambda: "PB-007" in str(active_relay.health().details["waits_for"]), 20, "a refusal")
-        harness.execute(f"UPDATE outbox_meta SET schema_version = {SCHEMA_VERSION}")
+        harness.execute(f"UPDATE pillarbox_meta SET schema_version = {SCHEMA_VERSION}")
         wait_until(lambda: active_relay.stats.sent == 1, 20, "publishing to continue")

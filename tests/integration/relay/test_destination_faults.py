@@ -152,7 +152,7 @@ def test_destination_that_rejects_everything_loses_no_events(
             assert faulty.error_text in reported.evidence[0].lower()
             causes = {"authori": "access-denied", "clock": "destination-rejects"}
             assert reported.cause == causes.get(faulty.error_text, "destination-missing")
-            assert harness.scalar("SELECT MAX(attempts) FROM outbox_parked") == 0
+            assert harness.scalar("SELECT MAX(attempts) FROM pillarbox_parked") == 0
             faulty.repair()
             wait_until(lambda: harness.waiting() == 0, 40, f"all events to be published, {active_relay.stats}")
         arrived = [event(event_id=event_id, key=key) for event_id, key in faulty.arrived()]

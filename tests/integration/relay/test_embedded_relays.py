@@ -70,7 +70,7 @@ def test_each_standby_is_ready_and_keeps_one_connection(harness: RelayHarness, s
 
     for worker in (*standbys, active):
         worker.stop()
-    wait_until(lambda: count_connections(harness) == harness.scalar("SELECT COUNT(*) FROM outbox_relay") == 0, 20)
+    wait_until(lambda: count_connections(harness) == harness.scalar("SELECT COUNT(*) FROM pillarbox_relay") == 0, 20)
 
 
 @pytest.mark.parametrize("database_name", ["postgres", "mysql", "sqlite"], indirect=True)

@@ -116,7 +116,7 @@ def check_other_keys_are_published(
         wait_until(lambda: relay.stats.claimed, 60)
         add(good, range(-5, 0))
         wait_until(lambda: relay.stats.sent == 5, 300, lambda: f"{relay.stats}")
-    assert harness.scalar("SELECT MIN(id) FROM outbox_receipt") > count
+    assert harness.scalar("SELECT MIN(id) FROM pillarbox_receipt") > count
 
 
 CASES = [

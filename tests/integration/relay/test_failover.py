@@ -54,7 +54,7 @@ class Cluster(NamedTuple):
                 if rows := source.execute(select(table)).mappings().all():
                     target.execute(table.insert(), [dict(row) for row in rows])
             if target.dialect.name == "postgresql":
-                target.execute(text("SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), 1000)"))
+                target.execute(text("SELECT setval(pg_get_serial_sequence('pillarbox_event', 'id'), 1000)"))
         self.name._target = ("127.0.0.1", self.new.url.port or 0)
 
 

@@ -32,7 +32,7 @@ def test_partitions_of_a_frozen_relay_are_taken_when_the_server_ends_its_session
     frozen = relay_engine(harness.url, timeouts=Timeouts(statement=FOREVER).for_lease(10))
     assert 0 < len(LOCKED) < len(KEYS)
     with frozen.connect() as connection:
-        connection.exec_driver_sql("SELECT * FROM outbox_partition WHERE partition_no < 8 FOR UPDATE").all()
+        connection.exec_driver_sql("SELECT * FROM pillarbox_partition WHERE partition_no < 8 FOR UPDATE").all()
         with running_relay(harness.url, broker):
             harness.add(*KEYS)
             wait_until(lambda: harness.waiting() <= len(LOCKED), 20, "the unlocked partitions")
@@ -49,7 +49,7 @@ def test_a_relay_starts_while_the_first_add_of_a_serializable_writer_is_open(
     engine = create_engine(harness.url, isolation_level="SERIALIZABLE")
     with engine.connect() as writer:
         # The first add() of a process runs this query.
-        writer.exec_driver_sql("SELECT partitions FROM outbox_meta WHERE singleton = 1").all()
+        writer.exec_driver_sql("SELECT partitions FROM pillarbox_meta WHERE singleton = 1").all()
         insert.insert(writer, [insert.build_row(event(key="open", destination="orders"))])
         harness.add("k")
         with running_relay(harness.url, broker):

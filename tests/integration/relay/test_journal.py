@@ -33,14 +33,14 @@ def publish_three_events(harness: RelayHarness) -> None:
 
 def test_each_failed_attempt_gets_a_row_and_successes_are_only_counted(harness: RelayHarness) -> None:
     publish_three_events(harness)
-    attempts = harness.rows("SELECT id, outcome, error FROM outbox_attempt ORDER BY attempted_at")
+    attempts = harness.rows("SELECT id, outcome, error FROM pillarbox_attempt ORDER BY attempted_at")
     assert sorted(attempts) == [(2, "rejected", "never"), (2, "rejected", "not now"), (2, "unknown", "silence")]
-    assert harness.rows("SELECT destination, SUM(sent), SUM(dead) FROM outbox_stats GROUP BY destination") == [
+    assert harness.rows("SELECT destination, SUM(sent), SUM(dead) FROM pillarbox_stats GROUP BY destination") == [
         ("orders", 2, 1)
     ]
 
 
 def test_a_relay_delivers_without_its_journal(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
-    harness.execute("DROP TABLE outbox_attempt, outbox_stats, outbox_incident, outbox_audit")
+    harness.execute("DROP TABLE pillarbox_attempt, pillarbox_stats, pillarbox_incident, pillarbox_audit")
     publish_three_events(harness)
     assert caplog.text.count("events are published without it") == 1

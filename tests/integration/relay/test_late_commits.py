@@ -32,8 +32,8 @@ def background_load(harness: RelayHarness) -> Iterator[None]:
 
 def watermarks_advance(harness: RelayHarness) -> Callable[[], bool]:
     """Return a function that checks whether the watermarks have advanced since this call."""
-    before = int(harness.scalar("SELECT SUM(low_watermark) FROM outbox_partition"))
-    return lambda: int(harness.scalar("SELECT SUM(low_watermark) FROM outbox_partition")) > before
+    before = int(harness.scalar("SELECT SUM(low_watermark) FROM pillarbox_partition"))
+    return lambda: int(harness.scalar("SELECT SUM(low_watermark) FROM pillarbox_partition")) > before
 
 
 def assert_all_published_in_order(harness: RelayHarness, active_relay: Relay, broker: MemoryPublisher) -> None:
@@ -94,7 +94,7 @@ def test_sequence_that_caches_fifty_ids_loses_no_events(
     monkeypatch.setattr("pillarbox.db.connections.persistent_connection.MAX_CONNECTION_AGE", 3600.0)
     with running_relay(harness.url, broker) as active_relay:
         wait_until(lambda: active_relay.stats.acquired)
-        harness.execute("ALTER SEQUENCE outbox_event_id_seq CACHE 50")
+        harness.execute("ALTER SEQUENCE pillarbox_event_id_seq CACHE 50")
         with harness.database._writers.connect() as first, harness.database._writers.connect() as second:
             for _ in range(60):
                 for connection in (second, first):
@@ -147,20 +147,20 @@ def test_a_prepared_transaction_is_found_when_it_is_committed(harness: RelayHarn
 def test_restarted_row_ids_are_published_promptly_and_in_order(harness: RelayHarness, broker: MemoryPublisher) -> None:
     """The tables are truncated while the relay runs, so its watermarks are far above the new row IDs."""
     partition_no = partition_of(hash_of("k"))
-    restart = "ALTER SEQUENCE outbox_event_id_seq RESTART WITH {}" if harness.database.is_postgres else None
-    harness.execute((restart or "ALTER TABLE outbox_event AUTO_INCREMENT = {}").format(2_000))
+    restart = "ALTER SEQUENCE pillarbox_event_id_seq RESTART WITH {}" if harness.database.is_postgres else None
+    harness.execute((restart or "ALTER TABLE pillarbox_event AUTO_INCREMENT = {}").format(2_000))
     with running_relay(harness.url, broker):
         with harness.load(0.02):
             wait_until(
                 lambda: (
-                    harness.scalar(f"SELECT low_watermark FROM outbox_partition WHERE partition_no = {partition_no}")
+                    harness.scalar(f"SELECT low_watermark FROM pillarbox_partition WHERE partition_no = {partition_no}")
                     > 2_000
                 ),
                 30,
                 "the watermark to advance",
             )
         wait_until(lambda: harness.waiting() == 0, 20, "the first events")
-        for table in ("outbox_ready", "outbox_receipt", "outbox_event"):
+        for table in ("pillarbox_ready", "pillarbox_receipt", "pillarbox_event"):
             harness.execute(f"TRUNCATE TABLE {table}")
         if restart:
             harness.execute(restart.format(1))

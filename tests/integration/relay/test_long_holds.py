@@ -55,7 +55,9 @@ def test_events_behind_a_dead_letter_are_parked_and_released_in_order(
         harness.add("other")
         wait_until(lambda: any(message.key == "other" for message in broker.arrived), 20, "another key")
         wait_until(
-            lambda: harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state = 'HELD'") == count, 120, "parking"
+            lambda: harness.scalar("SELECT COUNT(*) FROM pillarbox_parked WHERE state = 'HELD'") == count,
+            120,
+            "parking",
         )
         broker.answer = None
         assert harness.database.replay_dead() == 1
@@ -67,12 +69,12 @@ def test_events_behind_a_dead_letter_are_parked_and_released_in_order(
 
 @contextmanager
 def writes_of_relays() -> Iterator[list[str]]:
-    """Collect the statements with which relays change ``outbox_parked`` or ``outbox_ready``."""
+    """Collect the statements with which relays change ``pillarbox_parked`` or ``pillarbox_ready``."""
     writes: list[str] = []
 
     def record(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-        is_write = any(verb in statement for verb in ("INSERT", "DELETE", "UPDATE outbox_"))
-        if is_write and ("outbox_parked" in statement or "outbox_ready" in statement):
+        is_write = any(verb in statement for verb in ("INSERT", "DELETE", "UPDATE pillarbox_"))
+        if is_write and ("pillarbox_parked" in statement or "pillarbox_ready" in statement):
             writes.append(statement)
 
     sqlalchemy_event.listen(Engine, "before_cursor_execute", record)
@@ -113,8 +115,8 @@ def test_crash_tracking_needs_no_write_per_event(harness: RelayHarness, broker: 
         sql for sql in executed if not sql.lstrip().upper().startswith(("SELECT", "BEGIN", "COMMIT", "SET", "START"))
     ]
     print(f"{len(writes)} writing statements for 5,000 events in {calls} batches")
-    assert not [sql for sql in writes if "isolated_attempts" in sql and "UPDATE outbox_ready" in sql]
-    partition_updates = [sql for sql in writes if sql.lstrip().startswith("UPDATE") and "outbox_partition" in sql]
+    assert not [sql for sql in writes if "isolated_attempts" in sql and "UPDATE pillarbox_ready" in sql]
+    partition_updates = [sql for sql in writes if sql.lstrip().startswith("UPDATE") and "pillarbox_partition" in sql]
     assert len(partition_updates) <= 2 * calls + 60  # the settlements and renewals, and once for each partition
 
 
@@ -137,9 +139,9 @@ def test_thousand_events_are_parked_with_few_statements_of_limited_size(harness:
         engine, "after_cursor_execute", lambda c, cursor, sql, *rest: parked.extend(park_statement_sizes(cursor, sql))
     )
     Relay(SqlStore(engine, relay_id="a", lease=3.0), broker, settings()).run(until_empty=True)
-    states = dict(harness.rows("SELECT state, COUNT(*) FROM outbox_parked GROUP BY state"))
+    states = dict(harness.rows("SELECT state, COUNT(*) FROM pillarbox_parked GROUP BY state"))
     assert states == {"DEAD": LONG_ERRORS + 1, "HELD": EVENTS - LONG_ERRORS - 1}
-    assert harness.scalar("SELECT MAX(CHAR_LENGTH(error)) FROM outbox_parked") >= 1_900
+    assert harness.scalar("SELECT MAX(CHAR_LENGTH(error)) FROM pillarbox_parked") >= 1_900
     if not harness.database.is_postgres:
         assert max(parked) < SMALL_PACKET
         assert len(parked) <= 4
@@ -152,6 +154,6 @@ def partition_of_key(key: str) -> int:
 def park_statement_sizes(cursor: object, sql: str) -> list[int]:
     """Return the statement's size in bytes as a one-element list if it parks rows, and an empty list otherwise."""
     sent = getattr(cursor, "_executed", None)  # an attribute of PyMySQL
-    if not sql.startswith("INSERT INTO outbox_parked") or sent is None:
+    if not sql.startswith("INSERT INTO pillarbox_parked") or sent is None:
         return []
     return [len(sent if isinstance(sent, bytes) else sent.encode())]

@@ -17,7 +17,7 @@ def test_new_event_that_reuses_the_row_id_of_an_event_in_flight_is_still_publish
     class FailoverDuringPublish(MemoryPublisher):
         def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
             if not self.arrived:
-                for table in ("outbox_ready", "outbox_event"):
+                for table in ("pillarbox_ready", "pillarbox_event"):
                     harness.execute(
                         f"TRUNCATE TABLE {table}{' RESTART IDENTITY' if harness.database.is_postgres else ''}"
                     )
@@ -28,5 +28,5 @@ def test_new_event_that_reuses_the_row_id_of_an_event_in_flight_is_still_publish
     harness.add("k", "k", "k")
     broker, url = FailoverDuringPublish(), make_url(harness.url)
     with FaultProxy(url.host or "", url.port or 0) as proxy, running_relay(proxy.through(harness.url), broker):
-        wait_until(lambda: harness.scalar("SELECT count(*) FROM outbox_receipt") == 3, 30, "the new events")
+        wait_until(lambda: harness.scalar("SELECT count(*) FROM pillarbox_receipt") == 3, 30, "the new events")
     assert len({message.event_id for message in broker.arrived}) == 6

@@ -181,7 +181,7 @@ def test_autocommit_is_detected_correctly_when_it_is_globally_disabled(server: O
 def test_relay_waits_while_the_disk_is_full(server: OwnMySQL, harness: RelayHarness, broker: MemoryPublisher) -> None:
     """A settlement fails with error 1114 because there is no space for receipts, while writers continue."""
     space = server.small_tablespace()
-    harness.execute(f"ALTER TABLE outbox_receipt TABLESPACE {space}")
+    harness.execute(f"ALTER TABLE pillarbox_receipt TABLESPACE {space}")
     try:
         with running_relay(harness.url, broker) as active_relay:
             with harness.load():
@@ -194,7 +194,7 @@ def test_relay_waits_while_the_disk_is_full(server: OwnMySQL, harness: RelayHarn
         assert active_relay.stats.retried == active_relay.stats.dead == 0
     finally:
         harness.execute("DROP TABLE IF EXISTS filler")
-        harness.execute("DROP TABLE outbox_receipt")
+        harness.execute("DROP TABLE pillarbox_receipt")
         server.drop_small_tablespace()
 
 

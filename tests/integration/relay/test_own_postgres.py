@@ -66,7 +66,7 @@ def test_relay_waits_while_the_disk_is_full(
     autocommit = harness.database.engine.execution_options(isolation_level="AUTOCOMMIT")
     with autocommit.connect() as connection:
         connection.exec_driver_sql(f"CREATE TABLESPACE small LOCATION '{server.small}'")
-        connection.exec_driver_sql("ALTER TABLE outbox_receipt SET TABLESPACE small")  # writers are not affected
+        connection.exec_driver_sql("ALTER TABLE pillarbox_receipt SET TABLESPACE small")  # writers are not affected
     try:
         with running_relay(harness.url, broker) as active_relay:
             with harness.load():

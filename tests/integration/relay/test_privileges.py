@@ -9,9 +9,12 @@ from tests.waiting import wait_until
 def test_relay_with_minimal_privileges_survives_a_reconnect(postgres_url: str) -> None:
     url = make_url(postgres_url)
     user = f"relay_{url.database}"
-    tables = "outbox_meta, outbox_event, outbox_ready, outbox_parked, outbox_partition, outbox_hold, outbox_relay"
+    tables = (
+        "pillarbox_meta, pillarbox_event, pillarbox_ready, pillarbox_parked, pillarbox_partition,"
+        " pillarbox_hold, pillarbox_relay"
+    )
     with open_outbox_harness(postgres_url) as harness:
-        harness.sql(f"CREATE ROLE {user} LOGIN", f"GRANT ALL ON {tables}, outbox_receipt, outbox_state TO {user}")
+        harness.sql(f"CREATE ROLE {user} LOGIN", f"GRANT ALL ON {tables}, pillarbox_receipt, pillarbox_state TO {user}")
         harness.url = str(url.set(username=user))
         with harness.relay().started() as relay:
             harness.add()

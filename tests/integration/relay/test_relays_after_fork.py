@@ -119,13 +119,13 @@ def test_gunicorn_with_preload_runs_a_relay_per_worker_and_refuses_the_preloaded
     engine = relay_engine(database)
     try:
         wait_for_gunicorn(lambda: "PB-028" in fetch(port, "/mistake"), tmp_path)
-        wait_for_gunicorn(lambda: count(engine, "SELECT COUNT(*) FROM outbox_relay") == 2, tmp_path)
+        wait_for_gunicorn(lambda: count(engine, "SELECT COUNT(*) FROM pillarbox_relay") == 2, tmp_path)
         for _ in range(10):
             fetch(port, "/add")
-        wait_for_gunicorn(lambda: count(engine, "SELECT COUNT(*) FROM outbox_receipt") == 10, tmp_path)
+        wait_for_gunicorn(lambda: count(engine, "SELECT COUNT(*) FROM pillarbox_receipt") == 10, tmp_path)
         server.send_signal(signal.SIGTERM)
         assert server.wait(30) == 0
-        assert count(engine, "SELECT COUNT(*) FROM outbox_relay") == 0, "a relay did not deregister"
+        assert count(engine, "SELECT COUNT(*) FROM pillarbox_relay") == 0, "a relay did not deregister"
     finally:
         server.kill()
         server.wait(10)

@@ -30,14 +30,14 @@ def test_relay_restarted_with_the_same_id_takes_over_when_the_leases_expire(
 ) -> None:
     crashed = ManualRelay(store(harness, "a", LEASE), LEASE).enter()
     assert len(crashed.owned) == PARTITIONS
-    lease_end = harness.scalar("SELECT MIN(leased_until) FROM outbox_partition")
+    lease_end = harness.scalar("SELECT MIN(leased_until) FROM pillarbox_partition")
     harness.add("k")
     with running_relay(harness.database.url, broker, "a", lease=LEASE) as restarted:
         wait_until(lambda: harness.sent() == 1 and restarted.stats.partitions == PARTITIONS, 20)
         time.sleep(LEASE * 2)  # long enough to be wrongly detected as a duplicate
         harness.add("k")
         wait_until(lambda: harness.sent() == 2, 20)
-    assert harness.scalar("SELECT MIN(sent_at) FROM outbox_receipt") >= lease_end
+    assert harness.scalar("SELECT MIN(sent_at) FROM pillarbox_receipt") >= lease_end
     crashed.store.close()
 
 
@@ -69,9 +69,9 @@ def test_relay_without_a_partition_exits_when_the_whole_outbox_is_empty(
     owner = ManualRelay(store(harness, "a")).enter()
     for number in range(1, PARTITIONS):  # one relay for each partition, so that the last one by name has none
         harness.execute(
-            "INSERT INTO outbox_relay (relay_id, alive_until, lease_ms, wants_partitions, version, host, started_at)"
+            "INSERT INTO pillarbox_relay (relay_id, alive_until, lease_ms, wants_partitions, version, host, started_at)"
             f" SELECT 'b{number:02d}', alive_until, lease_ms, wants_partitions, version, host, started_at"
-            " FROM outbox_relay"
+            " FROM pillarbox_relay"
             " WHERE relay_id = 'a'"
         )
     last = Relay(store(harness, "z"), broker, settings(60.0))
@@ -80,13 +80,13 @@ def test_relay_without_a_partition_exits_when_the_whole_outbox_is_empty(
     wait_until(
         lambda: (
             last._loop._rebalancer.fair_share == 0
-            and harness.scalar("SELECT COUNT(*) FROM outbox_relay") == PARTITIONS + 1
+            and harness.scalar("SELECT COUNT(*) FROM pillarbox_relay") == PARTITIONS + 1
         )
     )
     thread.join(1.5)
     assert thread.is_alive()
     assert last.stats.partitions == 0
-    harness.execute("DELETE FROM outbox_ready")  # as if its owner had sent it
+    harness.execute("DELETE FROM pillarbox_ready")  # as if its owner had sent it
     thread.join(10)
     assert not thread.is_alive()
     assert harness.owned_by("a") == PARTITIONS

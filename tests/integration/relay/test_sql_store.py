@@ -39,7 +39,7 @@ def test_publish_is_recorded_only_for_the_relay_that_made_it(outbox: SqlOutbox) 
         outbox.relay(relay_id)
     with outbox.engine.begin() as connection:
         Registration("a").record_publish(connection)
-        assert connection.exec_driver_sql("SELECT relay_id FROM outbox_relay WHERE has_published").all() == [("a",)]
+        assert connection.exec_driver_sql("SELECT relay_id FROM pillarbox_relay WHERE has_published").all() == [("a",)]
 
 
 def test_due_event_is_reported_although_the_reply_to_its_move_was_lost(

@@ -94,9 +94,9 @@ def assert_events_wake(engine: Engine, relays: list[Relay], sleeper: Sleeper, ta
 def add_with_plain_sql(connection: Connection) -> None:
     values = f"'{uuid.uuid4()}', 't', 1, 'orders', 'text/plain', 'x', CURRENT_TIMESTAMP, CURRENT_TIMESTAMP"
     columns = "event_id, event_type, schema_version, destination, content_type, payload, occurred_at, recorded_at"
-    connection.execute(text(f"INSERT INTO outbox_event ({columns}) VALUES ({values})"))
-    ready = "outbox_ready (partition_no, id, destination_no, key_hash)"
-    connection.execute(text(f"INSERT INTO {ready} SELECT 0, MAX(id), 0, 0 FROM outbox_event"))
+    connection.execute(text(f"INSERT INTO pillarbox_event ({columns}) VALUES ({values})"))
+    ready = "pillarbox_ready (partition_no, id, destination_no, key_hash)"
+    connection.execute(text(f"INSERT INTO {ready} SELECT 0, MAX(id), 0, 0 FROM pillarbox_event"))
 
 
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql", *OLD_SERVERS], indirect=True)
@@ -267,7 +267,7 @@ def test_the_waiting_statement_sees_inserts_and_is_not_slow_and_blocks_neither_w
 
     with started(database_url, broker), engine.connect() as connection:
         wait_until(lambda: connection.scalar(is_waiting, {"s": "User sleep"}))
-        connection.execute(text("ALTER TABLE outbox_event COMMENT = 'changed'"))  # Fails after a lock timeout.
+        connection.execute(text("ALTER TABLE pillarbox_event COMMENT = 'changed'"))  # Fails after a lock timeout.
 
 
 def test_the_read_after_a_wake_up_returns_nothing_if_the_database_has_lost_commits(database_url: str) -> None:
@@ -276,7 +276,7 @@ def test_the_read_after_a_wake_up_returns_nothing_if_the_database_has_lost_commi
     add(outbox.engine)
     relay.settle(sent=relay.read())
     assert not relay.store.has_work(spans).ready
-    outbox.run(f"UPDATE outbox_event SET event_id = '{uuid.uuid4()}'")  # Another event has reused the row ID.
+    outbox.run(f"UPDATE pillarbox_event SET event_id = '{uuid.uuid4()}'")  # Another event has reused the row ID.
     add(outbox.engine)
 
     assert not relay.store.read(spans, 10, 10_000, ()).deliveries

@@ -163,7 +163,7 @@ def test_rabbitmq_is_recognized_behind_a_proxy_but_not_with_another_virtual_host
         drain(harness, proxy.through(rabbitmq_url))
     with pytest.raises(BrokerMismatchError, match=r"virtual host /[,)]"):
         drain(harness, f"{rabbitmq_url.rpartition('/')[0]}/%2F")
-    stored = str(harness.sql("SELECT * FROM outbox_state"))
+    stored = str(harness.sql("SELECT * FROM pillarbox_state"))
     assert "guest" not in stored
     assert "heartbeat" not in stored
 
@@ -183,11 +183,11 @@ def test_a_broker_that_is_unreachable_at_start_up_is_checked_before_the_first_pu
         wait_until(lambda: relay.stats.partitions == 16)
         proxy.heal()
         if is_same_broker:  # RabbitMQ returns the message, because no queue is bound to the exchange
-            wait_until(lambda: "NO_ROUTE" in str(harness.sql("SELECT error FROM outbox_parked")))
+            wait_until(lambda: "NO_ROUTE" in str(harness.sql("SELECT error FROM pillarbox_parked")))
         else:
             wait_until(lambda: "wrong-broker" in findings(harness))
-            wait_until(lambda: harness.sql("SELECT DISTINCT owner FROM outbox_partition") == [("",)])
-            assert (harness.states(), harness.count("outbox_parked")) == ({"PENDING": 1}, 0)
+            wait_until(lambda: harness.sql("SELECT DISTINCT owner FROM pillarbox_partition") == [("",)])
+            assert (harness.states(), harness.count("pillarbox_parked")) == ({"PENDING": 1}, 0)
 
 
 def test_nats_is_recognized_by_its_configured_name(harness: OutboxHarness, nats_url: str) -> None:
@@ -207,7 +207,7 @@ def test_celery_is_identified_by_its_broker_url(harness: OutboxHarness, rabbitmq
     for other in (publisher(rabbitmq4_url), publisher(rabbitmq_url, events="database+sqlite:///elsewhere.db")):
         with pytest.raises(BrokerMismatchError):
             drain(harness, other)
-    assert "guest" not in str(harness.sql("SELECT * FROM outbox_state"))
+    assert "guest" not in str(harness.sql("SELECT * FROM pillarbox_state"))
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)

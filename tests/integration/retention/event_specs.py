@@ -71,17 +71,17 @@ def insert_events(outbox: SqlOutbox, specs: list[EventSpec]) -> None:
         [spec.number] = outbox.add([event(key=spec.key)], more)
     with outbox.engine.begin() as connection:
         execute = connection.exec_driver_sql
-        execute("DELETE FROM outbox_ready")
-        execute(f"UPDATE outbox_event SET recorded_at = {_ago(outbox, 100)}")
+        execute("DELETE FROM pillarbox_ready")
+        execute(f"UPDATE pillarbox_event SET recorded_at = {_ago(outbox, 100)}")
         for spec in specs:
             for destination_no, (state, days) in enumerate(zip(spec.deliveries, spec.days, strict=True)):
                 _insert_delivery(outbox, execute, spec, destination_no, state, days)
             if spec.also_ready:
                 _insert_delivery(outbox, execute, spec, 0, "READY", 0)
             if spec.unreadable:
-                execute(f"UPDATE outbox_event SET more_destinations = '[[' WHERE id = {spec.number}")
+                execute(f"UPDATE pillarbox_event SET more_destinations = '[[' WHERE id = {spec.number}")
             if spec.no_event:
-                execute(f"DELETE FROM outbox_event WHERE id = {spec.number}")
+                execute(f"DELETE FROM pillarbox_event WHERE id = {spec.number}")
 
 
 def _insert_delivery(outbox, execute, spec: EventSpec, destination_no: int, state: str | None, days: int) -> None:  # type: ignore[no-untyped-def]
@@ -90,18 +90,18 @@ def _insert_delivery(outbox, execute, spec: EventSpec, destination_no: int, stat
     timestamp = _ago(outbox, days)
     if state == "SENT":
         execute(
-            "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token)"
+            "INSERT INTO pillarbox_receipt (id, destination_no, sent_at, relay, token)"
             f" VALUES ({spec.number}, {destination_no}, {timestamp}, 'relay', 1)"
         )
     elif state == "READY":
         execute(
-            "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash)"
+            "INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash)"
             f" VALUES ({partition}, {spec.number}, {destination_no}, {key_hash})"
         )
     elif state is not None:
         due = timestamp if state in ("RETRY", "SCHEDULED") else "NULL"
         execute(
-            "INSERT INTO outbox_parked"
+            "INSERT INTO pillarbox_parked"
             " (partition_no, key_hash, id, destination_no, state, due_at, attempts, error, error_at)"
             f" VALUES ({partition}, {key_hash}, {spec.number}, {destination_no},"
             f" '{state}', {due}, 1, 'broken', {timestamp})"
@@ -117,12 +117,12 @@ def _ago(outbox: SqlOutbox, days: int) -> str:
 def snapshot_tables(outbox: SqlOutbox) -> dict[str, list[tuple[object, ...]]]:
     """Return the rows of every outbox table that pruning can affect."""
     tables = {
-        "outbox_event": "id, event_id, more_destinations",
-        "outbox_ready": "*",
-        "outbox_parked": "*",
-        "outbox_receipt": "*",
-        "outbox_hold": "*",
-        "outbox_repair": "*",
+        "pillarbox_event": "id, event_id, more_destinations",
+        "pillarbox_ready": "*",
+        "pillarbox_parked": "*",
+        "pillarbox_receipt": "*",
+        "pillarbox_hold": "*",
+        "pillarbox_repair": "*",
     }
     with outbox.engine.begin() as connection:
         return {
@@ -133,9 +133,9 @@ def snapshot_tables(outbox: SqlOutbox) -> dict[str, list[tuple[object, ...]]]:
 
 def event_ids(outbox: SqlOutbox) -> set[int]:
     with outbox.engine.begin() as connection:
-        return set(connection.exec_driver_sql("SELECT id FROM outbox_event").scalars())
+        return set(connection.exec_driver_sql("SELECT id FROM pillarbox_event").scalars())
 
 
 def receipt_ids(outbox: SqlOutbox) -> set[int]:
     with outbox.engine.begin() as connection:
-        return set(connection.exec_driver_sql("SELECT id FROM outbox_receipt").scalars())
+        return set(connection.exec_driver_sql("SELECT id FROM pillarbox_receipt").scalars())

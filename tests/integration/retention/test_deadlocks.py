@@ -70,7 +70,7 @@ def deadlock_report(outbox: SqlOutbox) -> object:
         name = connection.exec_driver_sql("SELECT DATABASE()").scalar_one()
     _, found, report = status.partition("LATEST DETECTED DEADLOCK")
     report = report.partition("\nTRANSACTIONS\n")[0]
-    return report if found and f"`{name}`.`outbox_" in report else None
+    return report if found and f"`{name}`.`pillarbox_" in report else None
 
 
 def assert_nothing_was_lost(outbox: SqlOutbox, workload: "Workload") -> None:

@@ -34,7 +34,7 @@ def insert_records_at(engine: Engine, consumer: str, ids: list[str], at: str) ->
         stamp = "CAST(:at AS timestamptz)" if engine.dialect.name == "postgresql" else ":at"
         connection.execute(
             text(
-                f"UPDATE inbox_event SET applied_at = {stamp} WHERE consumer = :consumer AND event_id IN :ids"
+                f"UPDATE pillarbox_inbox_event SET applied_at = {stamp} WHERE consumer = :consumer AND event_id IN :ids"
             ).bindparams(bindparam("ids", expanding=True)),
             {"at": at, "consumer": consumer, "ids": ids},
         )
@@ -42,7 +42,7 @@ def insert_records_at(engine: Engine, consumer: str, ids: list[str], at: str) ->
 
 def remaining_records(engine: Engine) -> list[tuple[str, str]]:
     with engine.connect() as connection:
-        rows = connection.execute(text("SELECT consumer, event_id FROM inbox_event")).all()
+        rows = connection.execute(text("SELECT consumer, event_id FROM pillarbox_inbox_event")).all()
     return sorted((str(consumer), str(event_id)) for consumer, event_id in rows)
 
 
@@ -98,7 +98,7 @@ def test_completed_external_effects_are_pruned_with_the_inbox_records(engine: En
     with pytest.raises(TimeoutError):
         effects.call("doubtful", "charge", fail)
     with engine.begin() as connection:
-        connection.execute(text("UPDATE inbox_effect SET started_at = '2020-01-01 00:00:00'"))
+        connection.execute(text("UPDATE pillarbox_inbox_effect SET started_at = '2020-01-01 00:00:00'"))
     effects.call("young", "charge", lambda key: "ok")
     insert_records_at(engine, "billing", ["e-1"], LONG_AGO)
     dry_run = InboxPruner(engine, InboxPruneSettings(batch=2), dry_run=True)
@@ -108,7 +108,7 @@ def test_completed_external_effects_are_pruned_with_the_inbox_records(engine: En
     assert max(run(pruner)) == 2
     assert (pruner.removed, pruner.effects_removed) == ({"billing": 1}, 5)
     with engine.connect() as connection:
-        remaining = connection.scalars(text("SELECT event_id FROM inbox_effect")).all()
+        remaining = connection.scalars(text("SELECT event_id FROM pillarbox_inbox_effect")).all()
     assert sorted(remaining) == ["doubtful", "young"]
 
 

@@ -70,5 +70,5 @@ def test_killed_pruner_loses_no_events_and_the_next_one_continues(outbox: SqlOut
     pruner.close()
     assert event_ids(outbox) == keep & before
     with outbox.engine.begin() as connection:
-        for table in ("outbox_archive", "outbox_archive_delivery"):
+        for table in ("pillarbox_archive", "pillarbox_archive_delivery"):
             connection.exec_driver_sql(f"DROP TABLE IF EXISTS {table}")

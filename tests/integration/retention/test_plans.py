@@ -48,33 +48,33 @@ def fill_tables(connection: Connection) -> None:
     execute = connection.exec_driver_sql
     past = "timestamptz '2000-01-01'" if connection.dialect.name == "postgresql" else "'2000-01-01'"
     if connection.dialect.name == "postgresql":
-        for table in ("outbox_event", "outbox_ready", "outbox_parked", "outbox_receipt"):
+        for table in ("pillarbox_event", "pillarbox_ready", "pillarbox_parked", "pillarbox_receipt"):
             execute(f"ALTER TABLE {table} SET (autovacuum_enabled = off)")
         execute("ANALYZE")
     columns = "id, event_id, event_type, schema_version, destination, content_type, payload, occurred_at, recorded_at"
     execute(
-        f"INSERT INTO outbox_event ({columns}) VALUES (1, 'e1', 'x', 1, 'orders', 'text/plain', 'p', {past}, {past})"
+        f"INSERT INTO pillarbox_event ({columns}) VALUES (1, 'e1', 'x', 1, 'orders', 'text/plain', 'p', {past}, {past})"
     )
     size = 1
     while size < 4 * ROWS_PER_STATE:
         execute(
-            f"INSERT INTO outbox_event ({columns}) SELECT id + {size}, CONCAT('e', id + {size}), event_type, 1,"
-            " destination, content_type, payload, occurred_at, recorded_at FROM outbox_event"
+            f"INSERT INTO pillarbox_event ({columns}) SELECT id + {size}, CONCAT('e', id + {size}), event_type, 1,"
+            " destination, content_type, payload, occurred_at, recorded_at FROM pillarbox_event"
         )
         size *= 2
     first, second, third = (f"id > {n * ROWS_PER_STATE} AND id <= {(n + 1) * ROWS_PER_STATE}" for n in range(3))
     execute(
-        "INSERT INTO outbox_parked"
+        "INSERT INTO pillarbox_parked"
         " (partition_no, id, destination_no, key_hash, state, due_at, attempts, error, error_at)"
-        f" SELECT id %% 16, id, 0, id, 'DEAD', NULL, 1, '', {past} FROM outbox_event WHERE {first}"
+        f" SELECT id %% 16, id, 0, id, 'DEAD', NULL, 1, '', {past} FROM pillarbox_event WHERE {first}"
     )
     execute(
-        "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token)"
-        f" SELECT id, 0, {past}, 'r', 1 FROM outbox_event WHERE {second}"
+        "INSERT INTO pillarbox_receipt (id, destination_no, sent_at, relay, token)"
+        f" SELECT id, 0, {past}, 'r', 1 FROM pillarbox_event WHERE {second}"
     )
     execute(
-        "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash)"
-        f" SELECT id %% 16, id, 0, id FROM outbox_event WHERE {third}"
+        "INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash)"
+        f" SELECT id %% 16, id, 0, id FROM pillarbox_event WHERE {third}"
     )
 
 

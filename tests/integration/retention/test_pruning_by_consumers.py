@@ -236,7 +236,7 @@ from shop.consumers import stock
 
 def is_pruned():
     with connection.cursor() as cursor:
-        cursor.execute("SELECT 1 FROM inbox_pruning WHERE succeeded_at IS NOT NULL")
+        cursor.execute("SELECT 1 FROM pillarbox_inbox_pruning WHERE succeeded_at IS NOT NULL")
         return cursor.fetchone()
 
 with stock.start() as running:

@@ -26,7 +26,7 @@ def add_old_events(outbox: SqlOutbox) -> None:
     add(outbox, "a", "b", "c")
     add(outbox, "scheduled", available_at=TOMORROW)
     relay_for(outbox.url, MemoryPublisher()).run(until_empty=True)
-    for table, column in (("outbox_event", "recorded_at"), ("outbox_receipt", "sent_at")):
+    for table, column in (("pillarbox_event", "recorded_at"), ("pillarbox_receipt", "sent_at")):
         earlier = SUBTRACT_SECONDS[outbox.dialect].format(column=column, seconds=10 * 86_400).replace(":", "\\:")
         outbox.run(f"UPDATE {table} SET {column} = {earlier}")
 
@@ -79,7 +79,7 @@ def test_an_embedded_relay_keeps_and_archives_events_as_the_environment_says(
         wait_until(lambda: not growth_findings(outbox) and statuses(outbox).count("SENT") == 4)
     with running_relay(outbox, retention=7 * 86_400) as relay:  # The argument wins, although it equals the default.
         wait_until(lambda: relay.stats.pruned == 3)
-    assert outbox.rows("SELECT COUNT(*) FROM outbox_archive") == [(3,)]
+    assert outbox.rows("SELECT COUNT(*) FROM pillarbox_archive") == [(3,)]
 
 
 def fail_to_archive(events: object) -> None:
@@ -91,7 +91,7 @@ def test_the_message_of_an_archive_error_is_not_stored(outbox: SqlOutbox, monkey
     add_old_events(outbox)
     with running_relay(outbox):
         wait_until(lambda: growth_findings(outbox) == ["The relay cannot prune old events"])
-    ((error,),) = outbox.rows("SELECT pruning_error FROM outbox_state")
+    ((error,),) = outbox.rows("SELECT pruning_error FROM pillarbox_state")
     assert "ValueError" in str(error)
     assert "ann@example.org" not in str(error)
 
@@ -104,14 +104,14 @@ def test_a_relay_without_the_privilege_reports_it_and_keeps_publishing(outbox: S
     outbox.run(
         f"CREATE ROLE {role} LOGIN PASSWORD 'relay'",
         f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}",
-        f"REVOKE DELETE ON outbox_event FROM {role}",
+        f"REVOKE DELETE ON pillarbox_event FROM {role}",
     )
     try:
         with relay_for(outbox.engine.url.set(username=role, password="relay"), MemoryPublisher()).started() as relay:
             wait_until(lambda: growth_findings(outbox) == ["The relay cannot prune old events"])
             add(outbox, "new")
             wait_until(lambda: relay.stats.sent == 1)
-            outbox.run(f"GRANT DELETE ON outbox_event TO {role}")
+            outbox.run(f"GRANT DELETE ON pillarbox_event TO {role}")
             wait_until(lambda: relay.stats.pruned == 3 and not growth_findings(outbox))
     finally:
         outbox.run(f"DROP OWNED BY {role}", f"DROP ROLE {role}")

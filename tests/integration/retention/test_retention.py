@@ -68,15 +68,15 @@ def test_only_finished_events_past_their_retention_are_pruned(
 
     after = snapshot_tables(outbox)
     assert pruner.removed == len(prunable)
-    assert event_ids(outbox) == {row[0] for row in before["outbox_event"]} - prunable
-    assert after["outbox_ready"] == before["outbox_ready"]
-    assert after["outbox_parked"] == [row for row in before["outbox_parked"] if row[2] not in prunable]
+    assert event_ids(outbox) == {row[0] for row in before["pillarbox_event"]} - prunable
+    assert after["pillarbox_ready"] == before["pillarbox_ready"]
+    assert after["pillarbox_parked"] == [row for row in before["pillarbox_parked"] if row[2] not in prunable]
     leftovers = {
         spec.number
         for spec in specs
         if replace(spec, no_event=False, unreadable=False).is_prunable(7, None) and spec.no_event
     }
-    assert receipt_ids(outbox) == {row[0] for row in before["outbox_receipt"]} - prunable - leftovers
+    assert receipt_ids(outbox) == {row[0] for row in before["pillarbox_receipt"]} - prunable - leftovers
 
 
 def test_event_with_the_highest_id_is_kept_however_old_it_is(outbox: SqlOutbox, engine: Engine) -> None:
@@ -102,28 +102,28 @@ def test_dead_letter_is_kept_while_events_are_held_behind_it(outbox: SqlOutbox, 
     insert_events(outbox, specs)
     with outbox.engine.begin() as connection:
         partition, key_hash = connection.exec_driver_sql(
-            f"SELECT partition_no, key_hash FROM outbox_parked WHERE id = {specs[0].number}"
+            f"SELECT partition_no, key_hash FROM pillarbox_parked WHERE id = {specs[0].number}"
         ).one()
         connection.exec_driver_sql(
-            "INSERT INTO outbox_hold"
+            "INSERT INTO pillarbox_hold"
             " (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
             f" VALUES ({partition}, {key_hash}, 5, 'dead', {specs[0].number}, '2020-01-01', 'orders', 'broken')"
         )
         row = f"({partition}, {key_hash}, {specs[2].number}, 0"
         if waiting == "fresh":
             connection.exec_driver_sql(
-                f"INSERT INTO outbox_ready (partition_no, key_hash, id, destination_no) VALUES {row})"
+                f"INSERT INTO pillarbox_ready (partition_no, key_hash, id, destination_no) VALUES {row})"
             )
         elif waiting == "parked":
             connection.exec_driver_sql(
-                "INSERT INTO outbox_parked"
+                "INSERT INTO pillarbox_parked"
                 " (partition_no, key_hash, id, destination_no, destination_hash, state, attempts, error, error_at)"
                 f" VALUES {row}, 5, 'HELD', 0, '', '2020-01-01')"
             )
     prune(engine, PruneSettings(RetentionPeriods(sent=0, dead=30 * DAY)))
     with outbox.engine.begin() as connection:
-        mode = connection.exec_driver_sql("SELECT mode FROM outbox_hold").scalar_one()
-        connection.exec_driver_sql("DELETE FROM outbox_hold")
+        mode = connection.exec_driver_sql("SELECT mode FROM pillarbox_hold").scalar_one()
+        connection.exec_driver_sql("DELETE FROM pillarbox_hold")
     expected = {specs[0].number, specs[2].number} if waiting != "nothing" else {specs[2].number}
     assert (event_ids(outbox), mode) == (expected, "dead" if waiting != "nothing" else "drain")
 
@@ -147,15 +147,15 @@ def test_archive_table_receives_every_pruned_event_with_its_deliveries(outbox: S
     insert_events(outbox, specs)
     prunable = {spec.number: spec for spec in specs if spec.is_prunable(7, 30)}
     with outbox.engine.begin() as connection:
-        payloads = dict(connection.exec_driver_sql("SELECT id, payload FROM outbox_event").all())
+        payloads = dict(connection.exec_driver_sql("SELECT id, payload FROM pillarbox_event").all())
     prune(engine, PruneSettings(RetentionPeriods(7 * DAY, 30 * DAY), batch=9, archive=ARCHIVE_TO_TABLE))
     with outbox.engine.begin() as connection:
-        events = connection.exec_driver_sql("SELECT id, event_id, payload FROM outbox_archive").all()
+        events = connection.exec_driver_sql("SELECT id, event_id, payload FROM pillarbox_archive").all()
         deliveries = connection.exec_driver_sql(
-            "SELECT a.id, d.destination_no, d.state FROM outbox_archive_delivery d"
-            " JOIN outbox_archive a ON a.event_id = d.event_id"
+            "SELECT a.id, d.destination_no, d.state FROM pillarbox_archive_delivery d"
+            " JOIN pillarbox_archive a ON a.event_id = d.event_id"
         ).all()
-        for table in ("outbox_archive", "outbox_archive_delivery"):
+        for table in ("pillarbox_archive", "pillarbox_archive_delivery"):
             connection.exec_driver_sql(f"DROP TABLE {table}")
     assert {number: bytes(payload) for number, _, payload in events} == {n: bytes(payloads[n]) for n in prunable}
     assert sorted(map(tuple, deliveries)) == sorted(
@@ -205,7 +205,7 @@ def test_event_that_becomes_prunable_during_archiving_is_not_pruned_unarchived(
     def settle_meanwhile(rows: list[ArchivedEvent]) -> None:
         assert [row.id for row in rows] == [specs[0].number]
         with outbox.engine.begin() as connection:
-            connection.exec_driver_sql("DELETE FROM outbox_ready")
+            connection.exec_driver_sql("DELETE FROM pillarbox_ready")
 
     pruner = Pruner(engine, PruneSettings(WEEK, archive=settle_meanwhile))
     assert pruner.step().removed == 1
@@ -277,11 +277,11 @@ def test_replay_records_are_pruned_with_their_event(outbox: SqlOutbox, engine: E
     with outbox.engine.begin() as connection:
         for spec in specs[:2]:
             connection.exec_driver_sql(
-                "INSERT INTO outbox_repair (id, destination_no, action, acted_at, acted_by, reason, attempts, error)"
+                "INSERT INTO pillarbox_repair (id, destination_no, action, acted_at, acted_by, reason, attempts, error)"
                 f" VALUES ({spec.number}, 0, 'replay', '2026-01-01', 'me', 'why', 1, 'broken')"
             )
     prune(engine, PruneSettings(WEEK))
-    assert [row[1] for row in snapshot_tables(outbox)["outbox_repair"]] == [specs[1].number]
+    assert [row[1] for row in snapshot_tables(outbox)["pillarbox_repair"]] == [specs[1].number]
 
 
 def test_pruner_does_not_scan_recent_events(outbox: SqlOutbox, engine: Engine) -> None:
@@ -291,10 +291,10 @@ def test_pruner_does_not_scan_recent_events(outbox: SqlOutbox, engine: Engine) -
     first, misdated = specs[0].number, specs[100].number
     with outbox.engine.begin() as connection:
         connection.exec_driver_sql(
-            f"UPDATE outbox_event SET recorded_at = '2099-01-01' WHERE id BETWEEN {misdated} AND {misdated + 80}"
+            f"UPDATE pillarbox_event SET recorded_at = '2099-01-01' WHERE id BETWEEN {misdated} AND {misdated + 80}"
         )
         now = {"postgresql": "clock_timestamp()", "mysql": "UTC_TIMESTAMP(6)"}.get(outbox.dialect, "CURRENT_TIMESTAMP")
-        connection.exec_driver_sql(f"UPDATE outbox_event SET recorded_at = {now} WHERE id >= {first + 250}")
+        connection.exec_driver_sql(f"UPDATE pillarbox_event SET recorded_at = {now} WHERE id >= {first + 250}")
     with outbox.engine.begin() as connection:
         scope = read_scope(connection, WEEK)
     assert (scope.end_id, scope.highest_id) == (first + 250, first + 299)

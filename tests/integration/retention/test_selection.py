@@ -22,8 +22,8 @@ def insert(outbox: SqlOutbox, *specs: EventSpec) -> list[int]:
 def hold_parked_keys(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
         connection.exec_driver_sql(
-            "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination,"
-            " reason) SELECT partition_no, key_hash, 5, 'dead', id, error_at, 'orders', 'broken' FROM outbox_parked"
+            "INSERT INTO pillarbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination,"
+            " reason) SELECT partition_no, key_hash, 5, 'dead', id, error_at, 'orders', 'broken' FROM pillarbox_parked"
         )
 
 
@@ -65,8 +65,8 @@ def test_dead_letter_is_kept_if_the_backlog_is_too_long_to_search_for_its_key(
     hold_parked_keys(outbox)
     with outbox.engine.begin() as connection:  # An event with another key, in the same partition.
         connection.exec_driver_sql(
-            "INSERT INTO outbox_ready (partition_no, key_hash, id, destination_no)"
-            " SELECT partition_no, key_hash + 16, id + 1, 0 FROM outbox_parked"
+            "INSERT INTO pillarbox_ready (partition_no, key_hash, id, destination_no)"
+            " SELECT partition_no, key_hash + 16, id + 1, 0 FROM pillarbox_parked"
         )
     assert find_prunable(outbox, ids) == ids
     monkeypatch.setattr(selection, "_MAX_READY_ROWS", 1)
@@ -76,7 +76,12 @@ def test_dead_letter_is_kept_if_the_backlog_is_too_long_to_search_for_its_key(
 @pytest.mark.parametrize("shared_outbox", ["postgres"], indirect=True)
 @pytest.mark.parametrize(
     ("state", "table"),
-    [("SENT", "outbox_event"), ("DEAD", "outbox_event"), ("DEAD", "outbox_parked"), ("DEAD", "outbox_hold")],
+    [
+        ("SENT", "pillarbox_event"),
+        ("DEAD", "pillarbox_event"),
+        ("DEAD", "pillarbox_parked"),
+        ("DEAD", "pillarbox_hold"),
+    ],
 )
 def test_event_is_kept_while_an_operator_has_locked_one_of_its_rows(outbox: SqlOutbox, state: str, table: str) -> None:
     """The operator may be requeuing or replaying the event."""
@@ -95,7 +100,7 @@ def test_dead_letter_that_is_replayed_just_before_it_is_locked_is_kept(
     ids, lock_parked = insert(outbox, EventSpec(["DEAD"], [60])), selection._lock_parked
 
     def replay_and_lock(connection: Connection, *arguments: Any) -> Any:
-        connection.exec_driver_sql("UPDATE outbox_parked SET state = 'RETRY', due_at = error_at")
+        connection.exec_driver_sql("UPDATE pillarbox_parked SET state = 'RETRY', due_at = error_at")
         return lock_parked(connection, *arguments)
 
     monkeypatch.setattr(selection, "_lock_parked", replay_and_lock)

@@ -73,13 +73,13 @@ def test_confluents_classes_read_our_records_and_would_write_the_same_bytes(
     with engine.begin() as connection:
         Outbox().add_all(connection, [Event(payload, key="a") for payload in (created, refunded, paid)], topic)
     with relay_for(engine, kafka_url).started():
-        wait_until(lambda: shop.rows("SELECT status FROM outbox_status") == [("SENT",)] * 3, interval=0.05)
+        wait_until(lambda: shop.rows("SELECT status FROM pillarbox_status") == [("SENT",)] * 3, interval=0.05)
     engine.dispose()
     reader = confluent_kafka.Consumer({"bootstrap.servers": bootstrap_of(kafka_url), "group.id": topic})
     reader.assign([confluent_kafka.TopicPartition(topic, 0, 0)])
     bodies = [message.value() for message in reader.consume(3, 60)]
     reader.close()
-    assert bodies == [bytes(payload) for (payload,) in shop.rows("SELECT payload FROM outbox_event ORDER BY id")]
+    assert bodies == [bytes(payload) for (payload,) in shop.rows("SELECT payload FROM pillarbox_event ORDER BY id")]
     context = SerializationContext(topic, MessageField.VALUE)
     settings = BY_RECORD_NAME | {"auto.register.schemas": False}
     with SchemaRegistryClient({"url": registry_url, **PATIENT}) as client:
@@ -109,7 +109,9 @@ def test_a_parser_chooses_the_type_of_confluents_records_by_topic_or_header(
     for cls in (created, paid):
         consumer.on(cls)(lambda event: received.append(event.payload))
     with consumer.start(60):
-        wait_until(lambda: consumer.stats.applied == 2, what=lambda: str(shop.rows("SELECT error FROM inbox_parked")))
+        wait_until(
+            lambda: consumer.stats.applied == 2, what=lambda: str(shop.rows("SELECT error FROM pillarbox_inbox_parked"))
+        )
     assert received == [created(1, "EUR"), payment]
 
 
@@ -166,7 +168,7 @@ def test_an_outage_causes_ordinary_retries_in_order_while_other_keys_continue(
         consumer.on(reader)(lambda event: received.append(event.payload.cents))
         consumer.on("json")(lambda event: received.append(event.payload))
         with consumer.start():
-            failed = "SELECT 1 FROM inbox_parked WHERE attempts > 0 AND error LIKE '%%PB-190%%'"
+            failed = "SELECT 1 FROM pillarbox_inbox_parked WHERE attempts > 0 AND error LIKE '%%PB-190%%'"
             wait_until(lambda: received and shop.rows(failed), interval=0.05)
             assert received == [3]
             proxy.heal()
@@ -200,7 +202,7 @@ def test_a_thousand_records_without_a_schema_do_not_stop_other_keys(
         with consumer.start():
             wait_until(lambda: consumer.stats.acknowledged == 1_001 and received, what=lambda: str(consumer.stats))
     assert received == ["other"]
-    assert shop.rows("SELECT attempts, COUNT(*) FROM inbox_parked GROUP BY attempts") == [(1, 1_000)]
+    assert shop.rows("SELECT attempts, COUNT(*) FROM pillarbox_inbox_parked GROUP BY attempts") == [(1, 1_000)]
     assert consumer.stats.dead == 0
 
 

@@ -144,7 +144,11 @@ def test_only_the_transactions_of_the_applications_code_are_traced(postgres_url:
         engine.dispose()
 
     assert {"SELECT 'handler'", "SELECT 'callback'"} <= set(traced)
-    assert not [statement for statement in traced if re.search("outbox_|inbox_consumer|INTO inbox_parked", statement)]
+    assert not [
+        statement
+        for statement in traced
+        if re.search("pillarbox_(?!inbox_)|pillarbox_inbox_consumer|INTO pillarbox_inbox_parked", statement)
+    ]
     assert not is_background_work()
 
 

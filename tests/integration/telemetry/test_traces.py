@@ -151,7 +151,7 @@ def test_headers_are_unchanged_if_they_have_a_trace_context_or_no_room_for_one(
         Outbox().add_all(
             connection, [Event({}, type="a", headers=item) for item in (headers, {"tenant": "7"})], to="orders"
         )
-    kept, joined = (json.loads(text) for (text,) in shop.rows("SELECT headers FROM outbox_event ORDER BY id"))
+    kept, joined = (json.loads(text) for (text,) in shop.rows("SELECT headers FROM pillarbox_event ORDER BY id"))
     assert (kept, set(joined)) == (headers, {"tenant", "traceparent"})
 
 
@@ -238,4 +238,4 @@ relay_for({shop.database!r}, {shop.broker!r}).run(until_empty=True)
 assert "opentelemetry" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
-    assert shop.rows("SELECT headers FROM outbox_event") == [(None,)]
+    assert shop.rows("SELECT headers FROM pillarbox_event") == [(None,)]

@@ -178,7 +178,7 @@ def test_message_stays_unacknowledged_if_its_dead_letter_cannot_be_written(harne
     consumer = harness.recording_consumer()
     with harness.database.begin() as connection:
         connection.exec_driver_sql(
-            "CREATE TRIGGER reject BEFORE INSERT ON inbox_parked BEGIN SELECT RAISE(ABORT, 'rejected'); END"
+            "CREATE TRIGGER reject BEFORE INSERT ON pillarbox_inbox_parked BEGIN SELECT RAISE(ABORT, 'rejected'); END"
         )
     harness.send(harness.message(payload=b"{"), harness.message(2))
     with consumer.start() as running:

@@ -150,7 +150,9 @@ class QueueStateMachine(RuleBasedStateMachine):
             self.taken += jobs
         if acknowledged := {message.headers["id"] for message in self.queue.take_finished()}:
             assert acknowledged <= {
-                *self.execute("SELECT event_id FROM inbox_event UNION SELECT event_id FROM inbox_parked")
+                *self.execute(
+                    "SELECT event_id FROM pillarbox_inbox_event UNION SELECT event_id FROM pillarbox_inbox_parked"
+                )
             }
 
     # The workers
@@ -255,13 +257,13 @@ class QueueStateMachine(RuleBasedStateMachine):
 
     @invariant()
     def only_failures_can_reach_max_parked(self) -> None:
-        assert self.failed or self.execute("SELECT COUNT(*) FROM inbox_parked")[0] < self.max_parked
+        assert self.failed or self.execute("SELECT COUNT(*) FROM pillarbox_inbox_parked")[0] < self.max_parked
 
     @rule()
     def every_event_finishes(self) -> None:
         self.expire_forgotten_claims()
         for _ in range(30 + 10 * len(self.sent)):
-            if not (self.broker or any(self.unfinished.values()) or self.execute("SELECT 1 FROM inbox_hold")):
+            if not (self.broker or any(self.unfinished.values()) or self.execute("SELECT 1 FROM pillarbox_inbox_hold")):
                 return
             self.run_round()
             while self.running:
@@ -279,7 +281,7 @@ class QueueStateMachine(RuleBasedStateMachine):
         self.park(100)
         with self.queue.pending_work() as work:
             known = ", ".join(map(str, work.claims))  # The consumer renews only these.
-        self.execute(f"UPDATE inbox_hold SET claim = '', due_at = since WHERE key_hash NOT IN ({known})")
+        self.execute(f"UPDATE pillarbox_inbox_hold SET claim = '', due_at = since WHERE key_hash NOT IN ({known})")
 
     def teardown(self) -> None:
         if getattr(self, "parking", None):
@@ -302,7 +304,7 @@ def test_key_continues_after_the_response_to_its_claim_is_lost_during_a_burst() 
     machine.start(has_leases=False, max_parked=1_000)
     machine.stall_while_a_failed_key_gets_a_burst(atomic=True, steps=4)
     machine.fail_write(ConnectionResetError)
-    assert machine.execute("SELECT claim FROM inbox_hold") == ["token"]
+    assert machine.execute("SELECT claim FROM pillarbox_inbox_hold") == ["token"]
     machine.every_event_finishes()
 
 

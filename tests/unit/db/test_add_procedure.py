@@ -2,7 +2,7 @@
 
 from pillarbox.db.add_procedure import is_unavailable
 
-MISSING = "PROCEDURE shop.outbox_add does not exist"
+MISSING = "PROCEDURE shop.pillarbox_add does not exist"
 
 
 class ConnectorError(Exception):

@@ -137,10 +137,10 @@ def outbox_cell(window: str = "W3r", strategy: str = "S5-row", *, duplicates: in
             make_row("lab_alarm", event_id, at, device=f"D-{n:03}"),
             tuple(make_record(event_id, n * 2 + c, at + 0.02 + 7 * c) for c in range(copies)),
             make_row(
-                "outbox_event", event_id, at, id=str(n), state="SENT", type="alarm.raised", claims="2", attempts="0"
+                "pillarbox_event", event_id, at, id=str(n), state="SENT", type="alarm.raised", claims="2", attempts="0"
             ),
-            (make_row("outbox_receipt", event_id, at + 7.4, relay="relay-2", place=f"[{n % 3}]@{n * 2 + 1}"),),
-            {"notification": (make_row("inbox_event", event_id, at + 0.2, consumer="notification"),)},
+            (make_row("pillarbox_receipt", event_id, at + 7.4, relay="relay-2", place=f"[{n % 3}]@{n * 2 + 1}"),),
+            {"notification": (make_row("pillarbox_inbox_event", event_id, at + 0.2, consumer="notification"),)},
             {"notification": (make_row("lab_notification", event_id, at + 0.2, id=str(n), consumer="notification"),)},
         )
 
@@ -152,7 +152,7 @@ def outbox_cell(window: str = "W3r", strategy: str = "S5-row", *, duplicates: in
     at = START + 60
     timeline = (
         TimelineEntry(at, Actor.APPLICATION, "alarm and event written; transaction still open", first),
-        TimelineEntry(at + 0.0012, Actor.DATABASE, "row of lab_alarm, row of outbox_event", first, "database"),
+        TimelineEntry(at + 0.0012, Actor.DATABASE, "row of lab_alarm, row of pillarbox_event", first, "database"),
         TimelineEntry(at + 0.0023, Actor.APPLICATION, "alarm and event committed", first),
         TimelineEntry(at + 0.0150, Actor.RELAY, "claim committed; nothing sent yet", first),
         TimelineEntry(at + 0.0200, Actor.BROKER, "record [0]@0 stored", first, "broker"),

@@ -25,7 +25,9 @@ def _facts(*, row: bool, copies: int | None, effects: dict[str, int], outbox: st
         EVENT,
         business=Row("lab_alarm", {"event_id": EVENT}) if row else None,
         records=NOT_VISIBLE if copies is None else tuple(Record(EVENT, f"alarms[0]@{n}", {}) for n in range(copies)),
-        outbox=outbox if outbox is None or isinstance(outbox, NotVisible) else Row("outbox_status", {"status": outbox}),
+        outbox=outbox
+        if outbox is None or isinstance(outbox, NotVisible)
+        else Row("pillarbox_status", {"status": outbox}),
         effects={name: _rows("lab_notification", times) for name, times in effects.items()},
     )
 
@@ -75,11 +77,11 @@ def test_event_still_in_the_outbox_is_not_lost_and_its_state_is_described(status
 
 
 def test_every_status_maps_to_an_outbox_state() -> None:
-    assert {outbox_state(Row("outbox_status", {"status": status})) for status in WAITING} == {OutboxState.WAITING}
-    assert {outbox_state(Row("outbox_status", {"status": status})) for status in DEAD_LETTERED} == {
+    assert {outbox_state(Row("pillarbox_status", {"status": status})) for status in WAITING} == {OutboxState.WAITING}
+    assert {outbox_state(Row("pillarbox_status", {"status": status})) for status in DEAD_LETTERED} == {
         OutboxState.DEAD_LETTERED
     }
-    assert {outbox_state(Row("outbox_status", {"status": status})) for status in FINISHED} == {OutboxState.NONE}
+    assert {outbox_state(Row("pillarbox_status", {"status": status})) for status in FINISHED} == {OutboxState.NONE}
     assert outbox_state(None) is OutboxState.NONE
     assert outbox_state(NOT_VISIBLE) is OutboxState.UNKNOWN
 

@@ -92,7 +92,7 @@ def test_dead_letters_that_fail_again_during_a_replay_are_not_replayed_twice(dea
         moved += batch
         fail_all()
     assert moved == 250
-    twice = "SELECT 1 FROM outbox_repair GROUP BY id HAVING COUNT(*) > 1"
+    twice = "SELECT 1 FROM pillarbox_repair GROUP BY id HAVING COUNT(*) > 1"
     assert transactions.read(lambda c: c.execute(text(twice)).all()) == []
     assert transactions.read(lambda c: len(take_snapshot(c, FailureFilter())[0])) == 500
 

@@ -57,8 +57,8 @@ def test_routes_by_class_or_name_supply_the_destination_and_to_overrides_them(en
         outbox.add(connection, Event({}, type="order.gone"))
         outbox.add(connection, Event(OrderCreated(1)), to="elsewhere")
         outbox.add_all(connection, [Event(OrderCreated(1)), Event({}, type="order.gone")])
-        destinations = column(connection, "SELECT destination FROM outbox_event ORDER BY id")
-        keys = column(connection, "SELECT routing_key FROM outbox_event ORDER BY id")
+        destinations = column(connection, "SELECT destination FROM pillarbox_event ORDER BY id")
+        keys = column(connection, "SELECT routing_key FROM pillarbox_event ORDER BY id")
     assert destinations == ["orders", "shop", "elsewhere", "orders", "shop"]
     assert keys == [None, "gone", None, None, "gone"]
 
@@ -93,7 +93,7 @@ def test_a_duplicate_id_in_one_list_is_refused_before_anything_is_written(engine
     with engine.begin() as connection:
         with pytest.raises(InvalidEventError, match=f"twice.*{event_id}"):
             Outbox(engine).add_all(connection, [Event({}, type="t", id=event_id)] * 2, to="orders")
-        assert column(connection, "SELECT id FROM outbox_event") == []
+        assert column(connection, "SELECT id FROM pillarbox_event") == []
 
 
 def test_events_may_come_from_a_generator_that_reads_the_same_session(engine: Engine) -> None:
@@ -107,10 +107,10 @@ def test_events_of_one_key_share_a_hash_and_events_without_a_key_have_their_own(
         outbox = Outbox(engine)
         for aggregate in (("order", 7), ("invoice", "7"), None, None):
             outbox.add(connection, Event({}, type="t", aggregate=aggregate), to=["a", "b"])
-        key_hashes = column(connection, "SELECT key_hash FROM outbox_ready WHERE destination_no = 0 ORDER BY id")
+        key_hashes = column(connection, "SELECT key_hash FROM pillarbox_ready WHERE destination_no = 0 ORDER BY id")
         assert key_hashes[:2] == [hash_of("7")] * 2
         assert len(set(key_hashes)) == 3
-        assert column(connection, "SELECT count(*) FROM outbox_ready WHERE partition_no <> key_hash % 16") == [0]
+        assert column(connection, "SELECT count(*) FROM pillarbox_ready WHERE partition_no <> key_hash % 16") == [0]
 
 
 # Fault points -----------------------------------------------------------------------------------------------------
@@ -160,7 +160,7 @@ def test_a_crash_before_the_commit_stores_nothing_and_a_crash_after_it_stores_th
         url = engine.url.render_as_string(False)
         assert subprocess.run([sys.executable, "-c", code, url, point], timeout=60, check=False).returncode == 9
         with engine.connect() as connection:
-            assert column(connection, "SELECT count(*) FROM outbox_event") == [written]
+            assert column(connection, "SELECT count(*) FROM pillarbox_event") == [written]
     engine.dispose()
 
 
@@ -216,10 +216,10 @@ def test_any_executor_can_run_the_writes(dialect: str, statements_for_one: int, 
 def test_mysql_statements_fit_the_packet_limit_and_a_large_event_gets_its_own() -> None:
     recorder = RecordingExecutor()
     insert_with(recorder, "mysql", [*rows(40, 100_000), *rows(1, 3_000_000), *rows(2_500, 10)])
-    inserts = [size for sql, size in recorder.statements if sql.startswith("INSERT INTO outbox_event")]
+    inserts = [size for sql, size in recorder.statements if sql.startswith("INSERT INTO pillarbox_event")]
     assert max(size for size in inserts if size != 3_000_000) <= 1_048_576 / 2
     assert inserts.count(3_000_000) == 1
-    assert max(sql.count("(?,") for sql, _ in recorder.statements if "outbox_event" in sql) <= 1_000
+    assert max(sql.count("(?,") for sql, _ in recorder.statements if "pillarbox_event" in sql) <= 1_000
 
 
 # Packaging --------------------------------------------------------------------------------------------------------

@@ -70,7 +70,7 @@ def test_add_needs_resolved_schemas_and_never_contacts_the_registry(server: Smal
     server.requests.clear()
     with engine.begin() as connection:
         Outbox().add_all(connection, [Event(payload) for payload in payloads], "orders")
-        stored = connection.exec_driver_sql("SELECT payload FROM outbox_event ORDER BY id").scalars().all()
+        stored = connection.exec_driver_sql("SELECT payload FROM pillarbox_event ORDER BY id").scalars().all()
     engine.dispose()
     assert server.requests == []
     assert stored == [b"\0\0\0\0\1\x0e", b"\0\0\0\0\3\2\2" + payloads[1].SerializeToString()]

@@ -130,7 +130,7 @@ def test_session_commits_are_recorded_when_each_test_is_rolled_back(
         outer.rollback()
     assert totals() == ([1, 2, 4] if mode == "create_savepoint" else [1, 2, 3])
     with engine.connect() as connection:
-        assert connection.scalar(text("SELECT count(*) FROM outbox_event")) == 0
+        assert connection.scalar(text("SELECT count(*) FROM pillarbox_event")) == 0
 
 
 def test_one_lists_the_committed_types_when_it_fails(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
@@ -319,6 +319,6 @@ def test_events_that_cannot_be_read_are_reported(
     pillarbox_outbox: OutboxRecorder, engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     with engine.begin() as connection:
-        connection.execute(text("DROP TABLE outbox_parked"))
+        connection.execute(text("DROP TABLE pillarbox_parked"))
         Outbox().add(connection, Event(OrderCreated(Decimal(1))), to="orders")
-    assert "not recorded, because they cannot be read: no such table: outbox_parked" in caplog.text
+    assert "not recorded, because they cannot be read: no such table: pillarbox_parked" in caplog.text

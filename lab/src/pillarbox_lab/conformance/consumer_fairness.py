@@ -115,7 +115,7 @@ class FairnessConformance:
             running.wait_until(lambda: handler.started and harness.hold_count(first), WAIT)
             with harness.database.begin() as connection:  # This is how the stored times look after the step.
                 past = dialect_of(connection).now_plus("-60")
-                sql = f"UPDATE inbox_hold SET due_at = {past}, scheduled_at = {past} WHERE consumer = ?"
+                sql = f"UPDATE pillarbox_inbox_hold SET due_at = {past}, scheduled_at = {past} WHERE consumer = ?"
                 execute(connection, sql, first.name)
             deadline = harness.hold_due_at(first)
             with second.start():

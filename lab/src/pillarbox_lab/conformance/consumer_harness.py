@@ -201,18 +201,18 @@ class ConsumerHarness:
         assert remaining <= 0, f"{remaining} messages are not acknowledged"
 
     def parked(self, consumer: Consumer, state: str | None = None) -> Sequence[Row[Any]]:
-        """Return the consumer's rows of `inbox_parked`, optionally only those in one state. Each key is in order."""
+        """Return the consumer's parked rows, optionally only those in one state. Each key is in order."""
         columns = inbox_parked.c
         query = select(inbox_parked).where(columns.consumer == consumer.name).order_by(columns.key_position)
         with self._reader.connect() as connection:
             return connection.execute(query.where(columns.state == state) if state else query).all()
 
     def dead_letters(self, consumer: Consumer) -> Sequence[Row[Any]]:
-        """Return the consumer's dead letters, as rows of `inbox_parked`."""
+        """Return the consumer's dead letters, as rows of `pillarbox_inbox_parked`."""
         return self.parked(consumer, "DEAD")
 
     def hold_count(self, consumer: Consumer) -> int:
-        """Return the number of the consumer's rows in `inbox_hold`."""
+        """Return the number of the consumer's rows in `pillarbox_inbox_hold`."""
         with self._reader.connect() as connection:
             return int(connection.scalar(select(func.count()).where(inbox_hold.c.consumer == consumer.name)) or 0)
 

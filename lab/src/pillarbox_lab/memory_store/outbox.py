@@ -34,7 +34,7 @@ Mode = Literal["backoff", "dead", "outage", "drain"]
 
 @dataclass(slots=True)
 class ReadyRow:
-    """A row of outbox_ready."""
+    """A row of pillarbox_ready."""
 
     key_hash: int
     attempts: int = 0
@@ -43,7 +43,7 @@ class ReadyRow:
 
 @dataclass(slots=True)
 class ParkedRow:
-    """A row of outbox_parked. ``due_at`` is None in the states HELD (blocked by a hold) and DEAD."""
+    """A row of pillarbox_parked. ``due_at`` is None in the states HELD (blocked by a hold) and DEAD."""
 
     ordering_key: OrderingKey
     state: str
@@ -55,7 +55,7 @@ class ParkedRow:
 
 @dataclass(slots=True)
 class HoldRow:
-    """A row of outbox_hold."""
+    """A row of pillarbox_hold."""
 
     mode: Mode
     head_id: int
@@ -67,7 +67,7 @@ class HoldRow:
 
 @dataclass(slots=True)
 class PartitionRow:
-    """A row of outbox_partition. ``lease`` is the lease's duration in seconds."""
+    """A row of pillarbox_partition. ``lease`` is the lease's duration in seconds."""
 
     owner: str = ""
     token: int = 0

@@ -21,8 +21,8 @@ from pillarbox_lab.sandboxes.reservations import temporary_folder
 _LEASE_SECONDS: Final = 3.0  # seconds until another consumer takes over the partitions of a killed one
 
 _POSITIONS_SQL: Final = (
-    "SELECT p.partition_no, p.next_offset, o.next_offset FROM outbox_broker_partition p"
-    " LEFT JOIN outbox_broker_offset o ON o.partition_id = p.id AND o.consumer = ? WHERE p.topic = ? ORDER BY 1"
+    "SELECT p.partition_no, p.next_offset, o.next_offset FROM pillarbox_broker_partition p"
+    " LEFT JOIN pillarbox_broker_offset o ON o.partition_id = p.id AND o.consumer = ? WHERE p.topic = ? ORDER BY 1"
 )
 
 

@@ -20,24 +20,26 @@ _IDS_PER_QUERY: Final = 400  # old SQLite versions accept at most 999 parameters
 
 _ALARM_SQL: Final = "SELECT event_id, device, raised_at FROM lab_alarm WHERE event_id IN :ids"
 _EFFECT_SQL: Final = "SELECT event_id, id, consumer, made_at FROM lab_notification WHERE event_id IN :ids ORDER BY id"
-_INBOX_SQL: Final = "SELECT event_id, consumer, applied_at FROM inbox_event WHERE event_id IN :ids ORDER BY applied_at"
+_INBOX_SQL: Final = (
+    "SELECT event_id, consumer, applied_at FROM pillarbox_inbox_event WHERE event_id IN :ids ORDER BY applied_at"
+)
 # The status view is the authoritative source for an event's state, and operators use it too.
 _STATUS_SQL: Final = (
     "SELECT event_id, status, event_type, event_key, destination, routing_key, retry_count, next_retry_at, locked_by,"
     " locked_until, sent_at, sent_by, broker_partition, broker_offset, last_error, last_error_at, occurred_at,"
-    " recorded_at, id, destination_no FROM outbox_status WHERE event_id IN :ids ORDER BY id, destination_no"
+    " recorded_at, id, destination_no FROM pillarbox_status WHERE event_id IN :ids ORDER BY id, destination_no"
 )
 _RECEIPT_SQL: Final = (
     "SELECT e.event_id, r.destination_no, r.sent_at, r.relay, r.token, r.broker_partition, r.broker_offset"
-    " FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id WHERE e.event_id IN :ids ORDER BY r.sent_at"
+    " FROM pillarbox_receipt r JOIN pillarbox_event e ON e.id = r.id WHERE e.event_id IN :ids ORDER BY r.sent_at"
 )
 _FAILURE_SQL: Final = (
-    "SELECT e.event_id, p.destination_no, p.state, p.attempts, p.due_at, p.error, p.error_at FROM outbox_parked p"
-    " JOIN outbox_event e ON e.id = p.id WHERE e.event_id IN :ids AND p.error <> '' ORDER BY p.error_at"
+    "SELECT e.event_id, p.destination_no, p.state, p.attempts, p.due_at, p.error, p.error_at FROM pillarbox_parked p"
+    " JOIN pillarbox_event e ON e.id = p.id WHERE e.event_id IN :ids AND p.error <> '' ORDER BY p.error_at"
 )
 _REPLAY_SQL: Final = (
     "SELECT e.event_id, p.destination_no, p.action, p.acted_at, p.acted_by, p.reason, p.attempts, p.error"
-    " FROM outbox_repair p JOIN outbox_event e ON e.id = p.id WHERE e.event_id IN :ids ORDER BY p.seq"
+    " FROM pillarbox_repair p JOIN pillarbox_event e ON e.id = p.id WHERE e.event_id IN :ids ORDER BY p.seq"
 )
 
 
@@ -50,13 +52,13 @@ class _Query(NamedTuple):
 
 
 _ALARM_QUERY: Final = _Query(_ALARM_SQL, "lab_alarm", "raised_at")
-_OUTBOX_QUERY: Final = _Query(_STATUS_SQL, "outbox_status", "recorded_at")
+_OUTBOX_QUERY: Final = _Query(_STATUS_SQL, "pillarbox_status", "recorded_at")
 _HISTORY_QUERIES: Final = (
-    _Query(_FAILURE_SQL, "outbox_parked", "error_at"),
-    _Query(_REPLAY_SQL, "outbox_repair", "acted_at"),
-    _Query(_RECEIPT_SQL, "outbox_receipt", "sent_at"),
+    _Query(_FAILURE_SQL, "pillarbox_parked", "error_at"),
+    _Query(_REPLAY_SQL, "pillarbox_repair", "acted_at"),
+    _Query(_RECEIPT_SQL, "pillarbox_receipt", "sent_at"),
 )
-_INBOX_QUERY: Final = _Query(_INBOX_SQL, "inbox_event", "applied_at")
+_INBOX_QUERY: Final = _Query(_INBOX_SQL, "pillarbox_inbox_event", "applied_at")
 _EFFECT_QUERY: Final = _Query(_EFFECT_SQL, "lab_notification", "made_at")
 
 

@@ -22,17 +22,17 @@ from pillarbox_lab.soak.roles import KEY_HEADER, SEQUENCE_NUMBER_HEADER
 from pillarbox_lab.soak.verification import Call, KeyRecord, ServerRows
 
 _BUSINESS_SQL = "SELECT event_id, device FROM lab_alarm"
-_OUTBOX_SQL = "SELECT event_id, id FROM outbox_event"
+_OUTBOX_SQL = "SELECT event_id, id FROM pillarbox_event"
 # An unpublished event is either ready to publish, or parked: scheduled, failed, or behind a failed event of its key.
-_READY_SQL = "SELECT e.event_id, 'ready' FROM outbox_ready r JOIN outbox_event e ON e.id = r.id"
-_PARKED_SQL = "SELECT e.event_id, p.state FROM outbox_parked p JOIN outbox_event e ON e.id = p.id"
-_SENT_SQL = "SELECT e.event_id FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id"
-_INBOX_SQL = "SELECT event_id FROM inbox_event WHERE consumer = :consumer"
+_READY_SQL = "SELECT e.event_id, 'ready' FROM pillarbox_ready r JOIN pillarbox_event e ON e.id = r.id"
+_PARKED_SQL = "SELECT e.event_id, p.state FROM pillarbox_parked p JOIN pillarbox_event e ON e.id = p.id"
+_SENT_SQL = "SELECT e.event_id FROM pillarbox_receipt r JOIN pillarbox_event e ON e.id = r.id"
+_INBOX_SQL = "SELECT event_id FROM pillarbox_inbox_event WHERE consumer = :consumer"
 _APPLIED_SQL = "SELECT event_id FROM lab_notification WHERE consumer = :consumer ORDER BY id"
 _CALLS_SQL = "SELECT event_id, process, called_at FROM soak_call ORDER BY id"
 # A report shows only the first findings. Those should be the events that the others wait for.
-_CONSUMER_PARKED_SQL = "SELECT event_id, state FROM inbox_parked ORDER BY state = 'HELD', parked_at"
-_REPLAYS_SQL = "SELECT COUNT(*) FROM inbox_repair"
+_CONSUMER_PARKED_SQL = "SELECT event_id, state FROM pillarbox_inbox_parked ORDER BY state = 'HELD', parked_at"
+_REPLAYS_SQL = "SELECT COUNT(*) FROM pillarbox_inbox_repair"
 
 
 def read_rows(shop_url: str, consumers_url: str, consumer: str, records: Sequence[Record] | NotVisible) -> ServerRows:
@@ -83,8 +83,8 @@ def _fetch_rows(connection: Connection, sql: str, **values: str) -> Iterator[Any
 
 
 # These queries run twice a second, so they only read narrow tables or the end of a primary key.
-_WAITING_SQL = "SELECT (SELECT COUNT(*) FROM outbox_ready) + (SELECT COUNT(*) FROM outbox_parked)"
-_LAST_WRITTEN_SQL = "SELECT COALESCE(MAX(id), 0) FROM outbox_event"
+_WAITING_SQL = "SELECT (SELECT COUNT(*) FROM pillarbox_ready) + (SELECT COUNT(*) FROM pillarbox_parked)"
+_LAST_WRITTEN_SQL = "SELECT COALESCE(MAX(id), 0) FROM pillarbox_event"
 _LAST_APPLIED_SQL = "SELECT COALESCE(MAX(id), 0) FROM lab_notification"
 
 
@@ -131,7 +131,7 @@ class ProgressMonitor:
             return (
                 applied >= _fetch_int(self._shop, "SELECT COUNT(*) FROM lab_alarm")
                 and _count_waiting(self._shop) == 0
-                and _fetch_int(self._consumers, "SELECT COUNT(*) FROM inbox_hold") == 0
+                and _fetch_int(self._consumers, "SELECT COUNT(*) FROM pillarbox_inbox_hold") == 0
             )
         return False
 

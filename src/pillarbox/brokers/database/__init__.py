@@ -1,4 +1,4 @@
-"""The database broker: topics and consumer groups in the ``outbox_broker_*`` tables."""
+"""The database broker: topics and consumer groups in the ``pillarbox_broker_*`` tables."""
 
 from pillarbox.brokers.registry import BrokerAdapter
 

@@ -157,7 +157,7 @@ class BrokerDatabase:
         if self._is_separate_file:
             self._may_create_file = True
             try:
-                if not self.query("SELECT 1 FROM sqlite_master WHERE name = 'outbox_broker_partition'"):
+                if not self.query("SELECT 1 FROM sqlite_master WHERE name = 'pillarbox_broker_partition'"):
                     self.write(_create_tables)
             finally:
                 self._may_create_file = False

@@ -171,7 +171,7 @@ class GroupMember:
 
     def renew(self) -> None:
         now = time.monotonic()
-        sql = f"UPDATE outbox_broker_member SET renewed_at = {self._database.dialect.now}"
+        sql = f"UPDATE pillarbox_broker_member SET renewed_at = {self._database.dialect.now}"
         if self._database.execute(f"{sql} WHERE consumer = ? AND member_id = ?", self.consumer, self.id, periodic=True):
             self.renewed_at = now
         else:
@@ -196,8 +196,8 @@ class GroupMember:
         )
         found = self._database.query(
             "SELECT o.next_offset, p.next_offset, p.id, m.message_offset, m.message_key, m.headers, m.payload"
-            " FROM outbox_broker_offset o JOIN outbox_broker_partition p ON p.id = o.partition_id"
-            f" LEFT JOIN outbox_broker_message m ON {is_single if with_messages else '1 = 0'}"
+            " FROM pillarbox_broker_offset o JOIN pillarbox_broker_partition p ON p.id = o.partition_id"
+            f" LEFT JOIN pillarbox_broker_message m ON {is_single if with_messages else '1 = 0'}"
             f" WHERE o.consumer = ? AND {self._database.dialect.id_in(changed, 'o.partition_id')} AND o.owner = ?",
             self.consumer,
             self.id,
@@ -211,7 +211,7 @@ class GroupMember:
         if not is_consistent:
             # A stored offset can be beyond the end if the tables were not backed up at the same instant.
             if beyond_end := [partition_id for partition_id, committed, end in rows if committed > end]:
-                first_offset = "SELECT first_offset FROM outbox_broker_partition p WHERE p.id = partition_id"
+                first_offset = "SELECT first_offset FROM pillarbox_broker_partition p WHERE p.id = partition_id"
                 self._update_own(f"next_offset = ({first_offset})", beyond_end)
             self._report_lost_partitions()
         return {row[2]: row[2:] for row in found if row[3] is not None}
@@ -231,7 +231,7 @@ class GroupMember:
         """Delete this member's row, so that the other members do not have to wait for its lease to expire."""
         if self.has_joined:
             self.reset()
-            sql = "DELETE FROM outbox_broker_member WHERE consumer = ? AND member_id = ?"
+            sql = "DELETE FROM pillarbox_broker_member WHERE consumer = ? AND member_id = ?"
             self._database.execute(sql, self.consumer, self.id)
 
     # Joining
@@ -255,10 +255,10 @@ class GroupMember:
             for number, partition_id in self._subscribe(connection, topic)
         }
         for member_id in self._previous_ids:
-            sql = "DELETE FROM outbox_broker_member WHERE consumer = ? AND member_id = ?"
+            sql = "DELETE FROM pillarbox_broker_member WHERE consumer = ? AND member_id = ?"
             execute(connection, sql, self.consumer, member_id)
         sql = (
-            "INSERT INTO outbox_broker_member (consumer, member_id, topics, lease_ms, renewed_at)"
+            "INSERT INTO pillarbox_broker_member (consumer, member_id, topics, lease_ms, renewed_at)"
             f" VALUES (?, ?, ?, ?, {self._database.dialect.now})"
         )
         execute(connection, sql, self.consumer, self.id, json.dumps(self.topics), round(self.lease * 1000))
@@ -270,23 +270,25 @@ class GroupMember:
         """Return the topic's partition numbers and IDs. Store the offsets of a new consumer."""
         dialect = self._database.dialect
         sql = (
-            "SELECT p.partition_no, p.id FROM outbox_broker_partition p"
-            " JOIN outbox_broker_offset o ON o.partition_id = p.id WHERE o.consumer = ? AND p.topic = ?"
+            "SELECT p.partition_no, p.id FROM pillarbox_broker_partition p"
+            " JOIN pillarbox_broker_offset o ON o.partition_id = p.id WHERE o.consumer = ? AND p.topic = ?"
         )
         if len(rows := query(connection, sql, self.consumer, topic)) == PARTITIONS:
             return rows
         # The locks keep a pruner from deleting messages until it can see this consumer's offsets.
         rows = [(number, id_) for number, id_, _ in lock_partitions(connection, topic, range(PARTITIONS))]
         in_topic = dialect.id_in(id_ for _, id_ in rows)
-        execute(connection, f"UPDATE outbox_broker_partition SET awaits_consumer = false WHERE {in_topic}")
+        execute(connection, f"UPDATE pillarbox_broker_partition SET awaits_consumer = false WHERE {in_topic}")
         start = "next_offset" if topic in self.at_latest else "first_offset"
         sql = (
-            "INSERT INTO outbox_broker_offset (consumer, partition_id, next_offset, owner)"
-            f" SELECT ?, id, {start}, '' FROM outbox_broker_partition WHERE {in_topic}"
+            "INSERT INTO pillarbox_broker_offset (consumer, partition_id, next_offset, owner)"
+            f" SELECT ?, id, {start}, '' FROM pillarbox_broker_partition WHERE {in_topic}"
         )
         execute(connection, sql + dialect.on_conflict_ignore("owner"), self.consumer)
         if topic not in self.at_latest:
-            ((pruned,),) = query(connection, f"SELECT SUM(first_offset) FROM outbox_broker_partition WHERE {in_topic}")
+            ((pruned,),) = query(
+                connection, f"SELECT SUM(first_offset) FROM pillarbox_broker_partition WHERE {in_topic}"
+            )
             warn_about_deleted_history(self.consumer, topic, int(pruned))
         return rows
 
@@ -296,12 +298,12 @@ class GroupMember:
         """Return the topics of each member. Delete the members whose lease has expired."""
         is_expired = lease_expired_sql(self._database.dialect)
         columns = f"member_id, topics, renewed_at, lease_ms, {is_expired}"
-        rows = self._database.query(f"SELECT {columns} FROM outbox_broker_member WHERE consumer = ?", self.consumer)
+        rows = self._database.query(f"SELECT {columns} FROM pillarbox_broker_member WHERE consumer = ?", self.consumer)
         members = {}
         for member_id, topics, renewed_at, lease_ms, expired in rows:
             unchanged = self._peer_leases.seconds_unchanged(member_id, renewed_at, time.monotonic())
             if expired and member_id != self.id and unchanged >= lease_ms / 1000 * GRACE_FRACTION:
-                sql = f"DELETE FROM outbox_broker_member WHERE consumer = ? AND member_id = ? AND {is_expired}"
+                sql = f"DELETE FROM pillarbox_broker_member WHERE consumer = ? AND member_id = ? AND {is_expired}"
                 self._database.execute(sql, self.consumer, member_id)
             else:
                 members[member_id] = json.loads(topics)
@@ -324,12 +326,12 @@ class GroupMember:
     def _claim(self, partitions: dict[int, tuple[str, int]]) -> None:
         """Claim those of the partitions whose owner is not a member."""
         where = f"WHERE consumer = ? AND {self._database.dialect.id_in(partitions, 'partition_id')}"
-        is_member = "SELECT 1 FROM outbox_broker_member m WHERE m.consumer = o.consumer AND m.member_id = o.owner"
-        sql = f"SELECT DISTINCT owner FROM outbox_broker_offset o {where} AND NOT EXISTS ({is_member})"
+        is_member = "SELECT 1 FROM pillarbox_broker_member m WHERE m.consumer = o.consumer AND m.member_id = o.owner"
+        sql = f"SELECT DISTINCT owner FROM pillarbox_broker_offset o {where} AND NOT EXISTS ({is_member})"
         for (owner,) in self._database.query(sql, self.consumer):
-            sql = f"UPDATE outbox_broker_offset SET owner = ? {where} AND owner = ?"
+            sql = f"UPDATE pillarbox_broker_offset SET owner = ? {where} AND owner = ?"
             self._database.execute(sql, self.id, self.consumer, owner)
-        sql = f"SELECT partition_id, next_offset, owner FROM outbox_broker_offset {where}"
+        sql = f"SELECT partition_id, next_offset, owner FROM pillarbox_broker_offset {where}"
         rows = self._database.query(sql, self.consumer)
         for partition_id, offset, owner in rows:
             if owner == self.id:
@@ -342,7 +344,7 @@ class GroupMember:
         """Update this member's offset rows. If one has changed unexpectedly, give up all and return False."""
         committed = {partition_id: self.assignments[partition_id].committed for partition_id in partition_ids}
         sql = (
-            f"UPDATE outbox_broker_offset SET {change} WHERE consumer = ? AND owner = ?"
+            f"UPDATE pillarbox_broker_offset SET {change} WHERE consumer = ? AND owner = ?"
             f" AND {self._database.dialect.id_in(committed, 'partition_id')}"
             f" AND next_offset = {case_sql('partition_id', committed)}"
         )

@@ -25,7 +25,7 @@ _TIMEOUT: Final = 20.0
 
 # The lowest offset that a consumer may still need. A topic that has never had a consumer keeps all its messages.
 _FIRST_NEEDED_OFFSET: Final = (
-    "COALESCE((SELECT MIN(o.next_offset) FROM outbox_broker_offset o WHERE o.partition_id = p.id),"
+    "COALESCE((SELECT MIN(o.next_offset) FROM pillarbox_broker_offset o WHERE o.partition_id = p.id),"
     " CASE WHEN p.awaits_consumer THEN 0 ELSE p.next_offset END)"
 )
 
@@ -38,10 +38,10 @@ def prune(url: str, keep: float, batch: int) -> Iterator[int]:
     # Usually not even the oldest message of any partition has expired. One statement finds that out.
     with closing(BrokerDatabase(url, POOL_TIMEOUT, shared=True)) as database:
         oldest_age = (
-            f"SELECT {database.dialect.seconds_since('published_at')} FROM outbox_broker_message m"
+            f"SELECT {database.dialect.seconds_since('published_at')} FROM pillarbox_broker_message m"
             " WHERE m.partition_id = p.id AND m.message_offset >= p.first_offset ORDER BY m.message_offset LIMIT 1"
         )
-        sql = f"SELECT p.id, p.first_offset, {_FIRST_NEEDED_OFFSET} FROM outbox_broker_partition p"
+        sql = f"SELECT p.id, p.first_offset, {_FIRST_NEEDED_OFFSET} FROM pillarbox_broker_partition p"
         partitions = database.query(f"{sql} WHERE ({oldest_age}) >= ?", keep, periodic=True)
     with closing(BrokerDatabase(url, _TIMEOUT)) as database:
         for partition_id, first, needed in partitions:
@@ -54,7 +54,7 @@ def _find_expired(database: BrokerDatabase, partition_id: int, needed: int, keep
     """Return the offset after the expired messages that one transaction should delete, or 0 if there are none."""
     sql = (
         f"SELECT message_offset, {database.dialect.byte_length('payload')},"
-        f" {database.dialect.seconds_since('published_at')} FROM outbox_broker_message"
+        f" {database.dialect.seconds_since('published_at')} FROM pillarbox_broker_message"
         " WHERE partition_id = ? AND message_offset >= ? AND message_offset < ? ORDER BY message_offset LIMIT ?"
     )
     rows = [*takewhile(lambda row: row[2] >= keep, database.query(sql, partition_id, first, needed, limit))]
@@ -63,14 +63,14 @@ def _find_expired(database: BrokerDatabase, partition_id: int, needed: int, keep
 
 def _delete_messages(connection: Connection, partition_id: int, first: int, end: int) -> int:
     # A new consumer locks the partition while it subscribes, so the check after this lock sees every consumer.
-    lock = f"SELECT id FROM outbox_broker_partition WHERE id = ?{dialect_of(connection).for_update()}"
+    lock = f"SELECT id FROM pillarbox_broker_partition WHERE id = ?{dialect_of(connection).for_update()}"
     query(connection, lock, partition_id)
-    sql = f"SELECT p.first_offset, {_FIRST_NEEDED_OFFSET} FROM outbox_broker_partition p WHERE p.id = ?"
+    sql = f"SELECT p.first_offset, {_FIRST_NEEDED_OFFSET} FROM pillarbox_broker_partition p WHERE p.id = ?"
     ((current_first, needed),) = query(connection, sql, partition_id)
     if end > needed or not first <= current_first < end:
         return 0
-    execute(connection, "UPDATE outbox_broker_partition SET first_offset = ? WHERE id = ?", end, partition_id)
-    sql = "DELETE FROM outbox_broker_message WHERE partition_id = ? AND message_offset >= ? AND message_offset < ?"
+    execute(connection, "UPDATE pillarbox_broker_partition SET first_offset = ? WHERE id = ?", end, partition_id)
+    sql = "DELETE FROM pillarbox_broker_message WHERE partition_id = ? AND message_offset >= ? AND message_offset < ?"
     return execute(connection, sql, partition_id, first, end)
 
 
@@ -96,16 +96,16 @@ def retire(url: str, name: str, keep: Collection[str] = ()) -> list[str]:
             for consumer, topic, members, *_ in list_subscriptions(connection)
             if consumer == name and not members and topic not in keep
         ]
-        in_topic = "partition_id IN (SELECT id FROM outbox_broker_partition WHERE topic = ?)"
+        in_topic = "partition_id IN (SELECT id FROM pillarbox_broker_partition WHERE topic = ?)"
         for topic in stopped:
-            execute(connection, f"DELETE FROM outbox_broker_offset WHERE consumer = ? AND {in_topic}", name, topic)
+            execute(connection, f"DELETE FROM pillarbox_broker_offset WHERE consumer = ? AND {in_topic}", name, topic)
         # A frozen process must join again when it continues, because its offsets are gone.
-        execute(connection, f"DELETE FROM outbox_broker_member WHERE consumer = ? AND {is_expired}", name)
+        execute(connection, f"DELETE FROM pillarbox_broker_member WHERE consumer = ? AND {is_expired}", name)
         return stopped
 
     with closing(BrokerDatabase(url, _TIMEOUT)) as database:
         is_expired = lease_expired_sql(database.dialect)
-        sql = "UPDATE outbox_broker_partition SET awaits_consumer = false WHERE topic = ? AND awaits_consumer"
+        sql = "UPDATE pillarbox_broker_partition SET awaits_consumer = false WHERE topic = ? AND awaits_consumer"
         return database.write(delete_subscriptions) + ([name] if database.execute(sql, name) else [])
 
 
@@ -118,10 +118,10 @@ def erase(url: str, aggregate_type: str, aggregate_id: str, *, dry_run: bool = F
     pattern = f'%"{AGGREGATE_ID}":"' + re.sub(r"(?s)[^A-Za-z0-9-].*", "%", aggregate_id) + '"%'
     event_ids = set[str]()
     where = "WHERE partition_id = ? AND message_offset"
-    select = f"SELECT message_offset, headers FROM outbox_broker_message {where} BETWEEN ? AND ? AND headers LIKE ?"
-    update = f"UPDATE outbox_broker_message SET headers = ?, payload = ? {where} = ?"
+    select = f"SELECT message_offset, headers FROM pillarbox_broker_message {where} BETWEEN ? AND ? AND headers LIKE ?"
+    update = f"UPDATE pillarbox_broker_message SET headers = ?, payload = ? {where} = ?"
     with closing(BrokerDatabase(url, _TIMEOUT)) as database:
-        for id_, first, end in database.query("SELECT id, first_offset, next_offset FROM outbox_broker_partition"):
+        for id_, first, end in database.query("SELECT id, first_offset, next_offset FROM pillarbox_broker_partition"):
             for low in range(first, end, _SCAN_SIZE):
                 for offset, text in database.query(select, id_, low, low + _SCAN_SIZE - 1, pattern):
                     headers = json.loads(text)

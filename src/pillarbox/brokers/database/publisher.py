@@ -36,7 +36,7 @@ _MAX_TOPIC_LENGTH: Final = 255
 _MAX_SINGLE_STATEMENT_BYTES: Final = 1_048_576
 _SELECT_SCHEMA: Final = (
     "SELECT n.nspname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace"
-    " WHERE c.oid = to_regclass('outbox_broker_partition')"
+    " WHERE c.oid = to_regclass('pillarbox_broker_partition')"
 )
 _STATEMENT_OVERHEAD: Final = 16_384  # bytes for the SQL text, the key and the standard headers
 
@@ -77,7 +77,7 @@ class DatabasePublisher(Publisher):
         self._is_checked = True
 
     def _check_server(self, connection: Connection) -> None:
-        query(connection, "SELECT 1 FROM outbox_broker_partition WHERE id = 0")
+        query(connection, "SELECT 1 FROM pillarbox_broker_partition WHERE id = 0")
         if self._database.dialect is POSTGRES and has_separate_database(self.url):
             # Only the server knows the schema, because the role or the database can set the search_path too.
             ((schema,),) = query(connection, _SELECT_SCHEMA)

@@ -155,7 +155,7 @@ class DatabaseSource:
     def _warn_about_unused_topics(self) -> None:
         """Other brokers report a missing topic. This one creates it, even in a database that no relay publishes to."""
         is_read = f"topic IN ({', '.join('?' * len(self._topics))})"
-        sql = f"SELECT topic FROM outbox_broker_partition WHERE {is_read} GROUP BY topic HAVING MAX(next_offset) = 0"
+        sql = f"SELECT topic FROM pillarbox_broker_partition WHERE {is_read} GROUP BY topic HAVING MAX(next_offset) = 0"
         for (topic,) in self._database.query(sql, *self._topics, periodic=True):
             _log.warning(
                 "consumer %s: no relay has ever published to the topic %r in %s. If you expect events, check the"
@@ -180,7 +180,7 @@ class DatabaseSource:
         ends = {part.id: min(part.end_offset, part.next_offset + count // len(chosen)) for part in chosen}
         rows = [row for part in chosen if (row := single_rows.get(part.id)) and row[1] == part.next_offset]
         if unread := [part for part in chosen if part.id not in {row[0] for row in rows}]:
-            select = "SELECT partition_id, message_offset, message_key, headers, payload FROM outbox_broker_message"
+            select = "SELECT partition_id, message_offset, message_key, headers, payload FROM pillarbox_broker_message"
             rows += self._database.query(
                 " UNION ALL ".join(
                     f"{select} WHERE partition_id = {part.id}"
@@ -194,7 +194,7 @@ class DatabaseSource:
             if not self._member.assignments or any(part.end_offset < ends[part.id] for part in chosen):
                 return []  # The database was restored, or another member has taken over.
             _log.error(
-                "consumer %s skips %s of %s, because their rows in outbox_broker_message were deleted;"
+                "consumer %s skips %s of %s, because their rows in pillarbox_broker_message were deleted;"
                 " see `pillarbox runbook consumer-missed-events`",
                 self._consumer,
                 counted(missing, "message"),

@@ -121,9 +121,10 @@ class GroupMonitor:
         consumers, (select_ends, topics) = sorted({member.consumer for member in members}), _select_ends(members)
         is_overdue = lease_expired_sql(database.dialect, with_grace_period=False)
         sql = (
-            f"{select_ends} UNION ALL SELECT 'offsets', '', owner, COUNT(*), SUM(next_offset) FROM outbox_broker_offset"
+            f"{select_ends} UNION ALL SELECT 'offsets', '', owner, COUNT(*), SUM(next_offset)"
+            " FROM pillarbox_broker_offset"
             f" WHERE owner IN ({placeholders(by_id)}) GROUP BY owner UNION ALL SELECT 'member', consumer, member_id,"
-            f" CASE WHEN {is_overdue} THEN 1 ELSE 0 END, 0 FROM outbox_broker_member"
+            f" CASE WHEN {is_overdue} THEN 1 ELSE 0 END, 0 FROM pillarbox_broker_member"
             f" WHERE consumer IN ({placeholders(consumers)})"
         )
         parameters = [*topics, *by_id, *consumers]
@@ -135,7 +136,7 @@ class GroupMonitor:
             ages = " ".join(f"WHEN '{id_}' THEN {min(0.0, at - now):.3f}" for id_, at in polls.items())
             renewed_at = database.dialect.now_plus(f"CASE member_id {ages} END")
             renew = (
-                f"UPDATE outbox_broker_member SET renewed_at = {renewed_at}"
+                f"UPDATE pillarbox_broker_member SET renewed_at = {renewed_at}"
                 f" WHERE consumer IN ({placeholders(consumers)}) AND member_id IN ({placeholders(polls)})"
             )
             if database.dialect is POSTGRES:
@@ -163,7 +164,9 @@ class GroupMonitor:
 
 def _select_ends(members: Sequence[GroupMember]) -> tuple[str, list[str]]:
     topics = sorted({topic for member in members for topic in member.topics})
-    sql = f"SELECT 'end', '', '', id, next_offset FROM outbox_broker_partition WHERE topic IN ({placeholders(topics)})"
+    sql = (
+        f"SELECT 'end', '', '', id, next_offset FROM pillarbox_broker_partition WHERE topic IN ({placeholders(topics)})"
+    )
     return sql, topics
 
 

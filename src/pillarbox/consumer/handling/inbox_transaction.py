@@ -316,7 +316,7 @@ def _describe_lock_holder(inbox: InboxConnection, session: Session, error: SQLAl
         return ""
     try:
         session.rollback()
-        return inbox.dialect.describe_lock_holder(session.connection(), "inbox_event")
+        return inbox.dialect.describe_lock_holder(session.connection(), "pillarbox_inbox_event")
     except SQLAlchemyError as lookup_error:
         return f"another session, which could not be identified ({lookup_error})"
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from functools import partial
 
 from sqlalchemy import Connection, inspect
@@ -11,6 +10,7 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.handling.own_schema import restore_schema
 from pillarbox.db.errors import translate_error
+from pillarbox.db.naming import Naming, strip_prefix
 from pillarbox.db.raw_sql import execute
 from pillarbox.errors import AccessDeniedError
 from pillarbox.text.logs import get_logger
@@ -33,7 +33,7 @@ class OwnOutbox:
 
     def __init__(self, prefix: str | None = None, *, is_expected: bool = False, is_incomplete: bool = False) -> None:
         self.tables: list[str] = []
-        self._name_pattern = re.compile(("[a-z0-9_]*" if prefix is None else re.escape(prefix)) + "outbox_event")
+        self._table = None if prefix is None else Naming(prefix).name("pillarbox_event")
         self._is_expected = is_expected
         self._is_incomplete = is_incomplete
 
@@ -46,7 +46,9 @@ class OwnOutbox:
         except DBAPIError as error:
             if not isinstance(denied := translate_error(error, inbox.engine.url), AccessDeniedError):
                 raise
-            _log.warning("a consumer needs SELECT on outbox_event to drop other services' events: %s", denied.message)
+            _log.warning(
+                "a consumer needs SELECT on pillarbox_event to drop other services' events: %s", denied.message
+            )
             return True
 
     def _look_up(self, connection: Connection, event_id: str) -> bool:
@@ -59,12 +61,5 @@ class OwnOutbox:
         return self._is_incomplete or any(execute(connection, sql, event_id).first() for sql in queries)
 
     def _find_tables(self, connection: Connection) -> list[str]:
-        names = filter(self._name_pattern.fullmatch, inspect(connection).get_table_names())
-        return [name for name in names if _is_pillarbox_table(connection, name)]
-
-
-def _is_pillarbox_table(connection: Connection, name: str) -> bool:
-    """Many hand-written outboxes also have a table named ``outbox_event``."""
-    with execute(connection, f"SELECT * FROM {name} WHERE 1 = 0") as result:
-        columns = result.keys()
-    return "more_destinations" in columns
+        names = [name for name in inspect(connection).get_table_names() if strip_prefix(name) == "pillarbox_event"]
+        return [name for name in names if self._table in (None, name)]

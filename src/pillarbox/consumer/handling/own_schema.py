@@ -21,14 +21,14 @@ from pillarbox.db.schema import inbox_metadata
 
 _RESTORE_KEY: Final = "pillarbox.restore_schema"  # in Connection.info
 # A table's name, except in quotes, as the qualifier of a column, and in FOR UPDATE OF. The word boundary is checked
-# after "inbox_", because a search is much faster if its pattern starts with literal text.
+# after the common part, because a search is much faster if its pattern starts with literal text.
 _INBOX_TABLE: Final = re.compile(
-    r"inbox_(?<![\w.'\"`]inbox_)(?<! OF inbox_)"
-    rf"(?:{'|'.join(name.removeprefix('inbox_') for name in inbox_metadata.tables)})(?![\w.])"
+    r"pillarbox_inbox_(?<![\w.'\"`]pillarbox_inbox_)(?<! OF pillarbox_inbox_)"
+    rf"(?:{'|'.join(name.removeprefix('pillarbox_inbox_') for name in inbox_metadata.tables)})(?![\w.])"
 )
 _FIND_POSTGRES_SCHEMA: Final = (
     "SELECT nspname, current_setting('search_path') FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace"
-    " WHERE pg_class.oid = to_regclass('inbox_event')"
+    " WHERE pg_class.oid = to_regclass('pillarbox_inbox_event')"
 )
 
 

@@ -39,7 +39,7 @@ def _full_name(function: Callable[..., object]) -> str:
 
 def store_succeeded_handlers(connection: Connection, consumer: str, jobs: Iterable[Job]) -> None:
     """Store the new IDs of parked jobs, in the transaction that has locked their holds."""
-    sql = "UPDATE inbox_parked SET succeeded_handlers = ? WHERE event_id = ? AND consumer = ?"
+    sql = "UPDATE pillarbox_inbox_parked SET succeeded_handlers = ? WHERE event_id = ? AND consumer = ?"
     for job in jobs:
         stored_ids = job.parked.succeeded_handlers if job.parked else ()
         if job.succeeded_handlers.difference(stored_ids):

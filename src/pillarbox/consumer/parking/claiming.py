@@ -134,7 +134,9 @@ class HoldClaimer:
         hashes: list[int] = []
         try:
             if self._outage.reason:  # A replica would answer the queries below, but could not run any handler.
-                inbox.write(lambda connection: execute(connection, "UPDATE inbox_hold SET crashes = 0 WHERE 1 = 0"))
+                inbox.write(
+                    lambda connection: execute(connection, "UPDATE pillarbox_inbox_hold SET crashes = 0 WHERE 1 = 0")
+                )
             hashes = inbox.read(partial(self._find_due, limits=limits, excluded=excluded))
             if self._scheduled_in_future:
                 inbox.write(partial(self._claimant.correct_schedules, hashes=self._scheduled_in_future))

@@ -93,7 +93,7 @@ def run_callback(
             inbox.guard.check(callback.name)
             session.flush()
         # If the callback caught an error that aborted the transaction, COMMIT would roll back without an error.
-        sql = "SELECT 1 FROM inbox_parked WHERE event_id = ? AND consumer = ? AND state = 'DEAD' LIMIT 1"
+        sql = "SELECT 1 FROM pillarbox_inbox_parked WHERE event_id = ? AND consumer = ? AND state = 'DEAD' LIMIT 1"
         if not execute(session.connection(), sql, event_id, consumer).first():
             raise HandlerEndedTransactionError(f"The transaction of {callback.name!r} was rolled back.")
     except Exception as error:

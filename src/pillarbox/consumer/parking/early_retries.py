@@ -89,7 +89,7 @@ def schedule_similar(
     dialect, consumer = dialect_of(connection), claimant.consumer
     dialect.prefer_indexes(connection)
     sql = (
-        f"SELECT key_hash, event_id FROM inbox_parked{dialect.force_index('inbox_parked_similar')}"
+        f"SELECT key_hash, event_id FROM pillarbox_inbox_parked{dialect.force_index('pillarbox_inbox_parked_similar')}"
         f" WHERE fingerprint = {fingerprint:d} AND consumer = ? AND min_delay >= 0 AND attempts <= {max_attempts:d}"
         f" ORDER BY min_delay, failed_at LIMIT {min(count, _MAX_TRIES_PER_TRANSACTION):d}"
     )
@@ -117,7 +117,7 @@ def _make_due(connection: Connection, claimant: Claimant, fingerprint: int, even
             regular_retry_at = dialect.now_plus(f"{hold.due_in:.3f}")
         # Any other event cannot run earlier. It also loses its `min_delay`, so that the next search skips it.
         sql = (
-            f"UPDATE inbox_parked SET min_delay = NULL, regular_retry_at = {regular_retry_at}"
+            f"UPDATE pillarbox_inbox_parked SET min_delay = NULL, regular_retry_at = {regular_retry_at}"
             " WHERE event_id = ? AND consumer = ?"
         )
         execute(connection, sql, event_id, consumer)

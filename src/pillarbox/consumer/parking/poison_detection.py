@@ -81,7 +81,10 @@ def is_crash_loop(connection: Connection, consumer: str) -> bool:
     A process that died soon after its start looks like one that has just started, as this process has. Both count.
     """
     age, interval = dialect_of(connection).seconds_since("seen_at"), heartbeats.INTERVAL_SECONDS
-    sql = f"SELECT {age}, report FROM inbox_consumer WHERE consumer = ? ORDER BY seen_at DESC LIMIT {_MAX_HEARTBEATS}"
+    sql = (
+        f"SELECT {age}, report FROM pillarbox_inbox_consumer WHERE consumer = ?"
+        f" ORDER BY seen_at DESC LIMIT {_MAX_HEARTBEATS}"
+    )
     crashes = 0
     for seconds, text in execute(connection, sql, consumer):
         report = msgspec.json.decode(text, type=heartbeats.Report)

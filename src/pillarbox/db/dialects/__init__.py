@@ -3,8 +3,8 @@
 Build statements from the fragments of a `Dialect` instead of branching on the database's name:
 
 >>> dialect = dialect_of("mariadb")
->>> f"SELECT id FROM outbox_ready{dialect.force_index()} WHERE {dialect.id_in([1, 2])}{dialect.for_update()}"
-'SELECT id FROM outbox_ready FORCE INDEX (PRIMARY) WHERE id IN (1,2) FOR UPDATE'
+>>> f"SELECT id FROM pillarbox_ready{dialect.force_index()} WHERE {dialect.id_in([1, 2])}{dialect.for_update()}"
+'SELECT id FROM pillarbox_ready FORCE INDEX (PRIMARY) WHERE id IN (1,2) FOR UPDATE'
 """
 
 from __future__ import annotations

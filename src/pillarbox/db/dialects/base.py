@@ -266,20 +266,20 @@ class Dialect(ABC):
         return f"DELETE FROM {index.table} WHERE {index.in_values(keys)}"
 
     def select_queued_ids(self, id_ranges: Sequence[tuple[int, int]], partitions: int, states: str) -> str:
-        """Return a query for the row IDs in these inclusive ranges that are in ``outbox_ready`` or ``outbox_parked``.
+        """Return a query for the row IDs in these inclusive ranges that are ready or parked.
 
-        The query uses the indexes (partition_no, id) and (state, id). It also finds ``outbox_ready`` rows with an
+        The query uses the indexes (partition_no, id) and (state, id). It also finds ``pillarbox_ready`` rows with an
         invalid partition number. An application writes such rows if it assumes a different number of partitions.
 
         Args:
             id_ranges: At most ``max_id_ranges`` ranges, in ascending order.
             partitions: The number of partitions of the outbox.
-            states: The states to look for in ``outbox_parked``, as comma-separated SQL literals.
+            states: The states to look for in ``pillarbox_parked``, as comma-separated SQL literals.
         """
         ids = "(" + " OR ".join(f"id BETWEEN {first:d} AND {last:d}" for first, last in id_ranges) + ")"
         partition_nos = ",".join(map(str, range(partitions)))
-        ready = f"SELECT id FROM outbox_ready{self.force_index()} WHERE"
-        parked = f"SELECT id FROM outbox_parked{self.force_index('outbox_parked_state')} WHERE"
+        ready = f"SELECT id FROM pillarbox_ready{self.force_index()} WHERE"
+        parked = f"SELECT id FROM pillarbox_parked{self.force_index('pillarbox_parked_state')} WHERE"
         return (
             f"{ready} partition_no IN ({partition_nos}) AND {ids}"
             f" UNION ALL {ready} partition_no < 0 AND {ids} UNION ALL {ready} partition_no >= {partitions:d} AND {ids}"
@@ -289,5 +289,8 @@ class Dialect(ABC):
     def delete_inbox_records(self, connection: Connection, consumer: str, event_ids: Sequence[str], before: str) -> int:
         """Delete these inbox records if they are older than the SQL timestamp ``before``. Return the number deleted."""
         markers = ", ".join("?" * len(event_ids))
-        sql = f"DELETE FROM inbox_event WHERE consumer = ? AND event_id IN ({markers}) AND applied_at < {before}"
+        sql = (
+            f"DELETE FROM pillarbox_inbox_event WHERE consumer = ? AND event_id IN ({markers})"
+            f" AND applied_at < {before}"
+        )
         return connection.exec_driver_sql(sql, (consumer, *event_ids)).rowcount

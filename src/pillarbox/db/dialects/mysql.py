@@ -93,7 +93,7 @@ class MysqlDialect(Dialect):
         # lock or wait for the rows that consumers are inserting between these keys.
         keys = " UNION ALL ".join(["SELECT %s AS event_id", *["SELECT %s"] * (len(event_ids) - 1)])
         sql = (
-            f"DELETE e FROM ({keys}) AS k STRAIGHT_JOIN inbox_event AS e FORCE INDEX (PRIMARY)"
+            f"DELETE e FROM ({keys}) AS k STRAIGHT_JOIN pillarbox_inbox_event AS e FORCE INDEX (PRIMARY)"
             f" ON e.consumer = %s AND e.event_id = k.event_id WHERE e.applied_at < {before}"
         )
         return connection.exec_driver_sql(sql, (*event_ids, consumer)).rowcount

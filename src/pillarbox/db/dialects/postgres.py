@@ -113,26 +113,26 @@ class PostgresDialect(Dialect):
         return f"DELETE FROM {index.table} WHERE ctid = ANY(ARRAY({self.select_by_keys(index, 'ctid', keys)}))"
 
     def select_queued_ids(self, id_ranges: Sequence[tuple[int, int]], partitions: int, states: str) -> str:
-        """Return a query for the row IDs within ``id_ranges`` that are in ``outbox_ready`` or ``outbox_parked``.
+        """Return a query for the row IDs within ``id_ranges`` that are in ``pillarbox_ready`` or ``pillarbox_parked``.
 
-        The query searches each partition of ``outbox_ready``, and then the invalid partition numbers below and above
-        them. ``states`` is a SQL list of the states to look for in ``outbox_parked``.
+        The query searches each partition of ``pillarbox_ready``, and then the invalid partition numbers below and above
+        them. ``states`` is a SQL list of the states to look for in ``pillarbox_parked``.
         """
         # With ranges combined by OR, PostgreSQL would scan and filter. With a join, each range is an index lookup.
         rows = ",".join(f"({first:d}::bigint,{last:d}::bigint)" for first, last in id_ranges)
         ranges = f"(VALUES {rows}) AS s(low, high)"
-        ready = f"SELECT id FROM outbox_ready WHERE id BETWEEN {id_ranges[0][0]:d} AND {id_ranges[-1][1]:d}"
+        ready = f"SELECT id FROM pillarbox_ready WHERE id BETWEEN {id_ranges[0][0]:d} AND {id_ranges[-1][1]:d}"
         return (
-            f"SELECT r.id FROM {ranges}, generate_series(0, {partitions - 1:d}) AS p(no), outbox_ready r"
+            f"SELECT r.id FROM {ranges}, generate_series(0, {partitions - 1:d}) AS p(no), pillarbox_ready r"
             " WHERE r.partition_no = p.no::smallint AND r.id BETWEEN s.low AND s.high"
             f" UNION ALL {ready} AND partition_no < 0 UNION ALL {ready} AND partition_no >= {partitions:d}"
-            f" UNION ALL SELECT k.id FROM {ranges}, unnest(ARRAY[{states}]) AS t(state), outbox_parked k"
+            f" UNION ALL SELECT k.id FROM {ranges}, unnest(ARRAY[{states}]) AS t(state), pillarbox_parked k"
             " WHERE k.state = t.state AND k.id BETWEEN s.low AND s.high"
         )
 
     def delete_inbox_records(self, connection: Connection, consumer: str, event_ids: Sequence[str], before: str) -> int:
         sql = (
-            "DELETE FROM inbox_event WHERE consumer = %s AND event_id = ANY(CAST(%s AS varchar[]))"
+            "DELETE FROM pillarbox_inbox_event WHERE consumer = %s AND event_id = ANY(CAST(%s AS varchar[]))"
             f" AND applied_at < {before}"
         )
         return connection.exec_driver_sql(sql, (consumer, list(event_ids))).rowcount

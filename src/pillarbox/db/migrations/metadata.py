@@ -7,7 +7,6 @@ would create a placeholder, `install` creates the real tables instead.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from functools import cache
 from typing import Any, Final
@@ -21,14 +20,14 @@ from sqlalchemy import BLANK_SCHEMA, Column, Connection, MetaData, Table, event
 from pillarbox.db.migrations.install import install, read_revision
 from pillarbox.db.migrations.private_alembic import exclude_from_comparison
 from pillarbox.db.migrations.scripts import PARTS, REVISION_TABLES, Part, latest_revision
-from pillarbox.db.naming import NAMES, Naming
+from pillarbox.db.naming import Naming, strip_prefix
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_meta, outbox_metadata, outbox_partition
 from pillarbox.db.status_view import VIEW
 
 _TABLE_NAMES: Final = frozenset(
     {*outbox_metadata.tables, *inbox_metadata.tables, *archive_metadata.tables, *REVISION_TABLES.values()}
 )
-_PREFIXED_TABLE_NAME: Final = re.compile(rf"[a-z][a-z0-9_]*({'|'.join(sorted(_TABLE_NAMES & NAMES))})")
+
 
 _INFO_KEY: Final = "pillarbox"
 """The key in ``Table.info`` under which a placeholder table stores its `_Installation`."""
@@ -51,17 +50,13 @@ def include_object(item: Any, name: str | None, kind: str, reflected: bool, comp
         False if the item belongs to Pillarbox, otherwise True.
 
     Example:
-        >>> include_object(None, "outbox_event", "table", True, None)
+        >>> include_object(None, "pillarbox_event", "table", True, None)
         False
         >>> include_object(None, "orders", "table", True, None)
         True
     """
-    if kind != "table":
-        return getattr(getattr(item, "table", None), "name", None) not in _TABLE_NAMES
-    # A name such as "shop_outbox_event" may be Pillarbox's table with a prefix, or the application's own table. The
-    # application's tables are in its metadata, so exclude such a name only if it exists in the database alone.
-    only_in_database = reflected and compare_to is None
-    return name not in _TABLE_NAMES and not (only_in_database and _PREFIXED_TABLE_NAME.fullmatch(name or ""))
+    table = name if kind == "table" else getattr(getattr(item, "table", None), "name", None)
+    return strip_prefix(table or "") not in _TABLE_NAMES
 
 
 def tables(metadata: MetaData, *, table_prefix: str = "", schema: str = "") -> None:
@@ -70,7 +65,7 @@ def tables(metadata: MetaData, *, table_prefix: str = "", schema: str = "") -> N
     ``create_all()`` then installs the tables, and ``drop_all()`` removes them. ``alembic revision --autogenerate``
     generates a call to `install` with this release's revision whenever the tables are missing or older.
 
-    ``outbox_meta``, ``outbox_partition`` and the revision tables are installed but not added to the metadata,
+    ``pillarbox_meta``, ``pillarbox_partition`` and the revision tables are installed but not added to the metadata,
     because their rows must never be deleted. A test suite can therefore empty every table in
     ``metadata.sorted_tables``.
 

@@ -14,7 +14,7 @@ Part = Literal["outbox", "inbox"]
 """A group of tables that can be installed separately."""
 
 PARTS: Final[tuple[Part, ...]] = ("outbox", "inbox")
-REVISION_TABLES: Final[Mapping[Part, str]] = {"outbox": "outbox_revision", "inbox": "inbox_revision"}
+REVISION_TABLES: Final[Mapping[Part, str]] = {"outbox": "pillarbox_revision", "inbox": "pillarbox_inbox_revision"}
 """The tables that have one row for each applied revision."""
 
 FOLDER: Final = Path(__file__).parent / "sql"
@@ -84,5 +84,5 @@ def find_created_tables(statements: Iterable[str]) -> dict[str, set[str]]:
 
 def find_used_names(statements: Iterable[str]) -> list[str]:
     """Return the sorted names of the tables, indexes and views in the statements, except for the revision tables."""
-    names = set(re.findall(r"\b(?:in|out)box_\w+", "\n".join(statements)))
+    names = set(re.findall(r"\bpillarbox_\w+", "\n".join(statements)))
     return sorted(names - set(REVISION_TABLES.values()))

@@ -1,4 +1,4 @@
-"""Write the audit logs ``outbox_audit`` and ``inbox_audit``, and read the entries that affect findings."""
+"""Write the audit logs ``pillarbox_audit`` and ``pillarbox_inbox_audit``, and read the entries that affect findings."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ class Action:
     event_id: str | None = None
 
     def record(self, connection: Connection, count: int, **columns: Any) -> None:
-        """Add ``count`` to the entry in ``outbox_audit``. The first call creates the entry, with ``columns``."""
+        """Add ``count`` to the entry in ``pillarbox_audit``. The first call creates the entry, with ``columns``."""
         self._record(connection, outbox_audit, count, columns)
 
     def record_in_inbox(self, connection: Connection, count: int, **columns: Any) -> None:
-        """Like `record`, for ``inbox_audit``."""
+        """Like `record`, for ``pillarbox_inbox_audit``."""
         self._record(connection, inbox_audit, count, columns)
 
     def insert(self, connection: Connection, table: Table, **columns: Any) -> None:
@@ -71,7 +71,7 @@ def choose_table(connection: Connection) -> Table:
 
 
 def delete_old_entries(connection: Connection, table: Table) -> None:
-    """Delete up to 1,000 expired entries of ``outbox_audit`` or ``inbox_audit``. This uses the index on their time."""
+    """Delete up to 1,000 expired entries of either audit log. This uses the index on their time."""
     entry, cutoff = table.c, text(clock.after(connection, str(-HISTORY_SECONDS)))
     expired = select(entry.action_id).where(entry.acted_at < cutoff, entry.action.not_in(_PERMANENT_ACTIONS))
     if ids := connection.scalars(expired.limit(1_000)).all():
@@ -79,11 +79,11 @@ def delete_old_entries(connection: Connection, table: Table) -> None:
 
 
 def delete_old_repairs(connection: Connection) -> None:
-    """Delete expired rows of ``outbox_repair`` whose events were deleted by hand."""
+    """Delete expired rows of ``pillarbox_repair`` whose events were deleted by hand."""
     sql = (
-        "SELECT r.seq FROM (SELECT seq, id, acted_at FROM outbox_repair ORDER BY seq LIMIT 5000) r"
+        "SELECT r.seq FROM (SELECT seq, id, acted_at FROM pillarbox_repair ORDER BY seq LIMIT 5000) r"
         f" WHERE r.acted_at < {clock.after(connection, str(-HISTORY_SECONDS))}"
-        " AND NOT EXISTS (SELECT 1 FROM outbox_event e WHERE e.id = r.id)"
+        " AND NOT EXISTS (SELECT 1 FROM pillarbox_event e WHERE e.id = r.id)"
     )
     if numbers := connection.scalars(text(sql)).all():
         connection.execute(delete(outbox_repair).where(outbox_repair.c.seq.in_(numbers)))

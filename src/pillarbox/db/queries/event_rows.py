@@ -30,11 +30,11 @@ ERASED_CONTENT_TYPE: Final = "application/x-pillarbox-erased"
 """The content type of an event whose payload was erased. Such an event must never be published."""
 
 _MAX_GAP: Final = 16
-_EVENTS: Final = KeyIndex("outbox_event", ("id",))
-_RECEIPTS: Final = KeyIndex("outbox_receipt", ("id", "destination_no"))
-_ATTEMPTS: Final = KeyIndex("outbox_attempt", ("id",))
-_REPAIRS: Final = KeyIndex("outbox_repair", ("seq",))
-_REPAIRS_BY_EVENT: Final = KeyIndex("outbox_repair", ("id",), "outbox_repair_event")
+_EVENTS: Final = KeyIndex("pillarbox_event", ("id",))
+_RECEIPTS: Final = KeyIndex("pillarbox_receipt", ("id", "destination_no"))
+_ATTEMPTS: Final = KeyIndex("pillarbox_attempt", ("id",))
+_REPAIRS: Final = KeyIndex("pillarbox_repair", ("seq",))
+_REPAIRS_BY_EVENT: Final = KeyIndex("pillarbox_repair", ("id",), "pillarbox_repair_event")
 
 
 class EventRow(NamedTuple):
@@ -47,11 +47,11 @@ class EventRow(NamedTuple):
 
 def read_highest_id(connection: Connection) -> int:
     """Return the highest row ID of a committed event, or 0 if the table is empty."""
-    return int(fetch(connection, "SELECT MAX(id) FROM outbox_event")[0][0] or 0)
+    return int(fetch(connection, "SELECT MAX(id) FROM pillarbox_event")[0][0] or 0)
 
 
 def read_partition_count(connection: Connection) -> int:
-    return int(fetch(connection, "SELECT partitions FROM outbox_meta WHERE singleton = 1")[0][0])
+    return int(fetch(connection, "SELECT partitions FROM pillarbox_meta WHERE singleton = 1")[0][0])
 
 
 def detect_lock_clause(connection: Connection) -> str:
@@ -81,7 +81,7 @@ def read_events(connection: Connection, ids: Sequence[int], *, lock: str = "") -
 def find_existing_ids(connection: Connection, ids: Sequence[int]) -> set[int]:
     """Return the row IDs in ``ids`` that have an event, including events that another transaction has locked."""
     dialect = dialect_of(connection)
-    sql = f"SELECT id FROM outbox_event{dialect.force_index()} WHERE "
+    sql = f"SELECT id FROM pillarbox_event{dialect.force_index()} WHERE "
     return {
         row[0] for chunk in chunked(ids, IDS_PER_STATEMENT) for row in fetch(connection, sql + dialect.id_in(chunk))
     }
@@ -114,7 +114,7 @@ def delete_events(connection: Connection, ids: Sequence[int]) -> int:
         replays += fetch(connection, dialect.select_by_keys(_REPAIRS_BY_EVENT, "seq", as_keys(chunk)))
     delete_rows(connection, _REPAIRS, sorted(replays))
     # Most events never had a failed attempt. One cheap range lookup usually shows that there is nothing to delete.
-    if fetch(connection, f"SELECT id FROM outbox_attempt WHERE id BETWEEN {min(ids):d} AND {max(ids):d} LIMIT 1"):
+    if fetch(connection, f"SELECT id FROM pillarbox_attempt WHERE id BETWEEN {min(ids):d} AND {max(ids):d} LIMIT 1"):
         delete_rows(connection, _ATTEMPTS, as_keys(ids))
     return delete_rows(connection, _EVENTS, as_keys(ids))
 

@@ -1,4 +1,4 @@
-"""Read and write ``outbox_state``, the single row in which relays and pruners keep their shared state."""
+"""Read and write ``pillarbox_state``, the single row in which relays and pruners keep their shared state."""
 
 from __future__ import annotations
 

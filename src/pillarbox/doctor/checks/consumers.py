@@ -38,23 +38,23 @@ def inbox_in_use(context: CheckContext) -> Iterator[Evidence]:
     why=gettext("Two concurrent deliveries can both pass a SELECT. Only a unique key lets exactly one of them commit."),
 )
 def inbox_unique_key(context: CheckContext) -> Iterator[Evidence]:
-    """Verify the primary key of `inbox_event` and its binary collation."""
+    """Verify the primary key of `pillarbox_inbox_event` and its binary collation."""
     inbox = context.inbox
-    key = inbox.query_tables(tables.primary_key, "inbox_event")
-    text = f"the primary key of inbox_event is {', '.join(key) or 'missing'}"
-    fix = "ALTER TABLE inbox_event ADD PRIMARY KEY (consumer, event_id);"
+    key = inbox.query_tables(tables.primary_key, "pillarbox_inbox_event")
+    text = f"the primary key of pillarbox_inbox_event is {', '.join(key) or 'missing'}"
+    fix = "ALTER TABLE pillarbox_inbox_event ADD PRIMARY KEY (consumer, event_id);"
     fix += " -- drop the existing key first" if key else ""
     yield passed(text) if key == _INBOX_KEY else failed(text, fix)
     if inbox.dialect == "sqlite":
         return
-    for column, collation in inbox.query_tables(tables.collations, "inbox_event").items():
+    for column, collation in inbox.query_tables(tables.collations, "pillarbox_inbox_event").items():
         if column in _INBOX_KEY and collation != "C" and not collation.endswith("_bin"):
             change = {
                 "postgresql": f'ALTER {column} TYPE varchar(100) COLLATE "C"',
                 "mysql": f"MODIFY {column} varchar(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL",
             }[inbox.dialect]
             text = f"{column} has the collation {collation} instead of a binary collation"
-            yield warned(text, f"ALTER TABLE inbox_event {change};")
+            yield warned(text, f"ALTER TABLE pillarbox_inbox_event {change};")
 
 
 @check(

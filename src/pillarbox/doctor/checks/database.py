@@ -149,12 +149,12 @@ def _synchronous_replication_fix(database: Database, standby_names: tuple[str, .
     why=gettext("If sessions cache IDs, a later event can get a lower ID and be published before an earlier event."),
 )
 def sequence_cache(context: CheckContext) -> Iterator[Evidence]:
-    """On PostgreSQL, verify that the sequence of `outbox_event` has `CACHE 1`."""
+    """On PostgreSQL, verify that the sequence of `pillarbox_event` has `CACHE 1`."""
     if context.outbox.dialect != "postgresql":
         raise NotApplicableError("applies only to PostgreSQL")
     sequence = context.outbox.query_tables(read_sequence)
     if sequence is None:
-        column = f"{context.outbox.table_name('outbox_event')}.id"
+        column = f"{context.outbox.table_name('pillarbox_event')}.id"
         raise CannotCheckError(f"no sequence is owned by {column}", f"ALTER SEQUENCE NAME OWNED BY {column};")
     name, cache = sequence
     text = f"{name} has CACHE {cache}"
@@ -230,8 +230,8 @@ def privileges(context: CheckContext) -> Iterator[Evidence]:
         roles = [role for role, name in user_by_role.items() if name == user]
         if outbox_roles := [role for role in roles if role != "consumer" or context.config.broker == "database"]:
             yield from _check_table_privileges(outbox, user, outbox_roles, [*outbox_metadata.tables])
-        elif inbox.url == outbox.url and outbox.query(has_table, "outbox_event"):
-            yield from _check_table_privileges(outbox, user, ["consumer"], ["outbox_event"])
+        elif inbox.url == outbox.url and outbox.query(has_table, "pillarbox_event"):
+            yield from _check_table_privileges(outbox, user, ["consumer"], ["pillarbox_event"])
         if "consumer" in roles and inbox.dialect != "sqlite":
             inbox.query_tables(tables.newest_inbox_record_ages)  # Called only to raise if this database has no inbox.
             yield from _check_table_privileges(inbox, user, ["consumer"], [*inbox_metadata.tables])
@@ -257,7 +257,7 @@ def _check_table_privileges(
         required = {privilege for role in roles for privilege in server.REQUIRED_PRIVILEGES[role].get(table, ())}
         if missing := required - granted:
             grants.append(f"GRANT {', '.join(sorted(missing))} ON {database.table_name(table)} TO {account};")
-        optional = {"UPDATE"} if "writer" in roles and table == "outbox_parked" else set()  # to cancel events
+        optional = {"UPDATE"} if "writer" in roles and table == "pillarbox_parked" else set()  # to cancel events
         if excess := granted - required - optional - server.READ:
             revokes.append(f"REVOKE {', '.join(sorted(excess))} ON {database.table_name(table)} FROM {account};")
     if grants:

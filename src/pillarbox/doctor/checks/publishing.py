@@ -15,7 +15,13 @@ from pillarbox.ops.status import Status
 from pillarbox.text.i18n import gettext
 from pillarbox.text.wording import age, counted
 
-_FENCED_TABLES: Final = ("outbox_partition", "outbox_ready", "outbox_parked", "outbox_hold", "outbox_receipt")
+_FENCED_TABLES: Final = (
+    "pillarbox_partition",
+    "pillarbox_ready",
+    "pillarbox_parked",
+    "pillarbox_hold",
+    "pillarbox_receipt",
+)
 _MAX_RETRY_SECONDS: Final = 86_400
 
 
@@ -39,9 +45,9 @@ def broker_confirms(context: CheckContext) -> Iterator[Evidence]:
     why=gettext("Consumers deduplicate by event ID. If two events share an ID, the second is never processed."),
 )
 def unique_event_id(context: CheckContext) -> Iterator[Evidence]:
-    """Look for the unique key on `outbox_event.event_id`."""
-    table = context.outbox.table_name("outbox_event")
-    keys = context.outbox.query_tables(tables.unique_keys, "outbox_event")
+    """Look for the unique key on `pillarbox_event.event_id`."""
+    table = context.outbox.table_name("pillarbox_event")
+    keys = context.outbox.query_tables(tables.unique_keys, "pillarbox_event")
     if ("event_id",) in keys:
         yield passed(f"{table} has a unique key on event_id")
     else:
@@ -54,11 +60,11 @@ def unique_event_id(context: CheckContext) -> Iterator[Evidence]:
     why=gettext("Without the index, every read scans and sorts the backlog, so relays slow down as the backlog grows."),
 )
 def indexes(context: CheckContext) -> Iterator[Evidence]:
-    """Verify the indexes of `outbox_ready` and `outbox_parked`, the relay's query plan, and PostgreSQL's autovacuum."""
+    """Verify the indexes of the ready and parked tables, the relay's query plan, and PostgreSQL's autovacuum."""
     context.skip_without_relays()
     outbox = context.outbox
-    ready_table, expected_key = outbox.table_name("outbox_ready"), ", ".join(outbox_ready.primary_key.columns.keys())
-    actual_key = ", ".join(outbox.query_tables(tables.primary_key, "outbox_ready"))
+    ready_table, expected_key = outbox.table_name("pillarbox_ready"), ", ".join(outbox_ready.primary_key.columns.keys())
+    actual_key = ", ".join(outbox.query_tables(tables.primary_key, "pillarbox_ready"))
     if actual_key == expected_key:
         plan = outbox.query_tables(tables.explain_relay_query)
         analyze = f"ANALYZE {'TABLE ' if outbox.dialect == 'mysql' else ''}{ready_table};"
@@ -78,8 +84,8 @@ def indexes(context: CheckContext) -> Iterator[Evidence]:
 
 
 def _check_parked_indexes(outbox: Database) -> Iterator[Evidence]:
-    table = outbox.table_name("outbox_parked")
-    existing_indexes = outbox.query_tables(inspection.indexes, "outbox_parked")
+    table = outbox.table_name("pillarbox_parked")
+    existing_indexes = outbox.query_tables(inspection.indexes, "pillarbox_parked")
     for name, columns in sorted((str(index.name), index.columns.keys()) for index in outbox_parked.indexes):
         if name not in existing_indexes:
             index = outbox.table_name(name)
@@ -118,7 +124,7 @@ def relays(context: CheckContext) -> Iterator[Evidence]:
         yield passed(f"{counted(len(running), 'relay')} running: {', '.join(running[:5])}")
     if outbox.dialect == "postgresql":
         for name in outbox.query_tables(server.other_publications):
-            drop = f"ALTER PUBLICATION {name} DROP TABLE {outbox.table_name('outbox_event')};"
+            drop = f"ALTER PUBLICATION {name} DROP TABLE {outbox.table_name('pillarbox_event')};"
             yield warned(f"the publication {name} also includes the events", f"{drop} -- if its reader publishes them")
 
 

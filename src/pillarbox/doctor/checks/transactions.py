@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from pillarbox.db.naming import NAMES
+from pillarbox.db.naming import NAMES, strip_prefix
 from pillarbox.db.schema import inbox_metadata
 from pillarbox.doctor.checks import built_in, check, failed, passed, unknown, warned
 from pillarbox.doctor.context import CannotCheckError, CheckContext, Database
@@ -22,9 +22,9 @@ from pillarbox.text.wording import age, counted
 
 _NOT_ON_SQLITE: Final = "SQLite does not record which transaction wrote a row"
 
-# Writes to these tables do not count as business data. A write to outbox_event does count, because adding an event may
-# be a handler's only write.
-_INTERNAL_TABLES: Final = tuple({*NAMES, *inbox_metadata.tables} - {"outbox_event", "inbox_event"})
+# Writes to these tables do not count as business data. A write to pillarbox_event does count, because adding an event
+# may be a handler's only write.
+_INTERNAL_TABLES: Final = {*NAMES, *inbox_metadata.tables} - {"pillarbox_event", "pillarbox_inbox_event"}
 
 
 @check(
@@ -40,7 +40,7 @@ def atomic_writes(context: CheckContext) -> Iterator[Evidence]:
     if outbox.dialect == "sqlite":
         raise CannotCheckError(_NOT_ON_SQLITE)
     if outbox.dialect == "mysql":
-        yield from _check_binlog(outbox, "outbox_event", context.options.binlog_from, fix)
+        yield from _check_binlog(outbox, "pillarbox_event", context.options.binlog_from, fix)
         return
     outbox.query_tables(tables.lowest_row_id)  # Raises if the outbox is unreadable, which needs a different GRANT.
     privilege = "SELECT ON YOUR_BUSINESS_TABLE"
@@ -88,7 +88,7 @@ def inbox_transaction(context: CheckContext) -> Iterator[Evidence]:
         other_server = outbox.dialect == "mysql" and not same_address
         start = None if other_server else context.options.binlog_from
         exempt = sorted(name for name, report in reports.items() if not report.all_atomic)
-        yield from _check_binlog(inbox, "inbox_event", start, fix, exempt)
+        yield from _check_binlog(inbox, "pillarbox_inbox_event", start, fix, exempt)
         return
     for name in consumers:
         record_count, atomic_count, fully_scanned = inbox.query_tables(commits.compare_inbox_with_rows, name)
@@ -116,8 +116,10 @@ def _check_binlog(
         yield failed(f"the table {name} is {engine}, which does not support transactions", alter)
     full_name = f"{database.url.database}.{database.table_name(table)}"
     inserts = [commit for commit in _read_binlog(database, start) if full_name in commit.inserted]
-    if table == "inbox_event":  # A claimed event without a transaction is recorded when its parked row is deleted.
-        parked = f"{database.url.database}.{database.table_name('inbox_parked')}"
+    if (
+        table == "pillarbox_inbox_event"
+    ):  # A claimed event without a transaction is recorded when its parked row is deleted.
+        parked = f"{database.url.database}.{database.table_name('pillarbox_inbox_parked')}"
         inserts = [commit for commit in inserts if parked not in commit.written]
     if not inserts:
         raise CannotCheckError(
@@ -125,7 +127,9 @@ def _check_binlog(
             "pillarbox doctor --binlog-from FILE:POSITION  # or run the doctor while the application writes",
         )
     separate = [  # The transactions that wrote no business data.
-        commit for commit in inserts if all(name.endswith(_INTERNAL_TABLES) for name in commit.written - {full_name})
+        commit
+        for commit in inserts
+        if all(strip_prefix(name.rpartition(".")[2]) in _INTERNAL_TABLES for name in commit.written - {full_name})
     ]
     text = f"binary log: {counted(len(inserts) - len(separate), 'transaction')} wrote {full_name} and another table"
     if separate and exempt_consumers:

@@ -32,13 +32,13 @@ _MAX_PAGES: Final = 500  # Search only this many pages (8 KiB each) at a table's
 
 _NEWEST_EVENT_PER_AGGREGATE: Final = (
     "SELECT DISTINCT ON (1, 2) aggregate_type, aggregate_id, age FROM (SELECT id, aggregate_type, aggregate_id,"
-    f" age(xmin) FROM outbox_event ORDER BY id DESC LIMIT {SAMPLE_SIZE}) e WHERE aggregate_id IS NOT NULL"
+    f" age(xmin) FROM pillarbox_event ORDER BY id DESC LIMIT {SAMPLE_SIZE}) e WHERE aggregate_id IS NOT NULL"
     " ORDER BY 1, 2, id DESC"
 )
 _BUSINESS_TABLES: Final = (
     "SELECT relid::regclass::text, has_table_privilege(relid, 'SELECT') FROM pg_stat_user_tables"
     " WHERE has_schema_privilege(schemaname, 'USAGE') AND schemaname !~ '^pg_temp'"
-    " AND (relname !~ '(out|in)box_' OR relname ~ 'box_event$' AND relname <> 'inbox_event')"
+    " AND (relname !~ '(out|in)box_' OR relname ~ 'box_event$' AND relname <> 'pillarbox_inbox_event')"
     f" ORDER BY n_tup_ins + n_tup_upd DESC LIMIT {_MAX_TABLES + 1}"
 )
 
@@ -135,7 +135,10 @@ def compare_inbox_with_rows(connection: Connection, consumer: str) -> InboxCompa
 
     No foreign key links inbox records to business rows, so this scans the last pages of the most often written tables.
     """
-    sql = f"SELECT age(xmin) FROM inbox_event WHERE consumer = :name ORDER BY event_id DESC LIMIT {_MAX_INBOX_RECORDS}"
+    sql = (
+        "SELECT age(xmin) FROM pillarbox_inbox_event WHERE consumer = :name"
+        f" ORDER BY event_id DESC LIMIT {_MAX_INBOX_RECORDS}"
+    )
     record_ages = [*connection.scalars(text(sql), {"name": consumer})]
     tables = connection.execute(text(_BUSINESS_TABLES)).all()
     readable = [name for name, allowed in tables[:_MAX_TABLES] if allowed]
@@ -151,7 +154,7 @@ def compare_inbox_with_rows(connection: Connection, consumer: str) -> InboxCompa
 
 def largest_transaction(connection: Connection) -> int:
     """Return the largest number of events that one recent transaction added, or 0 if there are no events."""
-    newest = f"SELECT age(xmin) FROM outbox_event ORDER BY id DESC LIMIT {_MAX_EVENTS}"
+    newest = f"SELECT age(xmin) FROM pillarbox_event ORDER BY id DESC LIMIT {_MAX_EVENTS}"
     return connection.scalar(text(f"SELECT MAX(n) FROM (SELECT COUNT(*) n FROM ({newest}) e GROUP BY age) t")) or 0
 
 

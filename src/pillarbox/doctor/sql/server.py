@@ -52,8 +52,8 @@ _POSTGRES_TRANSACTIONS: Final = (
     " CASE WHEN a.state LIKE 'idle in%' THEN extract(epoch FROM clock_timestamp() - a.state_change) ELSE 0 END"
     " FROM pg_stat_activity a WHERE a.datname = current_database() AND a.backend_type = 'client backend'"
     " AND a.xact_start IS NOT NULL AND a.pid IN (SELECT pid FROM pg_locks WHERE granted AND mode <> 'AccessShareLock'"
-    " AND relation IN (to_regclass('outbox_event'), to_regclass('outbox_ready'), to_regclass('outbox_parked'),"
-    " to_regclass('outbox_partition'), to_regclass('outbox_receipt'))) ORDER BY a.xact_start LIMIT 100"
+    " AND relation IN (to_regclass('pillarbox_event'), to_regclass('pillarbox_ready'), to_regclass('pillarbox_parked'),"
+    " to_regclass('pillarbox_partition'), to_regclass('pillarbox_receipt'))) ORDER BY a.xact_start LIMIT 100"
 )
 # trx_started is in the system time zone, regardless of the session's time zone.
 _MYSQL_TRANSACTIONS: Final = (
@@ -145,11 +145,11 @@ def replication_status(connection: Connection) -> ReplicationStatus:
 
 
 def other_publications(connection: Connection) -> list[str]:
-    """Return the PostgreSQL publications that include `outbox_event` and were not created by Pillarbox."""
+    """Return the PostgreSQL publications that include `pillarbox_event` and were not created by Pillarbox."""
     sql = (
         "SELECT quote_ident(pubname) FROM pg_publication_tables"
         " WHERE NOT starts_with(pubname, 'pillarbox_')"
-        " AND tablename = 'outbox_event' AND schemaname = ANY(current_schemas(false)) LIMIT 10"
+        " AND tablename = 'pillarbox_event' AND schemaname = ANY(current_schemas(false)) LIMIT 10"
     )
     return [*connection.scalars(text(sql))]
 
@@ -161,28 +161,34 @@ _APPEND: Final = READ | {"INSERT"}
 _WRITE: Final = _APPEND | {"UPDATE", "DELETE"}
 
 REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
-    "writer": {"outbox_meta": READ, "outbox_event": _APPEND, "outbox_ready": _APPEND, "outbox_parked": _APPEND},
+    "writer": {
+        "pillarbox_meta": READ,
+        "pillarbox_event": _APPEND,
+        "pillarbox_ready": _APPEND,
+        "pillarbox_parked": _APPEND,
+    },
     # A relay may also prune old events. Pruning needs UPDATE to lock their rows, and DELETE to remove them.
-    "relay": dict.fromkeys(outbox_metadata.tables, _WRITE) | {"outbox_meta": READ, "outbox_event": _WRITE - {"INSERT"}},
+    "relay": dict.fromkeys(outbox_metadata.tables, _WRITE)
+    | {"pillarbox_meta": READ, "pillarbox_event": _WRITE - {"INSERT"}},
     "consumer": {
-        "inbox_event": _APPEND | {"DELETE"},
-        "inbox_effect": _WRITE,
-        "inbox_consumer": _WRITE,
-        "inbox_event_type": _WRITE,
-        "outbox_event": READ,  # to recognize the application's own events
-        "inbox_lease": _WRITE,
-        "inbox_hold": _WRITE,
-        "inbox_parked": _WRITE,
-        "inbox_repair": _APPEND | {"DELETE"},
-        "inbox_erasure": READ | {"DELETE"},
-        "inbox_audit": _WRITE,
-        "inbox_pruning": _WRITE,
-        "inbox_subscription": _APPEND,
+        "pillarbox_inbox_event": _APPEND | {"DELETE"},
+        "pillarbox_inbox_effect": _WRITE,
+        "pillarbox_inbox_consumer": _WRITE,
+        "pillarbox_inbox_event_type": _WRITE,
+        "pillarbox_event": READ,  # to recognize the application's own events
+        "pillarbox_inbox_lease": _WRITE,
+        "pillarbox_inbox_hold": _WRITE,
+        "pillarbox_inbox_parked": _WRITE,
+        "pillarbox_inbox_repair": _APPEND | {"DELETE"},
+        "pillarbox_inbox_erasure": READ | {"DELETE"},
+        "pillarbox_inbox_audit": _WRITE,
+        "pillarbox_inbox_pruning": _WRITE,
+        "pillarbox_inbox_subscription": _APPEND,
         # The following are needed only with the database broker.
-        "outbox_broker_partition": _APPEND | {"UPDATE"},
-        "outbox_broker_message": READ,
-        "outbox_broker_offset": _APPEND | {"UPDATE"},
-        "outbox_broker_member": _WRITE,
+        "pillarbox_broker_partition": _APPEND | {"UPDATE"},
+        "pillarbox_broker_message": READ,
+        "pillarbox_broker_offset": _APPEND | {"UPDATE"},
+        "pillarbox_broker_member": _WRITE,
     },
     "reader": dict.fromkeys(outbox_metadata.tables, READ),
 }

@@ -61,7 +61,7 @@ class OutboxEvent(_ReadOnlyModel):
     occurred_at = models.DateTimeField()
 
     class Meta(_ReadOnlyModel.Meta):
-        db_table = "outbox_event"
+        db_table = "pillarbox_event"
         verbose_name = "event"
 
     def __str__(self) -> str:
@@ -83,7 +83,7 @@ class DeadLetter(_ReadOnlyModel):
     objects = _DeadLetterManager()
 
     class Meta(_ReadOnlyModel.Meta):
-        db_table = "outbox_parked"
+        db_table = "pillarbox_parked"
         permissions = (("replay_deadletter", "Can replay dead letters"),)
 
 
@@ -102,7 +102,7 @@ class HeldKey(_ReadOnlyModel):
     reason = models.TextField()
 
     class Meta(_ReadOnlyModel.Meta):
-        db_table = "outbox_hold"
+        db_table = "pillarbox_hold"
 
 
 class ParkedEvent(_ReadOnlyModel):
@@ -123,7 +123,7 @@ class ParkedEvent(_ReadOnlyModel):
     failed_at = models.DateTimeField(null=True)
 
     class Meta(_ReadOnlyModel.Meta):
-        db_table = "inbox_parked"
+        db_table = "pillarbox_inbox_parked"
         verbose_name = "parked event of a consumer"
         verbose_name_plural = "parked events of consumers"
 

@@ -50,7 +50,7 @@ class FailedEvent(NamedTuple):
         destination: For a consumer, the topic or queue that it reads.
         state: DEAD or RETRY. `read_details` also returns the relay's DISCARDED and a consumer's HELD events.
         consumer: None for the relay.
-        cause: The kind of failure, as stored in `outbox_parked` or `inbox_parked`.
+        cause: The kind of failure, as stored in `pillarbox_parked` or `pillarbox_inbox_parked`.
         due_at: The time of the next attempt. Only `read_page` and `read_details` set this and `held`.
         held: The number of later events with the same key that wait for this event.
     """

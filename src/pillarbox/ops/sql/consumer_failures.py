@@ -1,4 +1,4 @@
-"""Read a consumer's failures and holds, which are in the tables `inbox_parked` and `inbox_hold`.
+"""Read a consumer's failures and holds, which are in the tables `pillarbox_inbox_parked` and `pillarbox_inbox_hold`.
 
 Every change goes through `pillarbox.inbox.operator_actions.act`, so the caller's transaction must be READ COMMITTED.
 A consumer's source (a topic or queue) takes the place of the relay's destination in filters and results.
@@ -34,7 +34,7 @@ _hold: Final = inbox_hold.c
 _replay: Final = inbox_repair.c
 # Compare this column with its own unconverted values. SQLite stores it as text, in another format than SQLAlchemy's.
 _PARKED_AT: Final = type_coerce(_parked.parked_at, NullType())
-_STATE_INDEX: Final = "inbox_parked_state"
+_STATE_INDEX: Final = "pillarbox_inbox_parked_state"
 _REPLAY_COUNT: Final = (
     select(func.count())
     .where(_replay.event_id == _parked.event_id, _replay.consumer == _parked.consumer, _replay.action == "replay")
@@ -49,7 +49,7 @@ _SELECT_ROWS: Final = select(
 
 
 class ParkedRow(NamedTuple):
-    """A row of `inbox_parked` without its contents. `position` is an opaque value that sorts rows by age."""
+    """A row of `pillarbox_inbox_parked` without its contents. `position` is an opaque value that sorts rows by age."""
 
     event_id: str
     event_type: str | None
@@ -91,7 +91,7 @@ def list_consumers(connection: Connection) -> list[str]:
 
 def read_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -> list[ParkedRow]:
     """Return those of the events that are parked, in any state, oldest first."""
-    query = with_index(_SELECT_ROWS, inbox_parked, "inbox_parked_event").where(_parked.consumer == consumer)
+    query = with_index(_SELECT_ROWS, inbox_parked, "pillarbox_inbox_parked_event").where(_parked.consumer == consumer)
     pages = (query.where(_parked.event_id.in_(ids)) for ids in chunked(event_ids, PAGE_SIZE))
     return _to_sorted_rows([row for page in pages for row in connection.execute(page)])
 
@@ -237,7 +237,7 @@ def lock_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -
 
 def find_holds(connection: Connection, consumer: str, limit: int) -> tuple[list[int], int]:
     """Return the hashes of the oldest holds, and the number of all holds."""
-    # A dead letter without a key also has a row in `inbox_hold`, but nothing can wait behind it.
+    # A dead letter without a key also has a row in `pillarbox_inbox_hold`, but nothing can wait behind it.
     can_block = or_(_hold.due_at.is_not(None), _hold.key_hash < UNORDERED)
     conditions = HOLD_CONSUMER.in_([consumer]), can_block
     oldest = select(_hold.key_hash).where(*conditions).order_by(_hold.since, _hold.key_hash).limit(limit)

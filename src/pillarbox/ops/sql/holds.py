@@ -3,7 +3,7 @@
 Releasing a hold does not update the blocked events. It only sets the hold's mode to `drain` and its `due_at` to now,
 which tells the relay that owns the partition to publish the events.
 
-To avoid deadlocks, lock holds first, in primary key order, and then the rows of `outbox_parked`.
+To avoid deadlocks, lock holds first, in primary key order, and then the rows of `pillarbox_parked`.
 """
 
 from __future__ import annotations

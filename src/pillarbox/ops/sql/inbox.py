@@ -29,7 +29,7 @@ MAX_CALL_DURATION: Final = timedelta(minutes=5)
 """If an effect has been in the state "started" for longer than this, its call is assumed to have been interrupted."""
 
 HOLD_CONSUMER: Final[ColumnElement[str]] = inbox_hold.c.consumer + func.substr(inbox_hold.c.claim, 1, 0)
-"""Equals `inbox_hold.consumer`, but makes the server scan the table. An index scan would read a page for each hold."""
+"""Equals the hold's `consumer`, but makes the server scan the table. An index scan would read a page for each hold."""
 
 _SAMPLE_SIZE: Final = 1_000
 _record: Final = inbox_event.c
@@ -37,7 +37,7 @@ _effect: Final = inbox_effect.c
 
 
 class EffectRow(NamedTuple):
-    """A row of `inbox_effect`: one external call that a consumer made for an event."""
+    """A row of `pillarbox_inbox_effect`: one external call that a consumer made for an event."""
 
     effect_id: str
     consumer: str
@@ -149,7 +149,7 @@ def scan_records(
 
 
 def find_effects(connection: Connection, event_id: str) -> list[EffectRow]:
-    """Return the event's effects. This uses the index `inbox_effect_event`."""
+    """Return the event's effects. This uses the index `pillarbox_inbox_effect_event`."""
     return _fetch_effects(connection, _SELECT_EFFECTS.where(_effect.event_id == event_id))
 
 

@@ -20,8 +20,9 @@ MIN_LOCK_SECONDS: Final = 2
 """Locks that have been held for a shorter time are not reported."""
 
 _TABLES: Final = ", ".join(
-    f"'outbox_{name}'" for name in ("event", "ready", "parked", "partition", "hold", "relay", "receipt", "meta")
+    f"'pillarbox_{name}'" for name in ("event", "ready", "parked", "partition", "hold", "relay", "receipt", "meta")
 )
+_NAMES_OUTBOX: Final = "POSITION('pillarbox_' IN REPLACE({}, 'pillarbox_inbox_', '')) > 0"
 
 # PostgreSQL shows the statements and times of other users' sessions only to members of pg_read_all_stats.
 _POSTGRES_SESSIONS: Final = (
@@ -37,7 +38,7 @@ _POSTGRES_BLOCKERS: Final = (
     " AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()))"
     f" {_POSTGRES_SESSIONS} WHERE pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity"
     " WHERE pid IN (SELECT pid FROM table_locks)"
-    " AND (application_name = 'pillarbox' OR strpos(query, 'outbox_') > 0) UNION SELECT pid FROM table_locks"
+    f" AND (application_name = 'pillarbox' OR {_NAMES_OUTBOX.format('query')}) UNION SELECT pid FROM table_locks"
     " WHERE granted AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock'))"
     " AND cardinality(pg_blocking_pids(pid)) = 0"
 )
@@ -60,13 +61,14 @@ _MYSQL_LOCK_WAITS: Final = (
     "SELECT b.processlist_id, r.processlist_id FROM performance_schema.data_lock_waits w"
     " JOIN performance_schema.threads b ON b.thread_id = w.blocking_thread_id"
     " JOIN performance_schema.threads r ON r.thread_id = w.requesting_thread_id"
-    " WHERE r.processlist_db = DATABASE() AND LOCATE('outbox_', r.processlist_info)",
+    f" WHERE r.processlist_db = DATABASE() AND {_NAMES_OUTBOX.format('r.processlist_info')}",
     # Row locks: MySQL 5.7 and MariaDB.
     "SELECT b.trx_mysql_thread_id, r.trx_mysql_thread_id FROM information_schema.innodb_lock_waits w"
     " JOIN information_schema.innodb_trx r ON r.trx_id = w.requesting_trx_id"
     " JOIN information_schema.innodb_trx b ON b.trx_id = w.blocking_trx_id"
     " JOIN information_schema.innodb_locks l ON l.lock_id = w.requested_lock_id"
-    " WHERE LOCATE(CONCAT('`', DATABASE(), '`.'), l.lock_table) = 1 AND LOCATE('outbox_', l.lock_table)",
+    " WHERE LOCATE(CONCAT('`', DATABASE(), '`.'), l.lock_table) = 1 AND "
+    + _NAMES_OUTBOX.format("SUBSTRING_INDEX(l.lock_table, '`.`', -1)"),
 )
 _MYSQL_LAST_STATEMENTS: Final = (
     "SELECT t.processlist_id, LEFT(s.sql_text, 500) FROM performance_schema.events_statements_current s"
@@ -77,7 +79,7 @@ _MYSQL_LAST_STATEMENTS: Final = (
 # A handler's session is recognized by its inbox record, which it has inserted before the handler runs.
 _POSTGRES_HANDLER_BLOCKERS: Final = (
     f"{_POSTGRES_SESSIONS} WHERE pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_locks"
-    " WHERE relation = to_regclass('inbox_event') AND mode = 'RowExclusiveLock'"
+    " WHERE relation = to_regclass('pillarbox_inbox_event') AND mode = 'RowExclusiveLock'"
     " AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))"
     " AND cardinality(pg_blocking_pids(pid)) = 0"
 )
@@ -86,7 +88,7 @@ _MYSQL_HANDLER_LOCK_WAITS: Final = (
     " JOIN performance_schema.threads b ON b.thread_id = w.blocking_thread_id"
     " JOIN performance_schema.threads r ON r.thread_id = w.requesting_thread_id"
     " WHERE w.requesting_thread_id IN (SELECT thread_id FROM performance_schema.data_locks"
-    " WHERE object_schema = DATABASE() AND object_name = 'inbox_event')",
+    " WHERE object_schema = DATABASE() AND object_name = 'pillarbox_inbox_event')",
     # MySQL 5.7 and MariaDB show only that the waiting session has written some row.
     "SELECT b.trx_mysql_thread_id, r.trx_mysql_thread_id FROM information_schema.innodb_lock_waits w"
     " JOIN information_schema.innodb_trx r ON r.trx_id = w.requesting_trx_id"
@@ -130,7 +132,7 @@ def _find_on_mysql(connection: Connection, lock_waits: Sequence[str]) -> list[Bl
         session_id: BlockingSession(None, "", float(seconds), f"{state}: {sql[:200]}", "SHOW FULL PROCESSLIST;")
         for session_id, _, seconds, sql, state, same_database in sessions
         if same_database
-        and "outbox_" in (sql or "")
+        and "pillarbox_" in (sql or "").replace("pillarbox_inbox_", "")
         and (state or "").startswith("Waiting")
         and state.endswith(" lock")
     }

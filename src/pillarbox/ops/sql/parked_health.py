@@ -29,7 +29,7 @@ _MAX_UNKNOWN_TYPES: Final = 5
 _MAX_ACTIONS: Final = 100
 _SAMPLE_SIZE: Final = 100
 _MAX_HOLD_LOOKUPS: Final = 1_000
-_STATE_INDEX: Final = "inbox_parked_state"
+_STATE_INDEX: Final = "pillarbox_inbox_parked_state"
 _parked: Final = inbox_parked.c
 _hold: Final = inbox_hold.c
 _ERROR: Final = func.substr(_parked.error, 1, 500)
@@ -82,7 +82,7 @@ def summarize(connection: Connection, database: str) -> list[ParkedFacts]:
 
 
 def _count_groups(connection: Connection, now: datetime) -> Iterator[tuple[str, ParkedGroup]]:
-    """Join all events with their holds. This scans the index `inbox_parked_state` and the table `inbox_hold` once.
+    """Join all events with their holds. This scans the index `pillarbox_inbox_parked_state` and the holds once.
 
     Looking up each event's hold would read three or four pages per event. "+ 0" and the full join force a hash join or
     a merge join, even with outdated statistics.
@@ -200,7 +200,7 @@ def read_page(connection: Connection, consumer: str, after: str) -> list[ParkedR
 def _read_rows(connection: Connection, *conditions: Any) -> list[ParkedRow]:
     columns = *_parked["consumer", "event_id", "source", "state", "attempts"], _ERROR
     query = select(*columns, _hold.claim, _parked.parked_at, _hold.due_at).select_from(_WITH_HOLD).where(*conditions)
-    query = with_index(query, inbox_parked, "inbox_parked_event").order_by(_parked.event_id).limit(PAGE_SIZE)
+    query = with_index(query, inbox_parked, "pillarbox_inbox_parked_event").order_by(_parked.event_id).limit(PAGE_SIZE)
     rows: Sequence[Any] = connection.execute(query).all()
     return [
         ParkedRow._make((*values, claim != "", aware(parked_at), due_at and aware(due_at)))

@@ -1,6 +1,6 @@
 """Read the relay's failures by name (usually the event ID) or by filter. Nothing here takes a lock.
 
-The table `outbox_parked` contains events that cannot be published now. Its rows in the states DEAD and RETRY have
+The table `pillarbox_parked` contains events that cannot be published now. Its rows in the states DEAD and RETRY have
 failed. An event can have one row for each of its destinations, which `destination_no` numbers from 0.
 """
 
@@ -37,7 +37,7 @@ _HAS_FAILED: Final = and_(
     _parked.state.in_(FAILED_STATES),
     or_(_parked.state == "DEAD", _parked.attempts > 0, _parked.cause.in_(get_args(OutageCause))),
 )
-_INDEX: Final = "outbox_parked_state"
+_INDEX: Final = "pillarbox_parked_state"
 _REPLAY_COUNT: Final = (
     select(func.count())
     .where(outbox_repair.c.id == _parked.id, outbox_repair.c.destination_no == _parked.destination_no)
@@ -77,7 +77,7 @@ class FailureFilter:
 
 
 class FailureRow(NamedTuple):
-    """A row of `outbox_parked` joined with its event. The event's columns are None if the event was deleted."""
+    """A row of `pillarbox_parked` joined with its event. The event's columns are None if the event was deleted."""
 
     partition_no: int
     key_hash: int

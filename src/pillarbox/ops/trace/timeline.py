@@ -202,7 +202,7 @@ def build_timeline(facts: TraceFacts) -> tuple[Step, ...]:
     """
     steps = _outbox_steps(facts.outbox) if facts.outbox else []
     if facts.archived_at:
-        steps.append(Step(facts.archived_at, gettext("outbox"), gettext("pruned, and copied to outbox_archive")))
+        steps.append(Step(facts.archived_at, gettext("outbox"), gettext("pruned, and copied to pillarbox_archive")))
     steps += [_broker_step(delivery, presence) for delivery, presence in facts.at_broker]
     return (*steps, *(step for consumer in facts.consumers for step in _sort_by_time(_consumer_steps(consumer))))
 

@@ -1,6 +1,6 @@
 """Records which broker an outbox publishes to, and decides whether a relay's broker is the same one.
 
-The record is stored in `outbox_state`.
+The record is stored in `pillarbox_state`.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ def switch_broker(connection: Connection, broker: BrokerIdentity, *, by: str, re
     """
     partitions = outbox_partition.c.partition_no
     connection.execute(select(partitions).order_by(partitions).with_for_update()).all()
-    connection.execute(text(f"UPDATE outbox_partition SET {NO_OWNER}, in_flight_max_id = 0"))
+    connection.execute(text(f"UPDATE pillarbox_partition SET {NO_OWNER}, in_flight_max_id = 0"))
     old = _lock_record(connection)
     _write_record(connection, BrokerRecord(broker))
     Action("switch-broker", str(broker), by, reason).record(connection, 1, detail=f"was {old.broker}" if old else None)
@@ -174,4 +174,4 @@ def _read_record(connection: Connection, *, lock: bool = False) -> BrokerRecord 
         return BrokerRecord(broker, tuple(json.loads(previous_ids)))
     except (ValueError, TypeError):
         # No broker matches this record, so relays refuse to publish until `switch-broker` replaces it.
-        return BrokerRecord(BrokerIdentity("a broker whose record in outbox_state is damaged"))
+        return BrokerRecord(BrokerIdentity("a broker whose record in pillarbox_state is damaged"))

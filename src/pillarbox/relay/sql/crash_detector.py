@@ -1,7 +1,7 @@
 """Detecting crashed relays within seconds, so that their partitions do not wait for the leases to expire.
 
 Each relay holds a *session lock* (an advisory lock with a random number) on a dedicated connection, and stores the
-number in its row of ``outbox_relay``. When a process dies, the operating system closes its connections, and the
+number in its row of ``pillarbox_relay``. When a process dies, the operating system closes its connections, and the
 database releases the lock. Another relay notices that, and *revokes* the dead relay's leases: it makes them expire now.
 
 Revoking a lease too early can cause duplicates, but cannot lose or reorder events, because the new owner gets a new
@@ -56,7 +56,7 @@ _STOP_TIMEOUT: Final = 1.0
 
 class _LockSql(NamedTuple):
     try_acquire: str  # Acquires the lock `{own}` without waiting.
-    is_held: str  # A condition on a row of outbox_relay.
+    is_held: str  # A condition on a row of pillarbox_relay.
 
 
 _POSTGRES_SQL: Final = _LockSql(
@@ -303,7 +303,7 @@ class LockSession:
     def _read_relays(self, connection: Connection) -> list[RelayRow]:
         is_registered = f"alive_until > {self._dialect.now}"
         sql = (
-            f"SELECT relay_id, session_lock, alive_until, {is_registered}, {self._sql.is_held} FROM outbox_relay"
+            f"SELECT relay_id, session_lock, alive_until, {is_registered}, {self._sql.is_held} FROM pillarbox_relay"
             f" WHERE {is_registered} OR session_lock IS NOT NULL"
         )
         return [RelayRow(*row) for row in fetch(connection, sql)]
@@ -311,7 +311,7 @@ class LockSession:
     def _store_lock(self, connection: Connection) -> None:
         """Store the lock's number, unless the row still has the lock of another process with the same relay ID."""
         sql = (
-            "UPDATE outbox_relay SET session_lock = :lock"
+            "UPDATE pillarbox_relay SET session_lock = :lock"
             " WHERE relay_id = :relay AND (session_lock IS NULL OR session_lock = :lock)"
         )
         if connection.execute(text(sql), {"relay": self._relay_id, "lock": self._lock}).rowcount:
@@ -325,12 +325,12 @@ class LockSession:
         now, parameters = self._dialect.now, {"relay": crashed.relay_id, "lock": crashed.lock}
         is_same_process = "relay_id = :relay AND session_lock = :lock"
         expire_leases = (
-            f"UPDATE outbox_partition SET leased_until = {now} WHERE owner = :relay AND leased_until > {now}"
-            f" AND EXISTS (SELECT 1 FROM outbox_relay WHERE {is_same_process})"
+            f"UPDATE pillarbox_partition SET leased_until = {now} WHERE owner = :relay AND leased_until > {now}"
+            f" AND EXISTS (SELECT 1 FROM pillarbox_relay WHERE {is_same_process})"
         )
         connection.execute(text(expire_leases), parameters)
         expire_registration = "" if crashed.relay_id == self._relay_id else f", alive_until = {now}"
-        sql = f"UPDATE outbox_relay SET session_lock = NULL{expire_registration} WHERE {is_same_process}"
+        sql = f"UPDATE pillarbox_relay SET session_lock = NULL{expire_registration} WHERE {is_same_process}"
         if not connection.execute(text(sql), parameters).rowcount:
             return False
         crash_log.warning(

@@ -149,7 +149,7 @@ class DatabaseElection:
         """Leave out the relays that seem to have crashed, so that a successor connects before their leases end."""
         suspected_ids = self._session.suspected_ids if self._session else ()
         sql = (
-            "SELECT relay_id, role, wants_partitions, state, has_published, host FROM outbox_relay"
+            "SELECT relay_id, role, wants_partitions, state, has_published, host FROM pillarbox_relay"
             f" WHERE {clock.is_leased(connection, 'alive_until')} ORDER BY started_at, relay_id"
         )
         return [Candidate(*row) for row in fetch(connection, sql) if row[0] not in suspected_ids]

@@ -1,7 +1,8 @@
 """Stores a relay's journal.
 
-The tables are `outbox_relay`, `outbox_attempt` and `outbox_stats`. Each write is tried only once, because it runs on
-the heartbeat thread, which also has to renew the leases. The `record_` methods return False if the write failed.
+The tables are `pillarbox_relay`, `pillarbox_attempt` and `pillarbox_stats`. Each write is tried only once, because it
+runs on the heartbeat thread, which also has to renew the leases. The `record_` methods return False if the write
+failed.
 
 This module also reports orphans and rewinds.
 """
@@ -75,7 +76,7 @@ class DatabaseJournal:
         self._stored_state = None
         # MySQL evaluates assignments from left to right, so state_since must come first to see the old state.
         sql = (
-            "UPDATE outbox_relay"
+            "UPDATE pillarbox_relay"
             f" SET state_since = CASE WHEN state = :state THEN state_since ELSE {clock.now(connection)} END,"
             " state = :state, reason = :reason, cause = :cause WHERE relay_id = :relay"
         )
@@ -184,8 +185,8 @@ def prune_journal(connection: Connection) -> None:
     audit_log.delete_old_incidents(connection)
     orphans.remove_resolved_incidents(connection)
     sql = (
-        "SELECT DISTINCT a.id FROM (SELECT id FROM outbox_attempt ORDER BY id LIMIT 5000) a"
-        " LEFT JOIN outbox_event e ON e.id = a.id WHERE e.id IS NULL"
+        "SELECT DISTINCT a.id FROM (SELECT id FROM pillarbox_attempt ORDER BY id LIMIT 5000) a"
+        " LEFT JOIN pillarbox_event e ON e.id = a.id WHERE e.id IS NULL"
     )
     if row_ids := connection.scalars(text(sql)).all():
         connection.execute(delete(outbox_attempt).where(outbox_attempt.c.id.in_(row_ids)))

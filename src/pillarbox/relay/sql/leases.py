@@ -1,4 +1,4 @@
-"""Queries on ``outbox_relay`` and ``outbox_partition``: registering relays, and acquiring, renewing and ending leases.
+"""Queries on relays and partitions: registering relays, and acquiring, renewing and ending leases.
 
 Only the database's clock is used. A partition is free if it has no owner or if its lease has expired.
 
@@ -41,7 +41,7 @@ _MAX_STORED_CRASHES: Final = 32_767
 
 @dataclass(slots=True)
 class Registration:
-    """One relay's row in ``outbox_relay``."""
+    """One relay's row in ``pillarbox_relay``."""
 
     relay_id: str
     version: str = ""
@@ -54,16 +54,16 @@ class Registration:
         add_missing_partitions(connection)
         # An earlier process with this ID may have left its lock number. Its leases have expired with its registration.
         is_expired = f"relay_id = :relay AND NOT {clock.is_leased(connection, 'alive_until')}"
-        forget_lock = text(f"UPDATE outbox_relay SET session_lock = NULL WHERE {is_expired}")
+        forget_lock = text(f"UPDATE pillarbox_relay SET session_lock = NULL WHERE {is_expired}")
         connection.execute(forget_lock, {"relay": self.relay_id})
         self.renew(connection, seconds)
-        set_role = text("UPDATE outbox_relay SET role = :role, wants_partitions = :wants WHERE relay_id = :relay")
+        set_role = text("UPDATE pillarbox_relay SET role = :role, wants_partitions = :wants WHERE relay_id = :relay")
         connection.execute(set_role, self._role_parameters())
         # Select the IDs first. A DELETE by time would wait for the row lock of any relay that hangs during a renewal.
         cutoff = dialect_of(connection).now_plus(str(-_REGISTRATION_RETENTION))
-        expired_ids = connection.scalars(text(f"SELECT relay_id FROM outbox_relay WHERE alive_until < {cutoff}"))
+        expired_ids = connection.scalars(text(f"SELECT relay_id FROM pillarbox_relay WHERE alive_until < {cutoff}"))
         if expired := [{"relay": relay_id} for relay_id in expired_ids]:
-            connection.execute(text("DELETE FROM outbox_relay WHERE relay_id = :relay"), expired)
+            connection.execute(text("DELETE FROM pillarbox_relay WHERE relay_id = :relay"), expired)
         self.is_registered = True
 
     def renew(self, connection: Connection, seconds: float) -> None:
@@ -72,7 +72,7 @@ class Registration:
             return
         dialect = dialect_of(connection)
         sql = (
-            "INSERT INTO outbox_relay"
+            "INSERT INTO pillarbox_relay"
             " (relay_id, alive_until, lease_ms, role, wants_partitions, version, host, started_at)"
             f" VALUES (:relay, {dialect.now_plus(f'{seconds:f}')}, {seconds * 1000:.0f}, :role, :wants,"
             f" :version, :host, {dialect.now})"
@@ -85,37 +85,40 @@ class Registration:
     def renew_existing(self, connection: Connection, seconds: float) -> bool:
         """Extend the registration with one statement, which needs no transaction. Return False if it is missing."""
         lease = f"alive_until = {clock.after(connection, f'{seconds:f}')}, lease_ms = {seconds * 1000:.0f}"
-        sql = f"UPDATE outbox_relay SET {lease} WHERE relay_id = :relay"
+        sql = f"UPDATE pillarbox_relay SET {lease} WHERE relay_id = :relay"
         return connection.execute(text(sql), {"relay": self.relay_id}).rowcount == 1
 
     def set_standby(self, connection: Connection, *, standby: bool) -> None:
         """Record whether the other relays should leave this one out when they divide the partitions."""
-        sql = "UPDATE outbox_relay SET wants_partitions = :wants WHERE relay_id = :relay AND wants_partitions <> :wants"
+        sql = (
+            "UPDATE pillarbox_relay SET wants_partitions = :wants WHERE relay_id = :relay"
+            " AND wants_partitions <> :wants"
+        )
         connection.execute(text(sql), {"relay": self.relay_id, "wants": not standby})
 
     def record_publish(self, connection: Connection) -> None:
-        sql = "UPDATE outbox_relay SET has_published = TRUE WHERE relay_id = :relay"
+        sql = "UPDATE pillarbox_relay SET has_published = TRUE WHERE relay_id = :relay"
         connection.execute(text(sql), {"relay": self.relay_id})
 
     def deregister(self, connection: Connection) -> None:
         self.is_registered = False
-        connection.execute(text("DELETE FROM outbox_relay WHERE relay_id = :relay"), {"relay": self.relay_id})
+        connection.execute(text("DELETE FROM pillarbox_relay WHERE relay_id = :relay"), {"relay": self.relay_id})
 
 
 def add_missing_partitions(connection: Connection) -> None:
-    """Restore the rows of ``outbox_partition`` that were deleted by hand.
+    """Restore the rows of ``pillarbox_partition`` that were deleted by hand.
 
-    This must not lock ``outbox_meta``. At SERIALIZABLE, every application transaction that adds an event holds a lock
-    on that table until it commits.
+    This must not lock ``pillarbox_meta``. At SERIALIZABLE, every application transaction that adds an event holds a
+    lock on that table until it commits.
     """
-    partition_count = connection.scalar(text("SELECT partitions FROM outbox_meta WHERE singleton = 1"))
+    partition_count = connection.scalar(text("SELECT partitions FROM pillarbox_meta WHERE singleton = 1"))
     if partition_count is None:  # The row was deleted, or row-level security hides it.
         check_schema(connection)
         return
-    existing = set(connection.scalars(text("SELECT partition_no FROM outbox_partition")).all())
+    existing = set(connection.scalars(text("SELECT partition_no FROM pillarbox_partition")).all())
     if missing := [{"partition_no": number} for number in range(partition_count) if number not in existing]:
         on_conflict = dialect_of(connection).on_conflict_ignore("partition_no")  # Other relays may insert them too.
-        sql = f"INSERT INTO outbox_partition (partition_no) VALUES (:partition_no){on_conflict}"
+        sql = f"INSERT INTO pillarbox_partition (partition_no) VALUES (:partition_no){on_conflict}"
         connection.execute(text(sql), missing)
 
 
@@ -123,10 +126,10 @@ def read_members(connection: Connection) -> Members:
     """Read the running relays and the state of all partitions with one query. A relay's row has `partition_no` -1."""
     dialect = dialect_of(connection)
     sql = (
-        "SELECT -1 AS partition_no, relay_id, 0 AS free, 0 AS free_in FROM outbox_relay"
+        "SELECT -1 AS partition_no, relay_id, 0 AS free, 0 AS free_in FROM pillarbox_relay"
         f" WHERE wants_partitions AND {clock.is_leased(connection, 'alive_until')}"
         f" UNION ALL SELECT partition_no, owner, CASE WHEN {_is_free_sql(connection)} THEN 1 ELSE 0 END,"
-        f" -{dialect.seconds_since('leased_until')} FROM outbox_partition"
+        f" -{dialect.seconds_since('leased_until')} FROM pillarbox_partition"
     )
     rows = connection.execute(text(sql)).all()
     states = [
@@ -139,12 +142,16 @@ def read_members(connection: Connection) -> Members:
 
 def read_owners(connection: Connection, partition_nos: Sequence[int]) -> dict[int, tuple[str, int]]:
     """Return the owner (empty if there is none) and the fencing token of each partition."""
-    sql = f"SELECT partition_no, owner, token FROM outbox_partition WHERE partition_no IN ({sql_list(partition_nos)})"
+    sql = (
+        f"SELECT partition_no, owner, token FROM pillarbox_partition WHERE partition_no IN ({sql_list(partition_nos)})"
+    )
     return {partition_no: (owner, token) for partition_no, owner, token in connection.execute(text(sql))}
 
 
 def read_low_watermarks(connection: Connection, partition_nos: Sequence[int]) -> dict[int, int]:
-    sql = f"SELECT partition_no, low_watermark FROM outbox_partition WHERE partition_no IN ({sql_list(partition_nos)})"
+    sql = (
+        f"SELECT partition_no, low_watermark FROM pillarbox_partition WHERE partition_no IN ({sql_list(partition_nos)})"
+    )
     return {row.partition_no: row.low_watermark for row in connection.execute(text(sql))}
 
 
@@ -190,7 +197,7 @@ def acquire(
         skip_locked: Whether the server supports ``FOR UPDATE SKIP LOCKED``. Without it, the rows are read without a
             lock, and only the condition of the UPDATE decides which relay gets a partition.
     """
-    max_event_id = connection.scalar(text("SELECT MAX(id) FROM outbox_event")) or 0
+    max_event_id = connection.scalar(text("SELECT MAX(id) FROM pillarbox_event")) or 0
     rows = _without_unrelated_crashes(connection, _select_acquirable(connection, claim, skip_locked=skip_locked))
     if skip_locked or not statements.dialect.has_row_locks:
         results = [_acquire_row(connection, claim, row, max_event_id) for row in rows]
@@ -210,7 +217,7 @@ def _select_acquirable(connection: Connection, claim: Claim, *, skip_locked: boo
     """Select the free partitions, and those that an earlier attempt may have acquired already."""
     dialect = dialect_of(connection)
     sql = (
-        f"SELECT {', '.join(_PartitionRow._fields)} FROM outbox_partition"
+        f"SELECT {', '.join(_PartitionRow._fields)} FROM pillarbox_partition"
         f" WHERE partition_no IN ({sql_list(claim.nonces)}) AND ({_is_free_sql(connection)} OR owner = :owner)"
         f" ORDER BY partition_no{dialect.for_update(skip_locked=True) if skip_locked else ''}"
     )
@@ -224,7 +231,9 @@ def _without_unrelated_crashes(connection: Connection, rows: list[_PartitionRow]
     """
     if not any(row.crashes >= ISOLATION_THRESHOLD for row in rows):
         return rows
-    publishing_owners = set(connection.scalars(text("SELECT owner FROM outbox_partition WHERE in_flight_max_id > 0")))
+    publishing_owners = set(
+        connection.scalars(text("SELECT owner FROM pillarbox_partition WHERE in_flight_max_id > 0"))
+    )
     return [
         row._replace(recovery_max_id=0, crashes=0)
         if row.crashes >= ISOLATION_THRESHOLD and row.owner and row.owner not in publishing_owners
@@ -277,7 +286,8 @@ def _acquire_row(connection: Connection, claim: Claim, row: _PartitionRow, max_e
         low_watermark = 0
     dialect = dialect_of(connection)
     sql = (
-        "UPDATE outbox_partition SET owner = :new_owner, token = token + 1, nonce = :new_nonce, lease_ms = :lease_ms,"
+        "UPDATE pillarbox_partition SET owner = :new_owner, token = token + 1, nonce = :new_nonce,"
+        " lease_ms = :lease_ms,"
         f" leased_until = {dialect.now_plus(f'{claim.terms.seconds:f}')}, low_watermark = :low_watermark,"
         " in_flight_max_id = 0, recovery_max_id = :recovery_max_id, crashes = :crashes"
         f" WHERE {_HAS_LEASE} AND {_is_free_sql(connection)}"
@@ -305,7 +315,7 @@ def renew(connection: Connection, statements: Statements, terms: LeaseTerms, lea
     if not leases or statements.renew_all(connection, terms, leases):
         return []
     sql = text(
-        f"UPDATE outbox_partition SET leased_until = {statements.dialect.now_plus(f'{terms.seconds:f}')},"
+        f"UPDATE pillarbox_partition SET leased_until = {statements.dialect.now_plus(f'{terms.seconds:f}')},"
         f" lease_ms = :lease_ms WHERE {_HAS_LEASE}"
     )
     return [
@@ -319,7 +329,7 @@ def renew(connection: Connection, statements: Statements, terms: LeaseTerms, lea
 
 def lock_lease(connection: Connection, owner: str, lease: Lease) -> bool:
     """Lock the partition so that it cannot be taken over during the transaction. Return False if the lease is lost."""
-    sql = f"SELECT 1 FROM outbox_partition WHERE {_HAS_LEASE}{dialect_of(connection).for_update()}"
+    sql = f"SELECT 1 FROM pillarbox_partition WHERE {_HAS_LEASE}{dialect_of(connection).for_update()}"
     return connection.execute(text(sql), _lease_parameters(lease, owner)).first() is not None
 
 
@@ -330,9 +340,9 @@ def count_isolated_attempt(connection: Connection, owner: str, lease: Lease, key
     """
     if not lock_lease(connection, owner, lease):
         return 0
-    table, parameters = "outbox_ready", key._asdict()
+    table, parameters = "pillarbox_ready", key._asdict()
     if parked:
-        table, parameters["key_hash"] = "outbox_parked", find_key_hash(connection, key)
+        table, parameters["key_hash"] = "pillarbox_parked", find_key_hash(connection, key)
     row_condition = " AND ".join(f"{column} = :{column}" for column in parameters)
     update = (
         f"UPDATE {table} SET isolated_attempts = isolated_attempts + 1"
@@ -345,8 +355,8 @@ def count_isolated_attempt(connection: Connection, owner: str, lease: Lease, key
 def release(connection: Connection, owner: str, progress: Sequence[Progress]) -> None:
     """Store the progress of partitions and end their leases. Stale leases change nothing."""
     sql = text(
-        f"UPDATE outbox_partition SET {NO_OWNER}, low_watermark = :low_watermark, in_flight_max_id = :in_flight_max_id,"
-        f" recovery_max_id = :recovery_max_id, crashes = :crashes WHERE {_HAS_LEASE}"
+        f"UPDATE pillarbox_partition SET {NO_OWNER}, low_watermark = :low_watermark, in_flight_max_id ="
+        f" :in_flight_max_id, recovery_max_id = :recovery_max_id, crashes = :crashes WHERE {_HAS_LEASE}"
     )
     for state in sorted(progress):
         parameters = state._asdict()
@@ -358,7 +368,7 @@ def end_leases(connection: Connection, owner: str) -> None:
 
     Unlike `release`, this does not store the relay's progress, so each partition keeps its stored `low_watermark`.
     """
-    sql = f"UPDATE outbox_partition SET {NO_OWNER}, in_flight_max_id = 0 WHERE owner = :owner"
+    sql = f"UPDATE pillarbox_partition SET {NO_OWNER}, in_flight_max_id = 0 WHERE owner = :owner"
     connection.execute(text(sql), {"owner": owner})
 
 

@@ -70,8 +70,8 @@ class RewindDetector:
         if not _is_safe_in_sql(event_id):
             return "0"
         return (
-            f"CASE WHEN COALESCE((SELECT MAX(id) FROM outbox_event), 0) < {row_id:d}"
-            f" OR (SELECT event_id FROM outbox_event WHERE id = {row_id:d}) <> '{event_id}' THEN 1 ELSE 0 END"
+            f"CASE WHEN COALESCE((SELECT MAX(id) FROM pillarbox_event), 0) < {row_id:d}"
+            f" OR (SELECT event_id FROM pillarbox_event WHERE id = {row_id:d}) <> '{event_id}' THEN 1 ELSE 0 END"
         )
 
     def not_rewound(self, placeholder: str, *, enabled: bool) -> Condition:
@@ -83,8 +83,8 @@ class RewindDetector:
         if not (enabled and _is_safe_in_sql(event_id)):
             row_id, event_id = -1 - row_id, ""  # No row has a negative ID. psycopg derives the type from the magnitude.
         return Condition(
-            f"COALESCE((SELECT event_id = {placeholder} FROM outbox_event WHERE id = {placeholder}),"
-            f" (SELECT COALESCE(MAX(id), 0) FROM outbox_event) > {placeholder})",
+            f"COALESCE((SELECT event_id = {placeholder} FROM pillarbox_event WHERE id = {placeholder}),"
+            f" (SELECT COALESCE(MAX(id), 0) FROM pillarbox_event) > {placeholder})",
             (event_id, row_id, row_id),
         )
 
@@ -121,7 +121,7 @@ class RewindDetector:
 
     def _detect_rewind(self, connection: Connection, after_error: bool) -> tuple[bool, bool]:
         """Return whether a rewind is certain, and whether one is possible."""
-        sql = f"SELECT {self.is_rewound_sql}, (SELECT event_id FROM outbox_event WHERE id = {self.newest.row_id:d})"
+        sql = f"SELECT {self.is_rewound_sql}, (SELECT event_id FROM pillarbox_event WHERE id = {self.newest.row_id:d})"
         is_rewound, stored_event_id = fetch(connection, sql)[0]
         is_missing = stored_event_id is None
         is_certain = bool(is_rewound) or stored_event_id not in (None, self.newest.event_id)
@@ -130,18 +130,18 @@ class RewindDetector:
         return is_certain, after_error and is_missing
 
     def _receipt_is_lost(self, connection: Connection) -> bool:
-        """Return True if the latest published delivery has lost its receipt and is queued in `outbox_ready` again."""
+        """Return True if the latest published delivery has lost its receipt and is in `pillarbox_ready` again."""
         if self.last_receipt is None:
             return False
         partition_no, row_id, destination_no = self.last_receipt
         is_delivery = f"id = {row_id:d} AND destination_no = {destination_no:d}"
         is_ready_again = (
-            f"SELECT 1 FROM outbox_ready WHERE partition_no = {partition_no:d} AND {is_delivery}"
-            f" AND NOT EXISTS (SELECT 1 FROM outbox_receipt WHERE {is_delivery})"
+            f"SELECT 1 FROM pillarbox_ready WHERE partition_no = {partition_no:d} AND {is_delivery}"
+            f" AND NOT EXISTS (SELECT 1 FROM pillarbox_receipt WHERE {is_delivery})"
         )
         # A replay by an operator also queues the event again, but is not a rewind. The check is a separate query, so
-        # that outbox_repair is read only in the rare case that the first query finds a row.
-        was_replayed = f"SELECT 1 FROM outbox_repair WHERE {is_delivery}"
+        # that pillarbox_repair is read only in the rare case that the first query finds a row.
+        was_replayed = f"SELECT 1 FROM pillarbox_repair WHERE {is_delivery}"
         return bool(fetch(connection, is_ready_again)) and not fetch(connection, was_replayed)
 
 

@@ -98,9 +98,9 @@ class MysqlStatements(Statements):
         """Select the row ID ranges `spans` from `owner`'s partitions. The uncorrelated subquery runs only once."""
         ranges = " OR ".join(map(in_span_sql, spans))
         return (
-            "outbox_ready r FORCE INDEX (PRIMARY) LEFT JOIN outbox_event e ON e.id = r.id"
+            "pillarbox_ready r FORCE INDEX (PRIMARY) LEFT JOIN pillarbox_event e ON e.id = r.id"
             f" WHERE ({ranges}) AND FIND_IN_SET(r.partition_no,"
-            " (SELECT GROUP_CONCAT(p.partition_no) FROM outbox_partition p WHERE p.owner = %s))"
+            " (SELECT GROUP_CONCAT(p.partition_no) FROM pillarbox_partition p WHERE p.owner = %s))"
             f" AND {only_if.sql} ORDER BY r.partition_no, r.id, r.destination_no LIMIT {limit:d}",
             (owner, *only_if.parameters),
         )
@@ -108,7 +108,7 @@ class MysqlStatements(Statements):
     def any_ready_sql(self, spans: Sequence[Span]) -> str:
         """Use one subquery for all spans. Planning a subquery costs the server more than running it."""
         ranges = " OR ".join(map(in_span_sql, spans))
-        return f"EXISTS (SELECT 1 FROM outbox_ready r FORCE INDEX (PRIMARY) WHERE {ranges})"
+        return f"EXISTS (SELECT 1 FROM pillarbox_ready r FORCE INDEX (PRIMARY) WHERE {ranges})"
 
     def read_rows(
         self, connection: Connection, from_clause: str, parameters: tuple[Any, ...], held_hashes: Collection[int]
@@ -159,7 +159,7 @@ class MysqlStatements(Statements):
     def renew_all(self, connection: Connection, terms: LeaseTerms, leases: Sequence[Lease]) -> bool:
         """Renew the leases. Forcing the primary key makes the UPDATE lock the rows in key order."""
         sql = (
-            "UPDATE outbox_partition FORCE INDEX (PRIMARY)"
+            "UPDATE pillarbox_partition FORCE INDEX (PRIMARY)"
             f" SET leased_until = {self.dialect.now_plus(f'{terms.seconds:f}')}, lease_ms = :lease_ms"
             f" WHERE owner = :owner AND ({match_leases(leases)})"
         )
@@ -181,7 +181,7 @@ class MysqlStatements(Statements):
 
     def write_progress(self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress]) -> int:
         return connection.exec_driver_sql(
-            f"UPDATE outbox_partition FORCE INDEX (PRIMARY) SET leased_until = {_NOW_PLUS}, lease_ms = %s,"
+            f"UPDATE pillarbox_partition FORCE INDEX (PRIMARY) SET leased_until = {_NOW_PLUS}, lease_ms = %s,"
             f" low_watermark = {_case_by_partition_sql(progress, lambda state: state.low_watermark)},"
             f" in_flight_max_id = {_case_by_partition_sql(progress, lambda state: state.in_flight_max_id)},"
             f" recovery_max_id = {_case_by_partition_sql(progress, lambda state: state.recovery_max_id)},"
@@ -253,7 +253,7 @@ def _query_transactions(connection: Connection, marker: str) -> tuple[Hashable, 
     A server restart ends all connections, so the caller treats a change of connection as a possible restart.
     """
     # Reading a row starts an InnoDB transaction, so that this session appears in the list.
-    fetch(connection, "SELECT singleton FROM outbox_meta WHERE singleton = 1")
+    fetch(connection, "SELECT singleton FROM pillarbox_meta WHERE singleton = 1")
     session = connection.connection.driver_connection
     try:
         return session, fetch(connection, _LIST_TRANSACTIONS.format(marker=marker))
@@ -421,7 +421,7 @@ def _read_event_separately(connection: Connection, row: Sequence[int], held_hash
     """Read the event of one delivery as ordinary columns, without its payload."""
     key, (key_hash, attempts, isolated_attempts) = DeliveryKey(*row[:3]), row[3:]
     columns = EVENT_COLUMNS.format(occurred_at="CONCAT(e.occurred_at, '')", payload="NULL")
-    events = fetch(connection, f"SELECT LENGTH(e.payload), {columns} FROM outbox_event e WHERE e.id = {key.id:d}")
+    events = fetch(connection, f"SELECT LENGTH(e.payload), {columns} FROM pillarbox_event e WHERE e.id = {key.id:d}")
     size, message = (events[0][0], build_message(events[0][1:], key.destination_no)) if events else (0, None)
     if message is not None and key_hash in held_hashes:
         size, message = 0, message._replace(payload=b"")

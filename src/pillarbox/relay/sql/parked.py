@@ -1,6 +1,6 @@
-"""Queries on ``outbox_parked``, the deliveries that cannot be published now, and on ``outbox_hold``.
+"""Queries on ``pillarbox_parked``, the deliveries that cannot be published now, and on ``pillarbox_hold``.
 
-Parked rows that become due move to ``outbox_ready`` to be published.
+Parked rows that become due move to ``pillarbox_ready`` to be published.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ def load_holds(connection: Connection, partition_nos: Sequence[int], *, drain_on
     if not partition_nos:
         return []
     dialect = dialect_of(connection)
-    hint, mode_filter = (dialect.force_index("outbox_hold_mode"), " AND mode = 'drain'") if drain_only else ("", "")
+    hint, mode_filter = (dialect.force_index("pillarbox_hold_mode"), " AND mode = 'drain'") if drain_only else ("", "")
     sql = (
         "SELECT partition_no, key_hash, destination_hash, mode, head_id,"
         f" CASE WHEN due_at IS NULL THEN NULL WHEN {clock.is_in_future(connection, 'since')} THEN 0"
         f" ELSE -{dialect.seconds_since('due_at')} END, destination, reason, cause"
-        f" FROM outbox_hold{hint} WHERE partition_no IN ({sql_list(partition_nos)}){mode_filter}"
+        f" FROM pillarbox_hold{hint} WHERE partition_no IN ({sql_list(partition_nos)}){mode_filter}"
         " ORDER BY partition_no, key_hash, destination_hash"
     )
     return [
@@ -90,9 +90,9 @@ def _held_rows_sql(dialect: Dialect, ordering_key: OrderingKey) -> str:
         " AND p.state IN ('HELD', 'RETRY')"
     )
     if key_hash != EVERY_KEY:
-        return f"SELECT 1 FROM outbox_parked p{hint} WHERE {condition} AND p.key_hash = {key_hash:d}"
+        return f"SELECT 1 FROM pillarbox_parked p{hint} WHERE {condition} AND p.key_hash = {key_hash:d}"
     return (
-        f"SELECT 1 FROM outbox_parked p{hint} LEFT JOIN outbox_hold h{hint} ON h.partition_no = p.partition_no"
+        f"SELECT 1 FROM pillarbox_parked p{hint} LEFT JOIN pillarbox_hold h{hint} ON h.partition_no = p.partition_no"
         f" AND h.key_hash = p.key_hash AND h.destination_hash = p.destination_hash WHERE {condition}"
         " AND h.key_hash IS NULL"
     )
@@ -101,7 +101,7 @@ def _held_rows_sql(dialect: Dialect, ordering_key: OrderingKey) -> str:
 def _join_holds(dialect: Dialect) -> str:
     """Return joins from parked rows ``p`` to the hold on their key (``h``) and on their destination (``d``)."""
     return "".join(
-        f" LEFT JOIN outbox_hold {alias}{dialect.force_index()} ON {alias}.partition_no = p.partition_no"
+        f" LEFT JOIN pillarbox_hold {alias}{dialect.force_index()} ON {alias}.partition_no = p.partition_no"
         f" AND {alias}.key_hash = {key_hash} AND {alias}.destination_hash = p.destination_hash"
         for alias, key_hash in (("h", "p.key_hash"), ("d", EVERY_KEY))
     )
@@ -126,7 +126,7 @@ def any_due(connection: Connection, partition_nos: Sequence[int]) -> bool:
 def move_due(
     connection: Connection, statements: Statements, partition_nos: Sequence[int], limit: int
 ) -> dict[int, int]:
-    """Move up to ``limit`` due rows to ``outbox_ready``.
+    """Move up to ``limit`` due rows to ``pillarbox_ready``.
 
     A relay reads only the row IDs above a partition's ``low_watermark``, so this function lowers the watermark to
     include the moved rows. The caller must have locked the leases of the partitions. Return the lowest moved row ID of
@@ -147,7 +147,7 @@ def move_due(
         return {}
     rows.sort()
     insert = (
-        f"INSERT INTO outbox_ready ({', '.join(columns)}) VALUES ({', '.join(f':{name}' for name in columns)})"
+        f"INSERT INTO pillarbox_ready ({', '.join(columns)}) VALUES ({', '.join(f':{name}' for name in columns)})"
         f"{dialect.on_conflict_ignore('key_hash')}"
     )
     connection.execute(text(insert), [dict(zip(columns, row, strict=True)) for row in rows])
@@ -157,7 +157,7 @@ def move_due(
     for partition_no, _, row_id, *_ in rows:
         lowest_ids[partition_no] = min(row_id, lowest_ids.get(partition_no, row_id))
     lower_watermark = text(
-        "UPDATE outbox_partition SET low_watermark = :watermark"
+        "UPDATE pillarbox_partition SET low_watermark = :watermark"
         " WHERE partition_no = :partition_no AND low_watermark > :watermark"
     )
     for partition_no, row_id in sorted(lowest_ids.items()):
@@ -186,7 +186,7 @@ def _lock_due(connection: Connection, state: str, rows: Sequence[tuple[int, ...]
 def _due_rows_sql(dialect: Dialect, state: str, partition_nos: Sequence[int]) -> str:
     """Return the SQL after FROM for due rows ``p`` without a hold. The index scan stops at the current time."""
     return (
-        f"outbox_parked p{dialect.force_index('outbox_parked_due')}{_join_holds(dialect)}"
+        f"pillarbox_parked p{dialect.force_index('pillarbox_parked_due')}{_join_holds(dialect)}"
         f" WHERE p.state = '{state}' AND p.due_at <= {dialect.now_as_index_bound()}"
         f" AND p.partition_no IN ({sql_list(partition_nos)}) AND h.key_hash IS NULL AND d.key_hash IS NULL"
     )
@@ -196,7 +196,7 @@ def has_retries_from_the_future(connection: Connection) -> bool:
     """Return True if the clock was set back after the retry with the latest due time had failed. This reads one row."""
     sql = (
         f"SELECT CASE WHEN due_at > {clock.now(connection)} AND {clock.is_in_future(connection, 'error_at')}"
-        f" THEN 1 ELSE 0 END FROM outbox_parked{dialect_of(connection).force_index('outbox_parked_due')}"
+        f" THEN 1 ELSE 0 END FROM pillarbox_parked{dialect_of(connection).force_index('pillarbox_parked_due')}"
         " WHERE state = 'RETRY' AND due_at IS NOT NULL ORDER BY state DESC, due_at DESC LIMIT 1"
     )
     return bool(connection.scalar(text(sql)))
@@ -206,7 +206,7 @@ def reset_retries_from_the_future(connection: Connection, partition_nos: Sequenc
     """Make the retries due that would otherwise wait until the clock has caught up."""
     now = clock.now(connection)
     sql = (
-        f"UPDATE outbox_parked SET due_at = {now} WHERE state = 'RETRY' AND due_at > {now}"
+        f"UPDATE pillarbox_parked SET due_at = {now} WHERE state = 'RETRY' AND due_at > {now}"
         f" AND {clock.is_in_future(connection, 'error_at')} AND partition_no IN ({sql_list(partition_nos)})"
     )
     connection.execute(text(sql))
@@ -215,7 +215,7 @@ def reset_retries_from_the_future(connection: Connection, partition_nos: Sequenc
 def find_key_hash(connection: Connection, key: DeliveryKey) -> int:
     """Look up the key hash of a parked row, which is part of its primary key. Return -1 if there is no such row."""
     sql = (
-        f"SELECT key_hash FROM outbox_parked{dialect_of(connection).force_index('outbox_parked_state')}"
+        f"SELECT key_hash FROM pillarbox_parked{dialect_of(connection).force_index('pillarbox_parked_state')}"
         " WHERE state IN ('HELD', 'RETRY') AND id = :id AND destination_no = :destination_no"
         " AND partition_no = :partition_no"
     )
@@ -256,7 +256,7 @@ class LostHoldScanner:
             after_last = "" if last_key_hash is None else f" AND key_hash > {last_key_hash:d}"
             pages.append(
                 "SELECT * FROM (SELECT partition_no, key_hash, destination_hash, state"
-                f" FROM outbox_parked{dialect.force_index()} WHERE partition_no = {partition_no:d}{after_last}"
+                f" FROM pillarbox_parked{dialect.force_index()} WHERE partition_no = {partition_no:d}{after_last}"
                 f" ORDER BY partition_no, key_hash, id, destination_no LIMIT {SCAN_PAGE_SIZE}) s{partition_no}"
             )
         return (
@@ -271,11 +271,11 @@ def release_unheld_rows(connection: Connection, keys: Sequence[tuple[int, int]])
     released = 0
     for partition_no, key_hash in keys:
         sql = (
-            f"UPDATE outbox_parked SET state = 'RETRY', due_at = {dialect_of(connection).now}"
+            f"UPDATE pillarbox_parked SET state = 'RETRY', due_at = {dialect_of(connection).now}"
             f" WHERE partition_no = {partition_no:d} AND key_hash = {key_hash:d} AND state = 'HELD'"
-            " AND NOT EXISTS (SELECT 1 FROM outbox_hold h WHERE h.partition_no = outbox_parked.partition_no"
-            " AND h.destination_hash = outbox_parked.destination_hash"
-            f" AND h.key_hash IN (outbox_parked.key_hash, {EVERY_KEY}))"
+            " AND NOT EXISTS (SELECT 1 FROM pillarbox_hold h WHERE h.partition_no = pillarbox_parked.partition_no"
+            " AND h.destination_hash = pillarbox_parked.destination_hash"
+            f" AND h.key_hash IN (pillarbox_parked.key_hash, {EVERY_KEY}))"
         )
         released += connection.execute(text(sql)).rowcount
     return released

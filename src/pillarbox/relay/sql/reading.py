@@ -1,7 +1,7 @@
 """Reading deliveries in order and within a memory limit, and polling for work.
 
-An event has one delivery for each destination. A ready delivery (in ``outbox_ready``) can be published now. A parked
-one (in ``outbox_parked``) has to wait, for example because of a hold, which blocks an ordering key or a destination
+An event has one delivery for each destination. A ready delivery (in ``pillarbox_ready``) can be published now. A parked
+one (in ``pillarbox_parked``) has to wait, for example because of a hold, which blocks an ordering key or a destination
 after a failure. A ``Span`` is a range of row IDs in one partition.
 """
 
@@ -64,10 +64,10 @@ class DeliveryReader:
             return ReadResult((), (), False)
         partition_no, key_hash, destination_hash = ordering_key
         dialect = self._statements.dialect
-        tables, key_filter = f"outbox_parked r{dialect.force_index()}", f"r.key_hash = {key_hash:d}"
+        tables, key_filter = f"pillarbox_parked r{dialect.force_index()}", f"r.key_hash = {key_hash:d}"
         if key_hash == EVERY_KEY:  # The hold is on a whole destination. Skip the keys that also have their own hold.
             tables += (
-                f" LEFT JOIN outbox_hold h{dialect.force_index()} ON h.partition_no = r.partition_no"
+                f" LEFT JOIN pillarbox_hold h{dialect.force_index()} ON h.partition_no = r.partition_no"
                 " AND h.key_hash = r.key_hash AND h.destination_hash = r.destination_hash"
             )
             key_filter = "h.key_hash IS NULL"
@@ -75,7 +75,7 @@ class DeliveryReader:
             f"{tables} {self._statements.join_event}"
             f" WHERE r.partition_no = {partition_no:d} AND {key_filter}"
             f" AND r.destination_hash = {destination_hash:d} AND r.state IN ('HELD', 'RETRY')"
-            f" AND (SELECT p.owner FROM outbox_partition p WHERE p.partition_no = {partition_no:d})"
+            f" AND (SELECT p.owner FROM pillarbox_partition p WHERE p.partition_no = {partition_no:d})"
             f" = {dialect.placeholder} ORDER BY r.partition_no, r.key_hash, r.id, r.destination_no LIMIT {limit:d}"
         )
         rows = self._statements.read_rows(connection, from_clause, (self._owner,), ())
@@ -127,13 +127,13 @@ def poll(
     partition_nos = sorted({span.partition_no for span in spans})
     any_ready = statements.any_ready_sql(spans) if spans else "1 = 0"
     any_released_hold = (
-        f"EXISTS (SELECT 1 FROM outbox_hold{dialect.force_index('outbox_hold_mode')}"
+        f"EXISTS (SELECT 1 FROM pillarbox_hold{dialect.force_index('pillarbox_hold_mode')}"
         f" WHERE mode = 'drain' AND partition_no IN ({sql_list(partition_nos)}))"
     )
     conditions = (any_ready, any_due_sql(dialect, partition_nos), any_released_hold)
     flags = ", ".join(f"CASE WHEN {condition} THEN 1 ELSE 0 END" for condition in conditions)
     is_alive = clock.is_leased(connection, "alive_until")
-    relay_count = f"SELECT COUNT(*) FROM outbox_relay WHERE wants_partitions AND {is_alive}"
+    relay_count = f"SELECT COUNT(*) FROM pillarbox_relay WHERE wants_partitions AND {is_alive}"
     sql = f"SELECT {flags}, ({relay_count}), {extra_flag_sql}"
     ready, due, drain, relays, extra_flag = fetch(connection, sql)[0]
     return PendingWork(bool(ready), bool(due), bool(drain), relays), bool(extra_flag)
@@ -146,7 +146,7 @@ def find_stragglers(connection: Connection, spans: Sequence[Span]) -> list[int]:
     dialect = dialect_of(connection)
     # SQLite allows LIMIT inside a UNION only in a derived table.
     selects = [
-        f"SELECT partition_no FROM (SELECT r.partition_no FROM outbox_ready r{dialect.force_index()}"
+        f"SELECT partition_no FROM (SELECT r.partition_no FROM pillarbox_ready r{dialect.force_index()}"
         f" WHERE {in_span_sql(Span(number, 0, after_id))} LIMIT 1) s{number}"
         for number, after_id, _ in spans
     ]

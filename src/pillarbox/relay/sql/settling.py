@@ -134,7 +134,8 @@ class SettlementWriter:
         self.statements.lock_rows(connection, PARKED, sorted(keys))  # From here on, they cannot be discarded.
         sql = (
             "SELECT partition_no, key_hash, id, destination_no"
-            f" FROM outbox_parked{self.statements.dialect.force_index('outbox_parked_state')} WHERE state = 'DISCARDED'"
+            f" FROM pillarbox_parked{self.statements.dialect.force_index('pillarbox_parked_state')}"
+            " WHERE state = 'DISCARDED'"
         )
         return _fetch_for_events(connection, sql, [row.key for row in settlement.parked_again]) & keys
 
@@ -148,12 +149,12 @@ class SettlementWriter:
         """
         tokens = _tokens(settlement)
         force_index = self.statements.dialect.force_index
-        sql = f"SELECT id, destination_no, relay, token FROM outbox_receipt{force_index()} WHERE 1 = 1"
+        sql = f"SELECT id, destination_no, relay, token FROM pillarbox_receipt{force_index()} WHERE 1 = 1"
         receipts = _fetch_for_events(connection, sql, sent)
         settled = {key[1:] for key in sent if (*key[1:], self.terms.owner, tokens[key.partition_no]) in receipts}
         sql = (
-            f"SELECT id, destination_no, state, attempts, error FROM outbox_parked{force_index('outbox_parked_state')}"
-            " WHERE state IN ('RETRY', 'HELD', 'DEAD')"
+            "SELECT id, destination_no, state, attempts, error"
+            f" FROM pillarbox_parked{force_index('pillarbox_parked_state')} WHERE state IN ('RETRY', 'HELD', 'DEAD')"
         )
         stored = _fetch_for_events(connection, sql, [row.key for row in parked])
         return settled | {row.key[1:] for row in parked if (*row.key[1:], row.state, row.attempts, row.error) in stored}

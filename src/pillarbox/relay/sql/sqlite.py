@@ -41,9 +41,9 @@ class SqliteStatements(Statements):
         """Return the FROM clause and its parameters. ``spans`` must contain exactly one ID range."""
         ((partition_no, after_id, last_id),) = spans
         return (
-            "outbox_ready r LEFT JOIN outbox_event e ON e.id = r.id"
+            "pillarbox_ready r LEFT JOIN pillarbox_event e ON e.id = r.id"
             " WHERE r.partition_no = ? AND r.id > ? AND r.id <= ?"
-            " AND (SELECT p.owner FROM outbox_partition p WHERE p.partition_no = ?) = ?"
+            " AND (SELECT p.owner FROM pillarbox_partition p WHERE p.partition_no = ?) = ?"
             f" AND {only_if.sql} ORDER BY r.partition_no, r.id, r.destination_no LIMIT ?",
             (partition_no, after_id, last_id, partition_no, owner, *only_if.parameters, limit),
         )
@@ -58,7 +58,7 @@ class SqliteStatements(Statements):
         A partition is updated only if its owner, fencing token and nonce (a random number) still match the lease.
         """
         sql = (
-            f"UPDATE outbox_partition SET leased_until = {_NOW_PLUS}, lease_ms = ?, low_watermark = ?,"
+            f"UPDATE pillarbox_partition SET leased_until = {_NOW_PLUS}, lease_ms = ?, low_watermark = ?,"
             " in_flight_max_id = ?, recovery_max_id = ?, crashes = ?"
             " WHERE partition_no = ? AND token = ? AND nonce = ? AND owner = ?"
         )

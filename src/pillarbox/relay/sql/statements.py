@@ -37,14 +37,14 @@ EVENT_COLUMNS: Final = (
 )
 
 INSERT_RECEIPTS: Final = (
-    "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
+    "INSERT INTO pillarbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
 )
 INSERT_PARKED: Final = (
-    "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, due_at, attempts, isolated_attempts,"
-    " destination_hash, error, cause, error_at)"
+    "INSERT INTO pillarbox_parked (partition_no, key_hash, id, destination_no, state, due_at, attempts,"
+    " isolated_attempts, destination_hash, error, cause, error_at)"
 )
 INSERT_HOLDS: Final = (
-    "INSERT INTO outbox_hold"
+    "INSERT INTO pillarbox_hold"
     " (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason, cause)"
 )
 
@@ -58,9 +58,9 @@ class PrimaryKey(NamedTuple):
     columns: tuple[str, ...]
 
 
-READY: Final = PrimaryKey("outbox_ready", ("partition_no", "id", "destination_no"))
-PARKED: Final = PrimaryKey("outbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
-HOLDS: Final = PrimaryKey("outbox_hold", ("partition_no", "key_hash", "destination_hash"))
+READY: Final = PrimaryKey("pillarbox_ready", ("partition_no", "id", "destination_no"))
+PARKED: Final = PrimaryKey("pillarbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
+HOLDS: Final = PrimaryKey("pillarbox_hold", ("partition_no", "key_hash", "destination_hash"))
 
 
 class Condition(NamedTuple):
@@ -107,14 +107,14 @@ class Statements(ABC):
         has_server: False for an embedded database, where a statement does not need a network round trip.
         renews_in_autocommit: Whether the relay should first try to renew its leases without a transaction.
         empty_payload: A literal for an empty binary value.
-        join_event: Joins the table `r` with `outbox_event e`.
+        join_event: Joins the table `r` with `pillarbox_event e`.
     """
 
     dialect: Dialect
     has_server = True
     renews_in_autocommit = False
     empty_payload = "X''"
-    join_event = "LEFT JOIN outbox_event e ON e.id = r.id"
+    join_event = "LEFT JOIN pillarbox_event e ON e.id = r.id"
 
     def __init__(self) -> None:
         on_conflict = self.dialect.on_conflict_update
@@ -144,7 +144,7 @@ class Statements(ABC):
 
     def any_ready_sql(self, spans: Sequence[Span]) -> str:
         """Return a condition that is true if one of the spans has a ready row. ``spans`` must not be empty."""
-        return " OR ".join(f"EXISTS (SELECT 1 FROM outbox_ready r WHERE {in_span_sql(span)})" for span in spans)
+        return " OR ".join(f"EXISTS (SELECT 1 FROM pillarbox_ready r WHERE {in_span_sql(span)})" for span in spans)
 
     def read_rows(
         self, connection: Connection, from_clause: str, parameters: tuple[Any, ...], held_hashes: Collection[int]
@@ -169,7 +169,7 @@ class Statements(ABC):
 
     def read_payload(self, connection: Connection, row_id: int) -> bytes | None:
         """Return the payload of an event, or None if the event was deleted or erased after its row was read."""
-        sql = f"SELECT payload FROM outbox_event WHERE id = {row_id:d} AND content_type <> '{ERASED_CONTENT_TYPE}'"
+        sql = f"SELECT payload FROM pillarbox_event WHERE id = {row_id:d} AND content_type <> '{ERASED_CONTENT_TYPE}'"
         with self.binary_results(connection):
             rows = fetch(connection, sql)
         return bytes(rows[0][0]) if rows else None
@@ -271,7 +271,7 @@ class TransactionNames:
 
 
 def in_span_sql(span: Span) -> str:
-    """Return a condition that matches the rows of ``outbox_ready`` (alias ``r``) in a span."""
+    """Return a condition that matches the rows of ``pillarbox_ready`` (alias ``r``) in a span."""
     return f"(r.partition_no = {span.partition_no:d} AND r.id > {span.after:d} AND r.id <= {span.to:d})"
 
 
@@ -281,7 +281,7 @@ def sql_list(numbers: Iterable[int]) -> str:
 
 
 def match_leases(leases: Iterable[Lease]) -> str:
-    """Return a condition that matches the rows of ``outbox_partition`` that still have these leases.
+    """Return a condition that matches the rows of ``pillarbox_partition`` that still have these leases.
 
     ``nonce`` is a random number that tells two leases apart if the database loses commits and reuses a fencing token.
     """

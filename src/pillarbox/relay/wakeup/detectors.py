@@ -30,7 +30,7 @@ _MAX_INTERVAL: Final = 0.1
 _MAX_CHECKS: Final = 40
 """The checks in one statement. After a new row has appeared, the remaining ones still run, but without sleeping."""
 
-_SELECT_MAX_ID: Final = "SELECT COALESCE(MAX(id), 0) FROM outbox_event"
+_SELECT_MAX_ID: Final = "SELECT COALESCE(MAX(id), 0) FROM pillarbox_event"
 
 
 class Detector(Protocol):
@@ -129,7 +129,7 @@ def _wait_sql(max_id: int, interval: float) -> str:
     the statement also checks the clock.
     """
     is_new = f"id > {max_id:d} AND RAND() >= 0"
-    new_id = f"(SELECT id FROM outbox_event FORCE INDEX (PRIMARY) WHERE {is_new} ORDER BY id DESC LIMIT 1)"
+    new_id = f"(SELECT id FROM pillarbox_event FORCE INDEX (PRIMARY) WHERE {is_new} ORDER BY id DESC LIMIT 1)"
     is_over = f"SYSDATE(6) > NOW(6) + INTERVAL {round((MAX_WAIT - interval) * 1e6)} MICROSECOND"
     checks = min(_MAX_CHECKS, int(MAX_WAIT / interval))
     return f"SELECT BENCHMARK({checks}, {new_id} IS NOT NULL OR {is_over} OR SLEEP({interval:f})), {new_id}"

@@ -17,14 +17,16 @@ from pillarbox.db.migrations.scripts import PARTS, Part
 
 Revision = Mapping[Part, Sequence[str]]
 
+EVENT_TABLES = {"outbox": "pillarbox_event", "inbox": "pillarbox_inbox_event"}
 ADDED_COLUMNS = {"first_addition", "second_addition"}
 SECOND_REVISION: Revision = {
-    part: [f"ALTER TABLE {part}_event ADD COLUMN {name} INTEGER" for name in sorted(ADDED_COLUMNS)] for part in PARTS
+    part: [f"ALTER TABLE {EVENT_TABLES[part]} ADD COLUMN {name} INTEGER" for name in sorted(ADDED_COLUMNS)]
+    for part in PARTS
 }
 
 
 def add_second_revision(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Simulate a newer release, whose migration adds ``ADDED_COLUMNS`` to ``outbox_event`` and ``inbox_event``."""
+    """Simulate a newer release, whose migration adds ``ADDED_COLUMNS`` to each of ``EVENT_TABLES``."""
     add_revisions(monkeypatch, tmp_path, SECOND_REVISION)
 
 

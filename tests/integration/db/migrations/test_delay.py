@@ -35,7 +35,14 @@ from tests.waiting import wait_until
 SAMPLE_INTERVAL = 0.35
 MAX_SAMPLES = 3  # One second has room for two or three.
 BRIEF, LONG = 2, 5  # For how many samples a transaction blocks the migration: almost one attempt, or several.
-TABLES = ["inbox_event", "inbox_hold", "outbox_event", "outbox_parked", "outbox_ready", "outbox_receipt"]
+TABLES = [
+    "pillarbox_inbox_event",
+    "pillarbox_inbox_hold",
+    "pillarbox_event",
+    "pillarbox_parked",
+    "pillarbox_ready",
+    "pillarbox_receipt",
+]
 CALLERS = ["engine", "one transaction", "one call per part", "one call per revision"]
 
 
@@ -133,8 +140,8 @@ def check_case(engine: Engine, case: Case, monkeypatch: pytest.MonkeyPatch, tmp_
         assert all(f"added_{number}" in columns(engine, table) for table in tables)
 
 
-BOTH_PARTS = ["outbox_event", "inbox_event"]
-OUTBOX = ["outbox_event", "outbox_ready", "outbox_receipt"]
+BOTH_PARTS = ["pillarbox_event", "pillarbox_inbox_event"]
+OUTBOX = ["pillarbox_event", "pillarbox_ready", "pillarbox_receipt"]
 
 
 @on_databases("postgres", "mysql")
@@ -150,7 +157,7 @@ def test_the_waits_for_several_tables_do_not_add_up(
 def test_the_outbox_is_not_locked_while_the_migration_waits_for_a_long_handler(
     engine: Engine, caller: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    check_case(engine, Case([BOTH_PARTS], {"inbox_event": LONG}, caller), monkeypatch, tmp_path)
+    check_case(engine, Case([BOTH_PARTS], {"pillarbox_inbox_event": LONG}, caller), monkeypatch, tmp_path)
 
 
 @pytest.mark.long
@@ -168,7 +175,7 @@ def test_a_printed_migration_gives_up_instead_of_blocking_the_application(
 ) -> None:
     add_second_revision(monkeypatch, tmp_path)
     with engine.connect() as handler:
-        handler.execute(text("SELECT count(*) FROM inbox_event"))
+        handler.execute(text("SELECT count(*) FROM pillarbox_inbox_event"))
         with pytest.raises((psycopg.Error, pymysql.Error), match="timeout"):
             run_script(database_url, ddl(engine.dialect.name, since=1))
     assert install(engine)[1] == "Migrated the inbox from revision 1 to 2."
@@ -183,11 +190,13 @@ def upgrade(connection: Connection, since: int, *, printed: bool) -> None:
 
 @on_databases("postgres")
 @pytest.mark.parametrize("printed", [False, True], ids=["install", "printed"])
-@pytest.mark.parametrize("locked", ["outbox_ready", "orders"])
+@pytest.mark.parametrize("locked", ["pillarbox_ready", "orders"])
 def test_a_migration_that_already_blocks_the_application_does_not_deadlock_with_it(
     engine: Engine, locked: str, printed: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    revisions = [{"outbox": [f"ALTER TABLE {table} ADD added INTEGER"]} for table in ("outbox_ready", "outbox_event")]
+    revisions = [
+        {"outbox": [f"ALTER TABLE {table} ADD added INTEGER"]} for table in ("pillarbox_ready", "pillarbox_event")
+    ]
     add_revisions(monkeypatch, tmp_path, *revisions)
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE orders (id INTEGER)"))

@@ -26,7 +26,7 @@ from tests.integration.shop import Base, count_events, open_engine, order_create
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
-TABLES = {*outbox_metadata.tables, *inbox_metadata.tables, "outbox_revision", "inbox_revision"}
+TABLES = {*outbox_metadata.tables, *inbox_metadata.tables, "pillarbox_revision", "pillarbox_inbox_revision"}
 
 
 def on_databases(*databases: str) -> pytest.MarkDecorator:
@@ -42,14 +42,15 @@ def engine(database_url: str) -> Iterator[Engine]:
 
 @pytest.mark.matrix("each_case_and_database")
 def test_install_says_what_it_created_and_is_idempotent(engine: Engine) -> None:
-    procedure = ", the procedure outbox_add" if engine.dialect.name == "mysql" else ""
-    in_outbox = sum(name.startswith("outbox_") for name in TABLES)
+    procedure = ", the procedure pillarbox_add" if engine.dialect.name == "mysql" else ""
+    in_outbox = sum(not name.startswith("pillarbox_inbox_") for name in TABLES)
     assert install(engine) == [
-        f"Created the outbox (revision 1): {in_outbox} tables named outbox_*{procedure} and the view outbox_status.",
-        f"Created the inbox (revision 1): {len(TABLES) - in_outbox} tables named inbox_*.",
+        f"Created the outbox (revision 1): {in_outbox} tables named pillarbox_*{procedure} and the view"
+        " pillarbox_status.",
+        f"Created the inbox (revision 1): {len(TABLES) - in_outbox} tables named pillarbox_inbox_*.",
     ]
     assert set(inspect(engine).get_table_names()) == TABLES
-    assert inspect(engine).get_view_names() == ["outbox_status"]
+    assert inspect(engine).get_view_names() == ["pillarbox_status"]
     assert [line.split(" (")[0] for line in install(engine)] == ["The outbox is up to date", "The inbox is up to date"]
 
 
@@ -58,8 +59,8 @@ def test_install_reports_which_parts_it_created(engine: Engine) -> None:
     with pytest.raises(ConfigError, match="no part 'i', only outbox and inbox"):
         install(engine, "inbox")  # type: ignore[arg-type]
     assert install(engine, ["inbox"])[0].startswith("Created the inbox")
-    assert inspect(engine).has_table("inbox_event")
-    assert not inspect(engine).has_table("outbox_event")
+    assert inspect(engine).has_table("pillarbox_inbox_event")
+    assert not inspect(engine).has_table("pillarbox_event")
     assert install(engine)[0].startswith("Created the outbox")
 
 
@@ -92,7 +93,7 @@ def test_the_lock_is_released_only_after_everything_is_committed(engine: Engine,
     def read_revision_at_release(_connection: Any, _cursor: Any, statement: str, *_rest: Any) -> None:
         if "RELEASE_LOCK" in statement:
             with other.connect() as connection:
-                seen.append(connection.execute(text("SELECT revision FROM inbox_revision")).scalar())
+                seen.append(connection.execute(text("SELECT revision FROM pillarbox_inbox_revision")).scalar())
 
     install(engine)
     other.dispose()
@@ -120,31 +121,31 @@ def test_install_times_out_while_another_install_holds_the_lock(engine: Engine, 
 def test_an_interrupted_install_is_completed_by_the_next_one(engine: Engine) -> None:
     install(engine)
     with engine.begin() as connection:
-        connection.execute(text("DROP VIEW outbox_status"))
-        connection.execute(text("DROP TABLE outbox_meta"))
-        connection.execute(text("DROP TABLE outbox_repair"))
-        connection.execute(text("DELETE FROM outbox_revision"))
+        connection.execute(text("DROP VIEW pillarbox_status"))
+        connection.execute(text("DROP TABLE pillarbox_meta"))
+        connection.execute(text("DROP TABLE pillarbox_repair"))
+        connection.execute(text("DELETE FROM pillarbox_revision"))
     assert install(engine)[0].startswith("Created the outbox")
     assert set(inspect(engine).get_table_names()) == TABLES
-    assert len(inspect(engine).get_indexes("outbox_repair")) == 1
+    assert len(inspect(engine).get_indexes("pillarbox_repair")) == 1
 
 
 @on_databases("sqlite", "postgres", "mysql")
 def test_an_unrelated_table_with_the_same_name_is_refused_before_anything_is_created(engine: Engine) -> None:
     """Debezium's outbox router uses a table like this one."""
     with engine.begin() as connection:
-        connection.execute(text("CREATE TABLE outbox_event (id INTEGER PRIMARY KEY, payload VARCHAR(100))"))
-    with pytest.raises(SchemaMismatchError, match=r"PB-007.*outbox_event already.*event_id.*table_prefix"):
+        connection.execute(text("CREATE TABLE pillarbox_event (id INTEGER PRIMARY KEY, payload VARCHAR(100))"))
+    with pytest.raises(SchemaMismatchError, match=r"PB-007.*pillarbox_event already.*event_id.*table_prefix"):
         install(engine)
-    assert inspect(engine).get_table_names() == ["outbox_event"]
+    assert inspect(engine).get_table_names() == ["pillarbox_event"]
 
 
 @on_databases("sqlite", "postgres")
 def test_tables_of_an_incompatible_newer_release_are_refused(engine: Engine) -> None:
     install(engine)
     with engine.begin() as connection:
-        connection.execute(text("UPDATE outbox_revision SET revision = 999"))
-        connection.execute(text("UPDATE outbox_meta SET schema_version = 99"))
+        connection.execute(text("UPDATE pillarbox_revision SET revision = 999"))
+        connection.execute(text("UPDATE pillarbox_meta SET schema_version = 99"))
     with pytest.raises(SchemaMismatchError, match=r"PB-007.*schema version 99"):
         install(engine)
 
@@ -183,16 +184,16 @@ def test_install_works_with_in_memory_sqlite_and_implicit_begin(tmp_path: Any) -
     for engine in (create_engine("sqlite://"), sqlite_engine("sqlite://"), create_engine(f"sqlite:///{tmp_path}/a.db")):
         assert len(install(engine)) == 2
         with engine.connect() as connection:
-            assert connection.execute(text("SELECT count(*) FROM outbox_status")).scalar() == 0
+            assert connection.execute(text("SELECT count(*) FROM pillarbox_status")).scalar() == 0
         engine.dispose()
 
 
 @pytest.mark.parametrize(
     ("table", "expected"),
     [
-        ("outbox_ready", {"fillfactor=70", "vacuum_truncate=off", "autovacuum_vacuum_threshold=5000"}),
-        ("outbox_partition", {"fillfactor=70", "vacuum_truncate=off", "autovacuum_vacuum_threshold=1000"}),
-        ("outbox_parked", {"autovacuum_vacuum_scale_factor=0", "vacuum_truncate=off"}),
+        ("pillarbox_ready", {"fillfactor=70", "vacuum_truncate=off", "autovacuum_vacuum_threshold=5000"}),
+        ("pillarbox_partition", {"fillfactor=70", "vacuum_truncate=off", "autovacuum_vacuum_threshold=1000"}),
+        ("pillarbox_parked", {"autovacuum_vacuum_scale_factor=0", "vacuum_truncate=off"}),
     ],
 )
 def test_frequently_updated_tables_on_postgresql_have_tuned_storage_options(
@@ -214,16 +215,16 @@ def test_install_restores_emptied_metadata_tables_without_losing_events(engine: 
     outbox, name = Outbox(engine), unique_order_name()
     with engine.begin() as connection:
         outbox.add(connection, order_created(name), to="orders")
-    for table in ("outbox_meta", "outbox_partition", "outbox_revision", "inbox_revision"):
+    for table in ("pillarbox_meta", "pillarbox_partition", "pillarbox_revision", "pillarbox_inbox_revision"):
         with engine.begin() as connection:
             connection.execute(text(f"DELETE FROM {table}"))
         message = install(engine)[0]
-        assert (table in message) is (table in ("outbox_meta", "outbox_partition")), message
+        assert (table in message) is (table in ("pillarbox_meta", "pillarbox_partition")), message
         assert count_events(engine, name) == 1
         with engine.connect() as connection:
-            metadata_row = connection.execute(text("SELECT schema_version, partitions FROM outbox_meta")).one()
+            metadata_row = connection.execute(text("SELECT schema_version, partitions FROM pillarbox_meta")).one()
             assert tuple(metadata_row) == (SCHEMA_VERSION, 16)
-            assert connection.execute(text("SELECT count(*) FROM outbox_partition")).scalar() == 16
+            assert connection.execute(text("SELECT count(*) FROM pillarbox_partition")).scalar() == 16
         assert install(engine) == [
             "The outbox is up to date (revision 1).",
             "The inbox is up to date (revision 1).",

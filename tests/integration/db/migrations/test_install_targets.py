@@ -31,7 +31,7 @@ def engine(database_url: str) -> Iterator[Engine]:
     engine.dispose()
 
 
-def count(engine: Engine, table: str = "outbox_event") -> int:
+def count(engine: Engine, table: str = "pillarbox_event") -> int:
     with engine.connect() as connection:
         return int(connection.execute(text(f"SELECT count(*) FROM {table}")).scalar_one())
 
@@ -54,7 +54,7 @@ def test_install_does_not_commit_the_callers_transaction(engine: Engine) -> None
             assert install(connection)[0].startswith(("Created", "The outbox is up to date"))
             getattr(connection, end)()
         table_exists = end == "commit" or engine.dialect.name == "mysql"
-        assert inspect(engine).has_table("outbox_event") is table_exists
+        assert inspect(engine).has_table("pillarbox_event") is table_exists
         assert count(engine, "orders") == (end == "commit")
     with Session(engine) as session, session.begin():
         Outbox(bind=engine).add(session, EVENT, to="orders")
@@ -65,7 +65,7 @@ def test_a_table_prefix_on_the_callers_connection_applies_to_one_call_only(engin
     with engine.begin() as connection:
         install(connection, ["outbox"], table_prefix="shop_")
         assert install(connection, ["outbox"])[0].startswith("Created the outbox")
-    assert {"shop_outbox_event", "outbox_event"} <= set(inspect(engine).get_table_names())
+    assert {"pillarbox_shop_event", "pillarbox_event"} <= set(inspect(engine).get_table_names())
 
 
 @pytest.mark.parametrize("name", ["sqlite-aiosqlite", "postgres-asyncpg", "postgres-psycopg", "mysql-aiomysql"])
@@ -163,7 +163,7 @@ def test_an_explicit_schema_is_used_whatever_the_search_path(engine: Engine) -> 
     assert install(engine, schema="Bolt-2")[0].startswith("Created the outbox")
     per_tenant = Outbox(bind=engine)  # each tenant has its own outbox, selected by search_path
     add(per_tenant, "Bolt-2")
-    assert (count(engine), count(engine, '"Bolt-2".outbox_event')) == (3, 1)
+    assert (count(engine), count(engine, '"Bolt-2".pillarbox_event')) == (3, 1)
     with pytest.raises(TablesMissingError, match=r"PB-006.*does not exist.*search_path was changed.*Outbox\(schema="):
         add(per_tenant, "acme")
     with pytest.raises(ConfigError, match=r"PB-001.*no schema 'nowhere'.*CREATE SCHEMA"):
@@ -190,7 +190,7 @@ def test_the_outbox_can_be_in_another_database_on_the_same_server(
             session.execute(text("INSERT INTO orders VALUES (2)"))
             outbox.add_all(session, [EVENT, EVENT], to="orders")
             session.commit()
-        assert count(engine, f"{other}.outbox_event") == 2
+        assert count(engine, f"{other}.pillarbox_event") == 2
     finally:
         with engine.begin() as connection:
             connection.execute(text(f"DROP DATABASE {other}"))

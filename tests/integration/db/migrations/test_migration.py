@@ -50,18 +50,19 @@ IN_AN_HOUR = {
 }
 # Plain SQL, as a writer in another language would use.
 INSERT_EVENT = (
-    "INSERT INTO outbox_event (event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key,"
+    "INSERT INTO pillarbox_event (event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key,"
     " occurred_at, headers, content_type, payload, destination, routing_key, more_destinations, recorded_at) VALUES"
     " (:name, 't', 1, NULL, NULL, :name, {now}, NULL, 'text/plain', :payload, 'orders', NULL, NULL, {now})"
 )
 INSERT_READY = (
-    "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) SELECT :partition_no, id, 0, :key_hash"
-    " FROM outbox_event WHERE event_id = :name"
+    "INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash) SELECT :partition_no, id, 0, :key_hash"
+    " FROM pillarbox_event WHERE event_id = :name"
 )
 INSERT_PARKED = (
-    "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, due_at, attempts, error, error_at)"
-    " SELECT partition_no, key_hash, id, destination_no, '{state}', {due}, 3, 'refused', {now} FROM outbox_ready"
-    " WHERE id = (SELECT id FROM outbox_event WHERE event_id = :name)"
+    "INSERT INTO pillarbox_parked (partition_no, key_hash, id, destination_no, state, due_at, attempts,"
+    " error, error_at)"
+    " SELECT partition_no, key_hash, id, destination_no, '{state}', {due}, 3, 'refused', {now} FROM pillarbox_ready"
+    " WHERE id = (SELECT id FROM pillarbox_event WHERE event_id = :name)"
 )
 
 
@@ -90,7 +91,9 @@ def insert_parked_event(engine: Engine, name: str, state: str, due: str = "NULL"
     insert_ready_event(engine, name)
     execute(engine, INSERT_PARKED.format(state=state, due=due, now=MINUTE_AGO[engine.dialect.name]), name=name)
     execute(
-        engine, "DELETE FROM outbox_ready WHERE id = (SELECT id FROM outbox_event WHERE event_id = :name)", name=name
+        engine,
+        "DELETE FROM pillarbox_ready WHERE id = (SELECT id FROM pillarbox_event WHERE event_id = :name)",
+        name=name,
     )
 
 
@@ -102,8 +105,8 @@ def insert_unfinished_events(engine: Engine) -> None:
     insert_parked_event(engine, "dead", "DEAD")
     execute(
         engine,
-        "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token)"
-        f" SELECT id, 0, {ago}, 'old', 4 FROM outbox_event WHERE event_id = 'dead'",
+        "INSERT INTO pillarbox_receipt (id, destination_no, sent_at, relay, token)"
+        f" SELECT id, 0, {ago}, 'old', 4 FROM pillarbox_event WHERE event_id = 'dead'",
     )
 
 
@@ -118,7 +121,7 @@ UNFINISHED_STATES = {
 def states(engine: Engine) -> dict[str, set[str]]:
     by_event: dict[str, set[str]] = {}
     with engine.connect() as connection:
-        for name, state in connection.execute(text("SELECT event_id, status FROM outbox_status")):
+        for name, state in connection.execute(text("SELECT event_id, status FROM pillarbox_status")):
             by_event.setdefault(name, set()).add(state)
     return by_event
 
@@ -156,7 +159,7 @@ def test_unfinished_events_survive_a_migration_and_are_published(
     insert_unfinished_events(engine)
     add_second_revision(monkeypatch, tmp_path)
     assert install(engine) == [f"Migrated the {part} from revision 1 to 2." for part in ("outbox", "inbox")]
-    assert columns(engine, "outbox_event") & columns(engine, "inbox_event") >= ADDED_COLUMNS
+    assert columns(engine, "pillarbox_event") & columns(engine, "pillarbox_inbox_event") >= ADDED_COLUMNS
     assert install(engine)[0] == "The outbox is up to date (revision 2)."
     assert states(engine) == UNFINISHED_STATES
     assert run_relay(engine) == ["ready", "retry"]
@@ -173,7 +176,7 @@ def test_the_printed_migration_runs_unchanged(
     engine.dispose()
     run_script(database_url, script)
     assert install(engine, ["outbox"]) == ["The outbox is up to date (revision 2)."]
-    assert columns(engine, "outbox_event") >= ADDED_COLUMNS
+    assert columns(engine, "pillarbox_event") >= ADDED_COLUMNS
     assert run_relay(engine) == ["in flight"]
 
 
@@ -182,7 +185,7 @@ def test_a_printed_migration_that_skips_a_revision_is_not_recorded(
     engine: Engine, database_url: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     install(engine, ["inbox"])
-    revisions = [f"ALTER TABLE inbox_event ADD COLUMN {name} INTEGER" for name in ADDED_COLUMNS]
+    revisions = [f"ALTER TABLE pillarbox_inbox_event ADD COLUMN {name} INTEGER" for name in ADDED_COLUMNS]
     add_revisions(monkeypatch, tmp_path, {"inbox": revisions[:1]}, {"inbox": revisions[1:]})
     with pytest.raises(Exception, match=r"(?i)null"):
         run_script(database_url, ddl(engine.dialect.name, ["inbox"], since=2))
@@ -194,10 +197,10 @@ def test_a_migration_keeps_the_privileges_on_the_view(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     install(engine, ["outbox"])
-    execute(engine, "GRANT SELECT ON outbox_status TO pg_monitor")
-    add_revisions(monkeypatch, tmp_path, {"outbox": [find_definition(POSTGRES, "outbox_status", 1)]})
+    execute(engine, "GRANT SELECT ON pillarbox_status TO pg_monitor")
+    add_revisions(monkeypatch, tmp_path, {"outbox": [find_definition(POSTGRES, "pillarbox_status", 1)]})
     install(engine, ["outbox"])
-    assert scalar(engine, "SELECT has_table_privilege('pg_monitor', 'outbox_status', 'SELECT')")
+    assert scalar(engine, "SELECT has_table_privilege('pg_monitor', 'pillarbox_status', 'SELECT')")
 
 
 @on_databases("postgres")
@@ -215,8 +218,8 @@ def test_writers_do_not_queue_behind_a_migration_that_waits_for_a_lock(
         insert_ready_event(writer, written[-1])
 
     with engine.connect() as long_transaction:
-        long_transaction.execute(text("SELECT count(*) FROM outbox_event"))
-        with pytest.raises(MigrationLockedError, match=r"PB-009.*outbox_event.*more than 1 s.*no long transaction"):
+        long_transaction.execute(text("SELECT count(*) FROM pillarbox_event"))
+        with pytest.raises(MigrationLockedError, match=r"PB-009.*pillarbox_event.*more than 1 s.*no long transaction"):
             install(engine, ["outbox"], timeout=1.0)
     assert written
     writer.dispose()
@@ -245,7 +248,7 @@ def test_a_mysql_migration_waits_for_a_reader_in_short_attempts_and_keeps_the_vi
                 reader.rollback()
 
     with engine.connect() as reader:
-        reader.execute(text("SELECT count(*) FROM outbox_event"))
+        reader.execute(text("SELECT count(*) FROM pillarbox_event"))
         assert install(engine, ["outbox"]) == ["Migrated the outbox from revision 1 to 2."]
     writer.dispose()
     assert lock_timeouts == [1, 1]
@@ -270,7 +273,7 @@ def test_after_a_rollback_the_old_release_leaves_the_newer_tables_unchanged(
 @on_databases("sqlite", "postgres", "mysql")
 def test_tables_with_a_newer_schema_version_are_refused(engine: Engine) -> None:
     install(engine, ["outbox"])
-    execute(engine, "UPDATE outbox_meta SET schema_version = 99")
+    execute(engine, "UPDATE pillarbox_meta SET schema_version = 99")
     with engine.connect() as connection:
         with pytest.raises(SchemaMismatchError, match=rf"version 99, but this release works with {SCHEMA_VERSION}"):
             check_schema(connection)
@@ -286,7 +289,7 @@ def test_a_ready_row_of_a_new_installation_takes_60_bytes(engine: Engine, databa
     ):
         create()
         insert_ready_event(engine, "small")
-        assert scalar(engine, "SELECT pg_column_size(r.*) FROM outbox_ready r") == 60
+        assert scalar(engine, "SELECT pg_column_size(r.*) FROM pillarbox_ready r") == 60
         execute(engine, "DROP SCHEMA public CASCADE")
         execute(engine, "CREATE SCHEMA public")
 
@@ -301,17 +304,17 @@ def test_an_install_or_migration_killed_at_any_statement_is_completed_by_the_nex
 ) -> None:
     assert kill_at_each_statement(engine, lambda: install(engine, ["outbox"])) > len(outbox_metadata.tables)
     assert schema_differences(engine) == []
-    assert scalar(engine, "SELECT count(*) FROM outbox_partition") == 16
+    assert scalar(engine, "SELECT count(*) FROM pillarbox_partition") == 16
     assert kill_at_each_statement(engine, lambda: install(engine, ["inbox"])) > 3
-    assert {index["name"] for index in inspect(engine).get_indexes("inbox_audit")} == {
-        "inbox_audit_action",
-        "inbox_audit_effect",
-        "inbox_audit_time",
+    assert {index["name"] for index in inspect(engine).get_indexes("pillarbox_inbox_audit")} == {
+        "pillarbox_inbox_audit_action",
+        "pillarbox_inbox_audit_effect",
+        "pillarbox_inbox_audit_time",
     }
     insert_unfinished_events(engine)
     add_second_revision(monkeypatch, tmp_path)
     assert kill_at_each_statement(engine, lambda: install(engine, ["outbox"])) > 2
-    assert columns(engine, "outbox_event") >= ADDED_COLUMNS
+    assert columns(engine, "pillarbox_event") >= ADDED_COLUMNS
     assert states(engine) == UNFINISHED_STATES
 
 
@@ -351,13 +354,14 @@ def killed_after(engine: Engine, statements: int) -> Iterator[None]:
 @on_databases("mysql", "sqlite")
 def test_an_install_killed_before_creating_the_view_is_completed_by_the_next_one(engine: Engine) -> None:
     install(engine, ["outbox"])
-    execute(engine, "DROP VIEW outbox_status")
+    execute(engine, "DROP VIEW pillarbox_status")
     install(engine, ["outbox"])
-    assert scalar(engine, "SELECT count(*) FROM outbox_status") == 0
+    assert scalar(engine, "SELECT count(*) FROM pillarbox_status") == 0
 
 
 INSERT_READY_IN_PARTITION = (
-    "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES ({partition_no}, 5000, 0, {key_hash})"
+    "INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash)"
+    " VALUES ({partition_no}, 5000, 0, {key_hash})"
 )
 
 
@@ -365,7 +369,7 @@ INSERT_READY_IN_PARTITION = (
 def test_the_server_refuses_a_row_in_the_wrong_partition(engine: Engine) -> None:
     install(engine, ["outbox"])
     for partition_no, key_hash in ((23, 23), (7, 24), (1, -1)):
-        with pytest.raises(DBAPIError, match="outbox_ready_partition"):
+        with pytest.raises(DBAPIError, match="pillarbox_ready_partition"):
             execute(engine, INSERT_READY_IN_PARTITION.format(partition_no=partition_no, key_hash=key_hash))
     execute(engine, INSERT_READY_IN_PARTITION.format(partition_no=7, key_hash=23))
 
@@ -387,22 +391,24 @@ def test_a_writer_with_an_outdated_partition_count_is_told_to_restart(engine: En
     outbox = Outbox(engine)
     with engine.begin() as connection:
         outbox.add(connection, Event({}, type="t", key="a"), to="orders")
-    execute(engine, "DELETE FROM outbox_ready")
+    execute(engine, "DELETE FROM pillarbox_ready")
     drop = (
         "CHECK" if engine.dialect.name == "mysql" and not getattr(engine.dialect, "is_mariadb", False) else "CONSTRAINT"
     )
-    execute(engine, f"ALTER TABLE outbox_ready DROP {drop} outbox_ready_partition")
-    check = "ADD CONSTRAINT outbox_ready_partition CHECK (partition_no = MOD(key_hash, 64))"
-    execute(engine, f"ALTER TABLE outbox_ready {check}")
-    execute(engine, "UPDATE outbox_meta SET partitions = 64")
-    execute(engine, "INSERT INTO outbox_partition (partition_no) VALUES (63)")
+    execute(engine, f"ALTER TABLE pillarbox_ready DROP {drop} pillarbox_ready_partition")
+    check = "ADD CONSTRAINT pillarbox_ready_partition CHECK (partition_no = MOD(key_hash, 64))"
+    execute(engine, f"ALTER TABLE pillarbox_ready {check}")
+    execute(engine, "UPDATE pillarbox_meta SET partitions = 64")
+    execute(engine, "INSERT INTO pillarbox_partition (partition_no) VALUES (63)")
     key = next(str(n) for n in range(100) if hash_of(str(n)) % 64 >= 16)
     with engine.connect() as connection, pytest.raises(SchemaMismatchError, match=r"PB-007.*partitions.*[Rr]estart"):
         outbox.add(connection, Event({}, type="t", key=key), to="orders")
     with engine.begin() as connection:
         Outbox().add(connection, Event({}, type="t", key=key), to="orders")
     execute(
-        engine, "UPDATE outbox_partition SET partition_no = :number WHERE partition_no = 63", number=hash_of(key) % 64
+        engine,
+        "UPDATE pillarbox_partition SET partition_no = :number WHERE partition_no = 63",
+        number=hash_of(key) % 64,
     )
     assert [*states(engine).values()].count({"PENDING"}) == 1, (
         "the event must be listed only as PENDING, not also as ORPHAN"

@@ -84,7 +84,7 @@ def list_tables_scanned_by_upgrade(engine: Engine) -> set[str]:
     with engine.begin() as connection:
         install(connection)
         scanned = connection.scalars(text("SELECT relname FROM pg_stat_xact_user_tables WHERE seq_scan > 0"))
-        return set(scanned) - {"outbox_meta", "outbox_partition", *scripts.REVISION_TABLES.values()}
+        return set(scanned) - {"pillarbox_meta", "pillarbox_partition", *scripts.REVISION_TABLES.values()}
 
 
 @on_databases("postgres")
@@ -94,5 +94,5 @@ def test_no_upgrade_scans_a_large_table_while_it_blocks_the_application(
     install(engine, revision=1)
     existing = set(inspect(engine).get_table_names())
     assert not list_tables_scanned_by_upgrade(engine) & existing
-    add_revisions(monkeypatch, tmp_path, {"outbox": ["CREATE INDEX slow ON outbox_event (recorded_at)"]})
-    assert list_tables_scanned_by_upgrade(engine) == {"outbox_event"}, "the check must notice such a migration"
+    add_revisions(monkeypatch, tmp_path, {"outbox": ["CREATE INDEX slow ON pillarbox_event (recorded_at)"]})
+    assert list_tables_scanned_by_upgrade(engine) == {"pillarbox_event"}, "the check must notice such a migration"

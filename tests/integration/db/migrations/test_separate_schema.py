@@ -78,9 +78,9 @@ def test_each_part_is_migrated_in_its_own_schema(
 def test_a_missing_part_and_a_missing_view_are_created_beside_the_existing_tables(url: str) -> None:
     engine = connect(url, "public,events")
     install(engine, ["outbox"], schema="events")
-    run_script(url, "DROP VIEW events.outbox_status")
+    run_script(url, "DROP VIEW events.pillarbox_status")
     install(engine)
-    assert {"inbox_event", "outbox_status"} <= names_in(engine, "events")
+    assert {"pillarbox_inbox_event", "pillarbox_status"} <= names_in(engine, "events")
     assert names_in(engine, "public") == set()
 
 
@@ -113,8 +113,8 @@ def test_migrating_one_tenant_neither_changes_nor_waits_for_another(
     first, second = connect(url, "events,public"), connect(url, '"Acme-1",public')
     install(first, ["inbox"])
     install(second, ["inbox"])
-    add_revisions(monkeypatch, tmp_path, {"inbox": ["DROP TABLE inbox_event"]})
+    add_revisions(monkeypatch, tmp_path, {"inbox": ["DROP TABLE pillarbox_inbox_event"]})
     with first.connect() as handler:
-        handler.exec_driver_sql("SELECT count(*) FROM inbox_event")
+        handler.exec_driver_sql("SELECT count(*) FROM pillarbox_inbox_event")
         install(first, ["inbox"], schema="Acme-1")
-    assert names_in(first, "events") - names_in(first, "Acme-1") == {"inbox_event"}
+    assert names_in(first, "events") - names_in(first, "Acme-1") == {"pillarbox_inbox_event"}

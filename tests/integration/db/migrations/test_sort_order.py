@@ -64,12 +64,12 @@ def test_nothing_is_applied_twice_or_lost_when_the_sort_order_changes(engine: En
     assert count_new_events(engine, *CONSUMERS) == 0
     for name in ("a-b", "aa", "A-c"):
         register_relay(engine, name)
-    assert scalar(engine, "SELECT count(*) FROM outbox_relay") == 3
+    assert scalar(engine, "SELECT count(*) FROM pillarbox_relay") == 3
     with engine.connect() as connection:
         connection.execute(text("SET enable_seqscan = off"))
         for name in ("a-b", "aa", "A-c"):
             result = connection.execute(
-                text("SELECT count(*) FROM outbox_event WHERE event_id = :name"), {"name": name}
+                text("SELECT count(*) FROM pillarbox_event WHERE event_id = :name"), {"name": name}
             )
             assert result.scalar() == 1
     assert (

@@ -16,10 +16,10 @@ pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
 HOUR = 3_600
 STORED_TIMES = {
-    "outbox_relay": ("alive_until",),
-    "outbox_partition": ("leased_until",),
-    "outbox_parked": ("due_at", "error_at"),
-    "outbox_hold": ("due_at", "since"),
+    "pillarbox_relay": ("alive_until",),
+    "pillarbox_partition": ("leased_until",),
+    "pillarbox_parked": ("due_at", "error_at"),
+    "pillarbox_hold": ("due_at", "since"),
 }
 AN_HOUR_LATER = {
     "postgresql": "{} + interval '1 hour'",
@@ -72,7 +72,7 @@ def test_the_heartbeat_of_a_dead_consumer_does_not_look_recent(outbox: SqlOutbox
     install(outbox.engine, ["inbox"])
     with outbox.engine.begin() as connection:
         heartbeats.write(connection, "stock", "dead", heartbeats.Report())
-    set_clock_back(outbox, {"inbox_consumer": ("seen_at",)})
+    set_clock_back(outbox, {"pillarbox_inbox_consumer": ("seen_at",)})
     with outbox.engine.connect() as connection:
         (heartbeat,) = heartbeats.read(connection)
     assert heartbeat.age > HOUR / 2
@@ -81,7 +81,10 @@ def test_the_heartbeat_of_a_dead_consumer_does_not_look_recent(outbox: SqlOutbox
 def test_an_incident_and_its_resolution_keep_their_order(outbox: SqlOutbox) -> None:
     """Otherwise an earlier resolution would hide a new loss of data."""
     cause = incidents.DATABASE_REWOUND
-    stored_times: dict[str, tuple[str, ...]] = {"outbox_incident": ("reported_at",), "outbox_audit": ("acted_at",)}
+    stored_times: dict[str, tuple[str, ...]] = {
+        "pillarbox_incident": ("reported_at",),
+        "pillarbox_audit": ("acted_at",),
+    }
     for is_closing in (False, True, False, True):
         with outbox.engine.begin() as connection:
             if is_closing:

@@ -58,7 +58,7 @@ def large_outbox(request: pytest.FixtureRequest) -> Iterator[LargeOutbox]:
 def fill_tables(connection: Connection) -> None:
     postgres = connection.dialect.name == "postgresql"
     if postgres:  # analyze only the empty tables, as after a quiet night
-        for table in ("outbox_ready", "outbox_parked", "outbox_event", "outbox_hold"):
+        for table in ("pillarbox_ready", "pillarbox_parked", "pillarbox_event", "pillarbox_hold"):
             connection.exec_driver_sql(f"ALTER TABLE {table} SET (autovacuum_enabled = off)")
         connection.exec_driver_sql("ANALYZE")
     past, future = "'2000-01-01'", "'2100-01-01'"
@@ -66,25 +66,25 @@ def fill_tables(connection: Connection) -> None:
         past, future = f"timestamptz {past}", f"timestamptz {future}"
     columns = "id, event_id, event_type, schema_version, destination, content_type, payload, occurred_at, recorded_at"
     rest = f"'t', 1, 'things', 'text/plain', 'x', {past}, {past}"
-    into_events = f"INSERT INTO outbox_event ({columns})"
+    into_events = f"INSERT INTO pillarbox_event ({columns})"
     connection.exec_driver_sql(f"{into_events} VALUES (1, 'e1', {rest})")
     size = 1
     while size < 3 * ROWS_PER_STATE:
         grow = min(size, 3 * ROWS_PER_STATE - size)
-        more = f"SELECT id + {size}, CONCAT('e', id + {size}), {rest} FROM outbox_event WHERE id <= {grow}"
+        more = f"SELECT id + {size}, CONCAT('e', id + {size}), {rest} FROM pillarbox_event WHERE id <= {grow}"
         connection.exec_driver_sql(f"{into_events} {more}")
         size += grow
     if postgres:
         connection.exec_driver_sql(
-            f"SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), {3 * ROWS_PER_STATE + 1})"
+            f"SELECT setval(pg_get_serial_sequence('pillarbox_event', 'id'), {3 * ROWS_PER_STATE + 1})"
         )
     destination_hash = hash_of("things")
     connection.exec_driver_sql(
-        "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash)"
-        f" SELECT id %% 16, id, 0, id FROM outbox_event WHERE id <= {ROWS_PER_STATE}"
+        "INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash)"
+        f" SELECT id %% 16, id, 0, id FROM pillarbox_event WHERE id <= {ROWS_PER_STATE}"
     )
     parked = (
-        "INSERT INTO outbox_parked (partition_no, id, destination_no, key_hash, state, due_at, attempts,"
+        "INSERT INTO pillarbox_parked (partition_no, id, destination_no, key_hash, state, due_at, attempts,"
         " destination_hash, error, error_at) "
     )
     for first, state, due, count, key_hash in (
@@ -94,11 +94,12 @@ def fill_tables(connection: Connection) -> None:
     ):
         connection.exec_driver_sql(
             f"{parked} SELECT id %% 16, id, 0, {key_hash}, '{state}', {due}, 1, {destination_hash}, '', {past}"
-            f" FROM outbox_event WHERE id > {first} AND id <= {first + count}"
+            f" FROM pillarbox_event WHERE id > {first} AND id <= {first + count}"
         )
     connection.exec_driver_sql(
-        "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
-        f" SELECT id %% 16, id, {destination_hash}, 'dead', id, {past}, 'things', '' FROM outbox_event"
+        "INSERT INTO pillarbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since,"
+        " destination, reason)"
+        f" SELECT id %% 16, id, {destination_hash}, 'dead', id, {past}, 'things', '' FROM pillarbox_event"
         f" WHERE id > {ROWS_PER_STATE} AND id <= {ROWS_PER_STATE + 1_000}"
     )
 
@@ -169,7 +170,7 @@ def test_a_plan_for_a_nearly_empty_outbox_looks_up_each_event_by_its_id(postgres
             connection.exec_driver_sql(statistics)
         statements = statements_of(engine, lambda: store.read([Span(n, 0) for n in range(16)], BATCH, 10**7, ()))
     engine.dispose()
-    (plan,) = (plan for statement, _, plan in statements if "outbox_event" in statement)
+    (plan,) = (plan for statement, _, plan in statements if "pillarbox_event" in statement)
     assert "Join Filter" not in json.dumps(plan)
 
 

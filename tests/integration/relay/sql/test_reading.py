@@ -24,7 +24,7 @@ def test_a_large_payload_for_several_destinations_is_the_same_for_all(outbox: Sq
 @pytest.mark.parametrize("more", ["'not json'", "'[]'", "'[[1]]'", "NULL"])
 def test_a_delivery_to_a_destination_that_the_event_does_not_name_is_dangling(outbox: SqlOutbox, more: str) -> None:
     outbox.add([event(destination="orders")], [Destination("audit")])
-    outbox.run(f"UPDATE outbox_event SET more_destinations = {more}")
+    outbox.run(f"UPDATE pillarbox_event SET more_destinations = {more}")
     result = outbox.relay().store.read(ALL_PARTITIONS, 10, 10**6, ())
     assert [delivery.message.destination for delivery in result.deliveries] == ["orders"]
     assert [delivery.key.destination_no for delivery in result.dangling] == [1]

@@ -42,7 +42,7 @@ def lock_holder(outbox: SqlOutbox) -> Iterator[Connection]:
 
 
 def touch(connection: Connection) -> None:
-    assert connection.exec_driver_sql("UPDATE outbox_ready SET attempts = attempts + 1").rowcount == 1
+    assert connection.exec_driver_sql("UPDATE pillarbox_ready SET attempts = attempts + 1").rowcount == 1
 
 
 def test_a_lock_conflict_runs_the_transaction_again(engine_with_lock_timeout: Engine, lock_holder: Connection) -> None:
@@ -55,7 +55,7 @@ def test_a_lock_conflict_runs_the_transaction_again(engine_with_lock_timeout: En
     Transactions(engine_with_lock_timeout, sleep=pause).write(touch)
     assert len(pauses) == 1
     with engine_with_lock_timeout.connect() as connection:
-        assert connection.exec_driver_sql("SELECT attempts FROM outbox_ready").scalar() == 2
+        assert connection.exec_driver_sql("SELECT attempts FROM pillarbox_ready").scalar() == 2
 
 
 @pytest.mark.parametrize("shared_outbox", ["sqlite", "postgres", "mysql"], indirect=True)
@@ -75,7 +75,7 @@ def test_persistent_lock_conflict_raises_database_busy_error(
 def test_both_transactions_of_a_deadlock_succeed(outbox: SqlOutbox) -> None:
     first, second = sorted(outbox.add([event(key=str(n)) for n in range(2)]))
     with outbox.engine.connect() as connection:
-        partitions = {row.id: row.partition_no for row in connection.exec_driver_sql("SELECT * FROM outbox_ready")}
+        partitions = {row.id: row.partition_no for row in connection.exec_driver_sql("SELECT * FROM pillarbox_ready")}
     both_hold_one = threading.Barrier(2, timeout=10)
     tries: list[int] = []
 
@@ -85,7 +85,7 @@ def test_both_transactions_of_a_deadlock_succeed(outbox: SqlOutbox) -> None:
             for number in order:
                 # Use the primary key. On MariaDB 11, a scan would wait for the other thread's row.
                 row = f"partition_no = {partitions[number]} AND id = {number} AND destination_no = 0"
-                connection.exec_driver_sql(f"UPDATE outbox_ready SET attempts = attempts + 1 WHERE {row}")
+                connection.exec_driver_sql(f"UPDATE pillarbox_ready SET attempts = attempts + 1 WHERE {row}")
                 if number == order[0] and tries.count(number) == 1:
                     both_hold_one.wait()
 
@@ -98,7 +98,7 @@ def test_both_transactions_of_a_deadlock_succeed(outbox: SqlOutbox) -> None:
         thread.join(30)
     assert len(tries) == 3
     with outbox.engine.connect() as connection:
-        attempts = connection.exec_driver_sql("SELECT attempts FROM outbox_ready").scalars().all()
+        attempts = connection.exec_driver_sql("SELECT attempts FROM pillarbox_ready").scalars().all()
     assert attempts == [2, 2]
 
 

@@ -34,7 +34,7 @@ def test_a_transaction_that_only_reads_is_no_writer(outbox: SqlOutbox) -> None:
     relay = outbox.relay()
     outbox.run("CREATE TABLE IF NOT EXISTS business (id INT)")
     with outbox.engine.connect() as other:
-        other.execute(text("SELECT COUNT(*) FROM outbox_event")).all()
+        other.execute(text("SELECT COUNT(*) FROM pillarbox_event")).all()
         other.execute(text("INSERT INTO business VALUES (1)"))
         assert relay.store.open_transactions() == frozenset()
 
@@ -101,7 +101,7 @@ def test_a_relay_that_cannot_list_transactions_warns(outbox: SqlOutbox, caplog: 
     if outbox.dialect not in ("mysql", "mariadb"):
         pytest.skip("only MySQL and MariaDB require a privilege")
     user = unique("u")
-    outbox.run(f"CREATE USER {user} IDENTIFIED BY 'relay'", f"GRANT SELECT ON outbox_meta TO {user}")
+    outbox.run(f"CREATE USER {user} IDENTIFIED BY 'relay'", f"GRANT SELECT ON pillarbox_meta TO {user}")
     engine = relay_engine(outbox.engine.url.set(username=user, password="relay"))
     try:
         with closing(SqlStore(engine, relay_id="a", lease=60.0, host="here", version="1.2.3")) as store:

@@ -26,14 +26,14 @@ class Migration(migrations.Migration):
 
     operations = [
         InstallRevision(1),
-        create_unmanaged_model("OutboxEvent", "outbox_event", verbose_name="event"),
+        create_unmanaged_model("OutboxEvent", "pillarbox_event", verbose_name="event"),
         create_unmanaged_model(
-            "DeadLetter", "outbox_parked", permissions=(("replay_deadletter", "Can replay dead letters"),)
+            "DeadLetter", "pillarbox_parked", permissions=(("replay_deadletter", "Can replay dead letters"),)
         ),
-        create_unmanaged_model("HeldKey", "outbox_hold"),
+        create_unmanaged_model("HeldKey", "pillarbox_hold"),
         create_unmanaged_model(
             "ParkedEvent",
-            "inbox_parked",
+            "pillarbox_inbox_parked",
             models.CharField("event ID", primary_key=True, serialize=False, max_length=100, db_column="event_id"),
             verbose_name="parked event of a consumer",
             verbose_name_plural="parked events of consumers",

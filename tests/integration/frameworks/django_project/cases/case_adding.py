@@ -43,7 +43,7 @@ def column(sql):
 
 def lose_a_deadlock():
     """Cause a deadlock and swallow the error. MySQL rolls back the transaction that has written less."""
-    lock = "SELECT 1 FROM outbox_partition WHERE partition_no = {} FOR UPDATE".format
+    lock = "SELECT 1 FROM pillarbox_partition WHERE partition_no = {} FOR UPDATE".format
     with (
         closing(connection.get_new_connection(connection.get_connection_params())) as other,
         ThreadPoolExecutor() as executor,
@@ -65,7 +65,7 @@ class CommonCases:
             atomic(),
         ):
             event = outbox.add(order_placed(), to="orders")
-        (headers,) = column(f"SELECT headers FROM outbox_event WHERE event_id = '{event.id}'")
+        (headers,) = column(f"SELECT headers FROM pillarbox_event WHERE event_id = '{event.id}'")
         assert f'"traceparent":"00-{span.context.trace_id:032x}-{span.context.span_id:016x}-' in headers
 
     def test_a_rollback_discards_the_row_and_the_event(self):
@@ -145,7 +145,7 @@ class InTransactionTestCase(CommonCases, TransactionTestCase):
         call_command("flush", interactive=False, inhibit_post_migrate=True)
         assert OutboxEvent.objects.count() == 1
         clear_tables()
-        counts = [column(f"SELECT COUNT(*) FROM outbox_{name}") for name in ("event", "ready", "meta", "partition")]
+        counts = [column(f"SELECT COUNT(*) FROM pillarbox_{name}") for name in ("event", "ready", "meta", "partition")]
         assert counts == [[0], [0], [1], [16]]
 
 
@@ -166,10 +166,10 @@ class InTestCase(CommonCases, TestCase):
         with suppress(KeyError), atomic():
             assert outbox.cancel(queued.id)
             raise KeyError
-        assert column("SELECT state FROM outbox_parked") == ["SCHEDULED"]
+        assert column("SELECT state FROM pillarbox_parked") == ["SCHEDULED"]
         with atomic():
             assert outbox.cancel(queued.id)
-        assert column("SELECT state FROM outbox_parked") == ["CANCELED"]
+        assert column("SELECT state FROM pillarbox_parked") == ["CANCELED"]
 
     def test_events_with_a_future_time_are_scheduled(self):
         with atomic():
@@ -177,7 +177,7 @@ class InTestCase(CommonCases, TestCase):
                 due = datetime.now(UTC) + timedelta(hours=hours)
                 outbox.add(order_placed(), available_at=due)
                 outbox.add_all([order_placed(), order_placed()], available_at=due)
-        assert column("SELECT status FROM outbox_status ORDER BY id") == ["PENDING"] * 3 + ["SCHEDULED"] * 3
+        assert column("SELECT status FROM pillarbox_status ORDER BY id") == ["PENDING"] * 3 + ["SCHEDULED"] * 3
 
     def test_the_first_add_runs_no_extra_queries(self):
         outbox._get_table_info.cache_clear()

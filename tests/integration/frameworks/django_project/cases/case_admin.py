@@ -81,8 +81,8 @@ class Admin(TransactionTestCase):
             self.assertContains(self.client.post("/pillarbox/deadletter/", replay, follow=True), "Nothing was replayed")
         self.assertContains(self.client.post("/pillarbox/deadletter/", replay, follow=True), "1 of 1")
         relay_for(engines.standalone_engine("default"), "memory:").run(until_empty=True)
-        assert column("SELECT status FROM outbox_status") == ["SENT", "SENT"]
-        assert column("SELECT acted_by FROM outbox_repair") == ["ada"]
+        assert column("SELECT status FROM pillarbox_status") == ["SENT", "SENT"]
+        assert column("SELECT acted_by FROM pillarbox_repair") == ["ada"]
 
     @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
     def test_a_consumers_dead_letter_is_listed_without_its_error_and_replayed(self):
@@ -113,11 +113,11 @@ class Admin(TransactionTestCase):
 
         url, replay = "/pillarbox/parkedevent/?consumer=mailer", {"action": "replay", "_selected_action": "e-1"}
         self.client.post(url, replay)
-        assert column("SELECT acted_by FROM inbox_repair") == []
+        assert column("SELECT acted_by FROM pillarbox_inbox_repair") == []
         user.user_permissions.add(Permission.objects.get(codename="replay_deadletter"))
         self.assertContains(self.client.post(url, replay, follow=True), "1 of 1")
-        assert column("SELECT state FROM inbox_parked ORDER BY consumer") == ["DEAD", "RETRY"]
-        assert column("SELECT acted_by FROM inbox_repair") == ["ada"]
+        assert column("SELECT state FROM pillarbox_inbox_parked ORDER BY consumer") == ["DEAD", "RETRY"]
+        assert column("SELECT acted_by FROM pillarbox_inbox_repair") == ["ada"]
 
     @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
     def test_every_page_works_with_only_an_inbox(self):
@@ -199,4 +199,4 @@ class Admin(TransactionTestCase):
         form = "application/x-www-form-urlencoded"
         assert client.post(discard, "reason=test&number=1", form).status_code == 403
         assert client.post(discard, f"reason=test&number=1&ticket={ticket}", form).status_code == 303
-        assert column("SELECT acted_by FROM outbox_repair") == ["ada"]
+        assert column("SELECT acted_by FROM pillarbox_repair") == ["ada"]

@@ -67,7 +67,7 @@ class Consuming(TransactionTestCase):
             running.wait_until(lambda: running.stats.applied == orders, 30)
         assert not remaining
         assert sorted(Reservation.objects.values_list("order_id", flat=True)) == placed
-        assert column("SELECT COUNT(*) FROM inbox_event") == [orders]
+        assert column("SELECT COUNT(*) FROM pillarbox_inbox_event") == [orders]
         return "\n".join(logs.output)
 
     def test_writes_of_failed_attempts_are_rolled_back(self):
@@ -77,7 +77,7 @@ class Consuming(TransactionTestCase):
         with with_settings(BROKER="database"):
             call_command("check", "--tag=pillarbox", stdout=StringIO())
             self.consume(lambda: 1 / 0)
-        assert column("SELECT COUNT(*) FROM outbox_broker_message") == [2]
+        assert column("SELECT COUNT(*) FROM pillarbox_broker_message") == [2]
 
     def test_each_worker_and_batch_has_its_own_transaction(self):
         self.consume(lambda: None, lambda: 1 / 0, orders=30, workers=3, batch=4)
@@ -87,7 +87,7 @@ class Consuming(TransactionTestCase):
 
         def count_inbox_records():
             with closing(connections.create_connection("default")) as other, other.cursor() as cursor:
-                cursor.execute("SELECT COUNT(*) FROM inbox_event")
+                cursor.execute("SELECT COUNT(*) FROM pillarbox_inbox_event")
                 seen.append(cursor.fetchone()[0])
 
         output = self.consume(
@@ -211,7 +211,7 @@ class Parking(TransactionTestCase):
         with consumer.start() as running:
             running.wait_until(lambda: running.stats.applied == 2, 30)
         assert reserved() == [1, 1, 2]
-        assert column("SELECT COUNT(*) FROM inbox_event") == [2]
+        assert column("SELECT COUNT(*) FROM pillarbox_inbox_event") == [2]
 
     def test_handlers_of_one_type_cannot_differ_in_atomic(self):
         for atomic in (False, True):
@@ -233,8 +233,8 @@ class Parking(TransactionTestCase):
         publish(2, key="bad")
         with self.assertLogs("pillarbox", "ERROR"), consumer.start() as running:
             running.wait_until(lambda: running.stats.dead == 2, 30)
-        assert column("SELECT event_key FROM outbox_event WHERE event_type = 'stock.failed'") == ["good"]
-        assert column("SELECT state FROM inbox_parked") == ["DEAD", "DEAD"]
+        assert column("SELECT event_key FROM pillarbox_event WHERE event_type = 'stock.failed'") == ["good"]
+        assert column("SELECT state FROM pillarbox_inbox_parked") == ["DEAD", "DEAD"]
         dead_letters = dead_letters_for()
         assert dead_letters.discard(dead_letters.list(key="bad"), by="ann", reason="a test order") == 1
         assert [letter.key for letter in dead_letters.list()] == ["good"]
@@ -261,7 +261,11 @@ class Parking(TransactionTestCase):
             finish.set()
             running.wait_until(lambda: running.stats.applied == 4, 30)
         assert reserved() == [1, 2, 3, 0]
-        assert column("SELECT COUNT(*) FROM inbox_hold") == column("SELECT COUNT(*) FROM inbox_parked") == [0]
+        assert (
+            column("SELECT COUNT(*) FROM pillarbox_inbox_hold")
+            == column("SELECT COUNT(*) FROM pillarbox_inbox_parked")
+            == [0]
+        )
 
     def test_a_new_consumer_can_start_at_the_latest_event(self):
         consumer = create_consumer(start_at="latest")

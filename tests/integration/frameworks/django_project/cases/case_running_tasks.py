@@ -48,7 +48,7 @@ class RunningTasks(TransactionTestCase):
 
     def test_a_task_can_enqueue_more_tasks_than_one_transaction_allows(self):
         assert self.run_task(lambda _: [send_email.enqueue(number) for number in range(1_001)]).applied == 1
-        assert column("SELECT COUNT(*) FROM outbox_event") == [1_002]
+        assert column("SELECT COUNT(*) FROM pillarbox_event") == [1_002]
 
     def test_a_task_manages_its_own_transactions_and_connections(self):
         def work(_):
@@ -92,7 +92,7 @@ class RunningTasks(TransactionTestCase):
             mock.patch(f"{reserve.func.__module__}.reserve", None),
             TaskConsumer(failures=failures).start() as old_release,
         ):
-            old_release.wait_until(lambda: column("SELECT 1 FROM inbox_parked WHERE state = 'RETRY'"), 30)
+            old_release.wait_until(lambda: column("SELECT 1 FROM pillarbox_inbox_parked WHERE state = 'RETRY'"), 30)
         with TaskConsumer(failures=failures).start() as new_release:
             new_release.wait_until(lambda: new_release.stats.applied, 30)
         assert reserved() == [1]

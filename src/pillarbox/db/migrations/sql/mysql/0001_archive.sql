@@ -1,6 +1,6 @@
 -- Revision 1: create the archive. db/schema.py describes the tables and their columns.
 
-CREATE TABLE IF NOT EXISTS outbox_archive (
+CREATE TABLE IF NOT EXISTS pillarbox_archive (
     event_id VARCHAR(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
     id BIGINT NOT NULL,
     event_type VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
@@ -20,7 +20,7 @@ CREATE TABLE IF NOT EXISTS outbox_archive (
     PRIMARY KEY (event_id)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS outbox_archive_delivery (
+CREATE TABLE IF NOT EXISTS pillarbox_archive_delivery (
     event_id VARCHAR(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
     destination_no SMALLINT NOT NULL,
     state VARCHAR(16) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,

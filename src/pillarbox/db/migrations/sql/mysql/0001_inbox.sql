@@ -1,18 +1,18 @@
 -- Revision 1: create the inbox. db/schema.py describes the tables and their columns.
 
-CREATE TABLE IF NOT EXISTS inbox_revision (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_revision (
     revision SMALLINT NOT NULL,
     PRIMARY KEY (revision)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS inbox_event (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_event (
     consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     event_id VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     applied_at DATETIME(6) NOT NULL,
     PRIMARY KEY (consumer, event_id)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS inbox_hold (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_hold (
     key_hash BIGINT NOT NULL,
     consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     source VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
@@ -24,10 +24,10 @@ CREATE TABLE IF NOT EXISTS inbox_hold (
     is_retry BOOL NOT NULL DEFAULT false,
     since DATETIME(6) NOT NULL,
     PRIMARY KEY (key_hash, consumer),
-    INDEX inbox_hold_due (consumer, is_retry, due_at)
+    INDEX pillarbox_inbox_hold_due (consumer, is_retry, due_at)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS inbox_parked (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_parked (
     key_hash BIGINT NOT NULL,
     consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     key_position BIGINT NOT NULL,
@@ -53,12 +53,12 @@ CREATE TABLE IF NOT EXISTS inbox_parked (
     headers MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     payload LONGBLOB NOT NULL,
     PRIMARY KEY (key_hash, consumer, key_position),
-    CONSTRAINT inbox_parked_event UNIQUE (event_id, consumer),
-    INDEX inbox_parked_similar (fingerprint, consumer, min_delay, failed_at, attempts),
-    INDEX inbox_parked_state (state, consumer, parked_at, size, key_hash)
+    CONSTRAINT pillarbox_inbox_parked_event UNIQUE (event_id, consumer),
+    INDEX pillarbox_inbox_parked_similar (fingerprint, consumer, min_delay, failed_at, attempts),
+    INDEX pillarbox_inbox_parked_state (state, consumer, parked_at, size, key_hash)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS inbox_repair (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_repair (
     seq BIGINT NOT NULL AUTO_INCREMENT,
     consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     event_id VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
@@ -69,16 +69,16 @@ CREATE TABLE IF NOT EXISTS inbox_repair (
     attempts SMALLINT NOT NULL,
     error MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     PRIMARY KEY (seq),
-    INDEX inbox_repair_event (event_id)
+    INDEX pillarbox_inbox_repair_event (event_id)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS inbox_erasure (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_erasure (
     event_id VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     erased_at DATETIME(6) NOT NULL,
     PRIMARY KEY (event_id)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS inbox_consumer (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_consumer (
     consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     instance VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     seen_at DATETIME(6) NOT NULL,
@@ -86,13 +86,13 @@ CREATE TABLE IF NOT EXISTS inbox_consumer (
     PRIMARY KEY (consumer, instance)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS inbox_subscription (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_subscription (
     consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     source VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     PRIMARY KEY (consumer, source)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS inbox_pruning (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_pruning (
     consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     due_at DATETIME(6) NOT NULL,
     after_event_id VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
@@ -101,7 +101,7 @@ CREATE TABLE IF NOT EXISTS inbox_pruning (
     PRIMARY KEY (consumer)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS inbox_event_type (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_event_type (
     consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     event_type VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     had_handler BOOL NOT NULL,
@@ -109,7 +109,7 @@ CREATE TABLE IF NOT EXISTS inbox_event_type (
     PRIMARY KEY (consumer, event_type)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS inbox_lease (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_lease (
     consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     queue VARCHAR(600) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     claim VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
@@ -118,7 +118,7 @@ CREATE TABLE IF NOT EXISTS inbox_lease (
     PRIMARY KEY (consumer, queue)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS inbox_effect (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_effect (
     effect_id VARCHAR(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
     consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     event_id VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
@@ -132,11 +132,11 @@ CREATE TABLE IF NOT EXISTS inbox_effect (
     refusal MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
     error MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
     PRIMARY KEY (effect_id),
-    INDEX inbox_effect_event (event_id),
-    INDEX inbox_effect_state (state, started_at)
+    INDEX pillarbox_inbox_effect_event (event_id),
+    INDEX pillarbox_inbox_effect_state (state, started_at)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
-CREATE TABLE IF NOT EXISTS inbox_audit (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_audit (
     action_id VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
     action VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
     acted_at DATETIME(6) NOT NULL,
@@ -156,7 +156,7 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
     cause VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin,
     retired_name VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
     PRIMARY KEY (action_id),
-    INDEX inbox_audit_action (action, acted_at),
-    INDEX inbox_audit_effect (effect_id),
-    INDEX inbox_audit_time (acted_at)
+    INDEX pillarbox_inbox_audit_action (action, acted_at),
+    INDEX pillarbox_inbox_audit_effect (effect_id),
+    INDEX pillarbox_inbox_audit_time (acted_at)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;

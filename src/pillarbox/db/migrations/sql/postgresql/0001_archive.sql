@@ -1,6 +1,6 @@
 -- Revision 1: create the archive. db/schema.py describes the tables and their columns.
 
-CREATE TABLE IF NOT EXISTS outbox_archive (
+CREATE TABLE IF NOT EXISTS pillarbox_archive (
     event_id VARCHAR(36) COLLATE "C" NOT NULL,
     id BIGINT NOT NULL,
     event_type VARCHAR(255) NOT NULL,
@@ -20,7 +20,7 @@ CREATE TABLE IF NOT EXISTS outbox_archive (
     PRIMARY KEY (event_id)
 );
 
-CREATE TABLE IF NOT EXISTS outbox_archive_delivery (
+CREATE TABLE IF NOT EXISTS pillarbox_archive_delivery (
     event_id VARCHAR(36) COLLATE "C" NOT NULL,
     destination_no SMALLINT NOT NULL,
     state VARCHAR(16) COLLATE "C" NOT NULL,

@@ -1,18 +1,18 @@
 -- Revision 1: create the inbox. db/schema.py describes the tables and their columns.
 
-CREATE TABLE IF NOT EXISTS inbox_revision (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_revision (
     revision SMALLINT NOT NULL,
     PRIMARY KEY (revision)
 ) WITHOUT ROWID;
 
-CREATE TABLE IF NOT EXISTS inbox_event (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_event (
     consumer VARCHAR(100) NOT NULL,
     event_id VARCHAR(100) NOT NULL,
     applied_at DATETIME NOT NULL,
     PRIMARY KEY (consumer, event_id)
 ) WITHOUT ROWID;
 
-CREATE TABLE IF NOT EXISTS inbox_hold (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_hold (
     key_hash BIGINT NOT NULL,
     consumer VARCHAR(100) NOT NULL,
     source VARCHAR(255) NOT NULL,
@@ -26,9 +26,9 @@ CREATE TABLE IF NOT EXISTS inbox_hold (
     PRIMARY KEY (key_hash, consumer)
 ) WITHOUT ROWID;
 
-CREATE INDEX IF NOT EXISTS inbox_hold_due ON inbox_hold (consumer, is_retry, due_at);
+CREATE INDEX IF NOT EXISTS pillarbox_inbox_hold_due ON pillarbox_inbox_hold (consumer, is_retry, due_at);
 
-CREATE TABLE IF NOT EXISTS inbox_parked (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_parked (
     key_hash BIGINT NOT NULL,
     consumer VARCHAR(100) NOT NULL,
     key_position BIGINT NOT NULL,
@@ -54,14 +54,14 @@ CREATE TABLE IF NOT EXISTS inbox_parked (
     headers TEXT NOT NULL,
     payload BLOB NOT NULL,
     PRIMARY KEY (key_hash, consumer, key_position),
-    CONSTRAINT inbox_parked_event UNIQUE (event_id, consumer)
+    CONSTRAINT pillarbox_inbox_parked_event UNIQUE (event_id, consumer)
 );
 
-CREATE INDEX IF NOT EXISTS inbox_parked_similar ON inbox_parked (fingerprint, consumer, min_delay, failed_at, attempts);
+CREATE INDEX IF NOT EXISTS pillarbox_inbox_parked_similar ON pillarbox_inbox_parked (fingerprint, consumer, min_delay, failed_at, attempts);
 
-CREATE INDEX IF NOT EXISTS inbox_parked_state ON inbox_parked (state, consumer, parked_at, size, key_hash);
+CREATE INDEX IF NOT EXISTS pillarbox_inbox_parked_state ON pillarbox_inbox_parked (state, consumer, parked_at, size, key_hash);
 
-CREATE TABLE IF NOT EXISTS inbox_repair (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_repair (
     seq INTEGER NOT NULL,
     consumer VARCHAR(100) NOT NULL,
     event_id VARCHAR(100) NOT NULL,
@@ -74,15 +74,15 @@ CREATE TABLE IF NOT EXISTS inbox_repair (
     PRIMARY KEY (seq)
 );
 
-CREATE INDEX IF NOT EXISTS inbox_repair_event ON inbox_repair (event_id);
+CREATE INDEX IF NOT EXISTS pillarbox_inbox_repair_event ON pillarbox_inbox_repair (event_id);
 
-CREATE TABLE IF NOT EXISTS inbox_erasure (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_erasure (
     event_id VARCHAR(100) NOT NULL,
     erased_at DATETIME NOT NULL,
     PRIMARY KEY (event_id)
 ) WITHOUT ROWID;
 
-CREATE TABLE IF NOT EXISTS inbox_consumer (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_consumer (
     consumer VARCHAR(100) NOT NULL,
     instance VARCHAR(100) NOT NULL,
     seen_at DATETIME NOT NULL,
@@ -90,13 +90,13 @@ CREATE TABLE IF NOT EXISTS inbox_consumer (
     PRIMARY KEY (consumer, instance)
 ) WITHOUT ROWID;
 
-CREATE TABLE IF NOT EXISTS inbox_subscription (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_subscription (
     consumer VARCHAR(100) NOT NULL,
     source VARCHAR(255) NOT NULL,
     PRIMARY KEY (consumer, source)
 ) WITHOUT ROWID;
 
-CREATE TABLE IF NOT EXISTS inbox_pruning (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_pruning (
     consumer VARCHAR(100) NOT NULL,
     due_at DATETIME NOT NULL,
     after_event_id VARCHAR(100) NOT NULL,
@@ -105,7 +105,7 @@ CREATE TABLE IF NOT EXISTS inbox_pruning (
     PRIMARY KEY (consumer)
 ) WITHOUT ROWID;
 
-CREATE TABLE IF NOT EXISTS inbox_event_type (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_event_type (
     consumer VARCHAR(100) NOT NULL,
     event_type VARCHAR(255) NOT NULL,
     had_handler BOOLEAN NOT NULL,
@@ -113,7 +113,7 @@ CREATE TABLE IF NOT EXISTS inbox_event_type (
     PRIMARY KEY (consumer, event_type)
 ) WITHOUT ROWID;
 
-CREATE TABLE IF NOT EXISTS inbox_lease (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_lease (
     consumer VARCHAR(100) NOT NULL,
     queue VARCHAR(600) NOT NULL,
     claim VARCHAR(32) NOT NULL,
@@ -122,7 +122,7 @@ CREATE TABLE IF NOT EXISTS inbox_lease (
     PRIMARY KEY (consumer, queue)
 ) WITHOUT ROWID;
 
-CREATE TABLE IF NOT EXISTS inbox_effect (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_effect (
     effect_id VARCHAR(36) NOT NULL,
     consumer VARCHAR(100) NOT NULL,
     event_id VARCHAR(100) NOT NULL,
@@ -138,11 +138,11 @@ CREATE TABLE IF NOT EXISTS inbox_effect (
     PRIMARY KEY (effect_id)
 );
 
-CREATE INDEX IF NOT EXISTS inbox_effect_event ON inbox_effect (event_id);
+CREATE INDEX IF NOT EXISTS pillarbox_inbox_effect_event ON pillarbox_inbox_effect (event_id);
 
-CREATE INDEX IF NOT EXISTS inbox_effect_state ON inbox_effect (state, started_at);
+CREATE INDEX IF NOT EXISTS pillarbox_inbox_effect_state ON pillarbox_inbox_effect (state, started_at);
 
-CREATE TABLE IF NOT EXISTS inbox_audit (
+CREATE TABLE IF NOT EXISTS pillarbox_inbox_audit (
     action_id VARCHAR(64) NOT NULL,
     action VARCHAR(32) NOT NULL,
     acted_at DATETIME NOT NULL,
@@ -164,8 +164,8 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
     PRIMARY KEY (action_id)
 ) WITHOUT ROWID;
 
-CREATE INDEX IF NOT EXISTS inbox_audit_action ON inbox_audit (action, acted_at);
+CREATE INDEX IF NOT EXISTS pillarbox_inbox_audit_action ON pillarbox_inbox_audit (action, acted_at);
 
-CREATE INDEX IF NOT EXISTS inbox_audit_effect ON inbox_audit (effect_id);
+CREATE INDEX IF NOT EXISTS pillarbox_inbox_audit_effect ON pillarbox_inbox_audit (effect_id);
 
-CREATE INDEX IF NOT EXISTS inbox_audit_time ON inbox_audit (acted_at);
+CREATE INDEX IF NOT EXISTS pillarbox_inbox_audit_time ON pillarbox_inbox_audit (acted_at);
