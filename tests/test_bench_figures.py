@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from bench.commands.figures import render_files, render_sections, render_sizing_sections, replace_figures
 from bench.commands.record import RESULTS, load_results
-from bench.readme import render_overview
 from bench.runs import Summary
 from bench.tables import Results
 
@@ -43,28 +44,25 @@ def test_new_figures_replace_the_old_ones() -> None:
 
 
 @pytest.mark.parametrize(
-    ("case", "pgqueuer", "cells", "verdict"),
+    ("case", "pgqueuer", "cells"),
     [
-        ("session", [1, 2, 3], "| **5 (4–6)** | - | 2 (1–3) |", "faster"),
-        ("session", [1, 2, 4], "| 5 (4–6) | - | 2 (1–4) |", "similar"),
-        ("session", [7, 8, 9], "| 5 (4–6) | - | **8 (7–9)** |", "slower"),
-        ("latency", [1, 2, 3], "| 5.0 (4.0–6.0) | - | **2.0 (1.0–3.0)** |", "slower"),
+        ("session", [1, 2, 3], "| **5 (4–6)** | - | 2 (1–3) |"),
+        ("session", [1, 2, 4], "| 5 (4–6) | - | 2 (1–4) |"),
+        ("session", [7, 8, 9], "| 5 (4–6) | - | **8 (7–9)** |"),
+        ("latency", [1, 2, 3], "| 5.0 (4.0–6.0) | - | **2.0 (1.0–3.0)** |"),
     ],
 )
-def test_a_library_wins_only_if_the_ranges_do_not_overlap(
-    case: str, pgqueuer: list[float], cells: str, verdict: str
-) -> None:
+def test_a_library_wins_only_if_the_ranges_do_not_overlap(case: str, pgqueuer: list[float], cells: str) -> None:
     results = {f"handlers-{case}": handlers_result(case, [6, 4, 5], pgqueuer)}
 
     assert cells in render_sections(results)["handlers"]
-    assert f"| {verdict} |" in render_overview(results, "en")
 
 
-@pytest.mark.parametrize(("pgqueuer", "verdict"), [(85, "faster"), (95, "similar"), (105, "similar"), (115, "slower")])
-def test_a_small_difference_is_not_a_win_for_either_library(pgqueuer: float, verdict: str) -> None:
+@pytest.mark.parametrize(("pgqueuer", "bold"), [(85, ["100"]), (95, []), (105, []), (115, ["115"])])
+def test_a_small_difference_is_not_a_win_for_either_library(pgqueuer: float, bold: list[str]) -> None:
     results = {"handlers-session": handlers_result("session", [100, 100], [pgqueuer, pgqueuer])}
 
-    assert f"| {verdict} |" in render_overview(results, "en")
+    assert re.findall(r"\*\*(\d+)", render_sections(results)["handlers"]) == bold
 
 
 def test_each_row_names_its_own_recording_and_duration() -> None:
@@ -80,13 +78,3 @@ def test_each_row_names_its_own_recording_and_duration() -> None:
         "",
         "<sup>2</sup> Recorded on 2026-01-02 at commit bbb, with 8 cores (Fast). The CPU was already 90% busy.",
     ]
-
-
-def test_the_readme_shows_the_framework_that_an_embedded_relay_slows_most() -> None:
-    def variants(without: float, embedded: float) -> Summary:
-        latencies = {"steady none": without, "steady embedded": embedded, "backlog embedded": embedded}
-        return {variant: {"p50": value, "p99": value} for variant, value in latencies.items()}
-
-    summary = {"results": {"Flask": variants(10, 11), "FastAPI": variants(2, 4)}, "machine": MACHINE}
-
-    assert render_overview({"web": summary}, "en").count("| 4.0 | FastAPI without a relay: 2.0 | slower |") == 2

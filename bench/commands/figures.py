@@ -16,7 +16,7 @@ from bench.commands.record import load_results
 from bench.handlers import report as handlers_report
 from bench.peers import report
 from bench.processes.child import CHECKOUT
-from bench.readme import render_overview
+from bench.readme import render_speed
 from bench.runs import Summary
 from bench.tables import NOT_RECORDED, Figure, Results, Row, describe_recording, markdown_table, recorded_table
 
@@ -109,8 +109,8 @@ def render_files(results: Results) -> dict[Path, str]:
     pages = {
         PAGE: render_sections(results),
         CHECKOUT / "docs/operations/sizing.md": render_sizing_sections(results),
-        CHECKOUT / "README.md": {"overview": render_overview(results, "en")},
-        CHECKOUT / "README.zh-CN.md": {"overview": render_overview(results, "zh")},
+        CHECKOUT / "README.md": {"speed": render_speed(results, "en")},
+        CHECKOUT / "README.zh-CN.md": {"speed": render_speed(results, "zh")},
     }
     files = {path: replace_figures(path.read_text(encoding="utf-8"), sections) for path, sections in pages.items()}
     return files | {IMAGES / name: svg for name, svg in render_charts(results).items()}

@@ -99,7 +99,8 @@ def test_the_flask_guide_reserves_its_order_once(tmp_path: Path) -> None:
 def test_the_periodic_event_recipe_reaches_the_readme_application(tmp_path: Path) -> None:
     for page in (ROOT / "README.md", DOCS / "internals" / "alternatives.md"):
         for directive, code in blocks(page):
-            (tmp_path / directive.removeprefix("file: ")).write_text(code)
+            if directive.startswith("file: "):
+                (tmp_path / directive.removeprefix("file: ")).write_text(code)
     run_python(tmp_path, "-c", "import runpy, shop; shop.pillarbox.install(); runpy.run_path('nightly.py')")
     query = "import sqlite3; print(*sqlite3.connect('shop.db').execute('SELECT event_type FROM pillarbox_event'))"
     assert run_python(tmp_path, "-c", query) == "('report.due',)\n"

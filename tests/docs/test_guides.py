@@ -80,6 +80,32 @@ def test_the_migration_from_on_commit_works_in_the_example_project(tmp_path: Pat
     assert "Ran 2 tests" in run_python(tmp_path, "manage.py", "test", "test_migration", "test_old_producer")
 
 
+EMAIL_TEST = """
+from consumers import welcome
+from django.core import mail
+from django.db import transaction
+from django.test import TestCase
+
+from pillarbox import Event
+from pillarbox.frameworks.django import captured_events, outbox
+
+
+class EmailTests(TestCase):
+    def test_the_email_is_sent(self):
+        with captured_events() as events, transaction.atomic():
+            outbox.add(Event({"email": "ann@example.com"}, type="user.registered"), to="users")
+        events.deliver_to(welcome)
+        assert [message.to for message in mail.outbox] == [["ann@example.com"]]
+"""
+
+
+def test_the_email_handler_sends_its_email(tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "examples" / "django", tmp_path, dirs_exist_ok=True)
+    write_files("external-effects", tmp_path)
+    (tmp_path / "test_email.py").write_text(EMAIL_TEST)
+    assert "Ran 1 test" in run_python(tmp_path, "manage.py", "test", "test_email")
+
+
 def options_in(guide: str, heading: str) -> set[str]:
     """Return the names in the first column of the section's table."""
     section = (GUIDES / f"{guide}.md").read_text().split(f"## {heading}\n")[1].split("\n## ")[0]

@@ -1,0 +1,49 @@
+"""A new reader gets from the README to production quickly, and the README states the true cost."""
+
+import re
+from pathlib import Path
+
+import pytest
+from sqlalchemy import NullPool, create_engine, inspect
+
+from pillarbox import install
+from tests.paths import ROOT
+
+README = ROOT / "README.md"
+CHECKLIST = ROOT / "docs" / "operations" / "checklist.md"
+
+
+def read(page: Path) -> str:
+    return page.read_text(encoding="utf-8")
+
+
+def linked_pages(page: Path) -> set[Path]:
+    return {(page.parent / target).resolve() for target in re.findall(r"\]\(([^)#]+\.md)", read(page))}
+
+
+def test_the_readme_has_at_most_600_words_of_prose() -> None:
+    prose = re.sub(r"```.*?```|<[^>]+>|\]\([^)]+\)", "", read(README), flags=re.S)
+    assert sum(bool(re.search(r"\w", word)) for word in prose.split()) <= 600
+
+
+@pytest.mark.parametrize("framework", ["django", "fastapi", "sqlalchemy"])
+def test_five_linked_pages_of_at_most_4000_words_lead_to_production(framework: str) -> None:
+    """Whole pages count, with their code."""
+    quick_start = ROOT / "docs" / "getting-started" / f"{framework}.md"
+    from_quick_start = [quick_start.with_name("installation.md"), ROOT / "docs/guides/external-effects.md", CHECKLIST]
+    assert quick_start in linked_pages(README)
+    assert linked_pages(quick_start).issuperset(from_quick_start)
+    assert sum(len(read(page).split()) for page in (README, quick_start, *from_quick_start)) <= 4000
+
+
+def test_the_checklist_starts_with_at_most_eight_steps() -> None:
+    first_section = read(CHECKLIST).split("\n## ")[1]
+    assert 0 < len(re.findall(r"^\d+\. ", first_section, re.M)) <= 8
+
+
+def test_both_readmes_state_the_number_of_tables(tmp_path: Path) -> None:
+    engine = create_engine(f"sqlite:///{tmp_path / 'shop.db'}", poolclass=NullPool)
+    install(engine)
+    count = len(inspect(engine).get_table_names())
+    assert f" {count} tables " in read(README)
+    assert f" {count} 张表" in read(ROOT / "README.zh-CN.md")
