@@ -1,4 +1,4 @@
-# An image that runs the relay by default, and any other `pillarbox` command. See docs/operations/docker.md.
+# An image that runs the relay by default, and any other `pillarbox` command. See docs/operations/deployment.md.
 FROM python:3.14-slim AS build
 WORKDIR /source
 COPY pyproject.toml README.md LICENSE ./

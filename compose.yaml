@@ -1,5 +1,5 @@
 # A complete setup to try Pillarbox. The passwords are public, so do not use it in production.
-# See docs/operations/docker.md.
+# See docs/operations/deployment.md.
 #
 #   docker compose up --build --detach
 #   docker compose run --rm order

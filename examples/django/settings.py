@@ -9,4 +9,4 @@ DATABASES = {
 }
 
 INSTALLED_APPS = ["shop", "pillarbox.frameworks.django"]
-PILLARBOX = {"BROKER": os.environ.get("BROKER", "database"), "ROUTES": {"order.placed": "orders"}}
+PILLARBOX = {"BROKER": os.environ.get("BROKER", "database")}

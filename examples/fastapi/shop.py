@@ -22,7 +22,7 @@ class ItemCreated:
 
 engine = create_engine(os.getenv("DATABASE_URL", "sqlite:///shop.db"))
 broker = os.getenv("BROKER_URL", "database")
-pillarbox = Pillarbox(engine, broker=broker, routes={ItemCreated: "items"})
+pillarbox = Pillarbox(engine, broker=broker)
 pillarbox.tables(SQLModel.metadata)  # for create_all() and Alembic
 app = FastAPI(lifespan=pillarbox.lifespan)  # each worker runs a relay
 
@@ -36,7 +36,8 @@ def get_session():
 def create(name: str, session: Annotated[Session, Depends(get_session)]):
     session.add(item := Item(name=name))
     session.flush()
-    pillarbox.add(session, Event(ItemCreated(item.id), aggregate=("item", item.id)))
+    event = Event(ItemCreated(item.id), aggregate=("item", item.id))
+    pillarbox.add(session, event, to="items")
     session.commit()
     return {"id": item.id}
 

@@ -34,7 +34,7 @@ alchemy = SQLAlchemyAsyncConfig(
     create_all=True,
 )
 broker = os.getenv("BROKER_URL", "database")
-pillarbox = Pillarbox(alchemy.get_engine, broker=broker, routes={ItemCreated: "items"})
+pillarbox = Pillarbox(alchemy.get_engine, broker=broker)
 pillarbox.tables(BigIntBase.metadata)
 
 
@@ -45,7 +45,7 @@ async def create(
 ) -> dict[str, int]:
     item = await Items(session=db_session).add(Item(name=name))
     event = Event(ItemCreated(item.id), aggregate=("item", item.id))
-    await pillarbox.add(db_session, event)
+    await pillarbox.add(db_session, event, to="items")
     return {"id": item.id}
 
 

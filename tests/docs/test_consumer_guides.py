@@ -97,7 +97,7 @@ def test_the_flask_guide_reserves_its_order_once(tmp_path: Path) -> None:
 
 
 def test_the_periodic_event_recipe_reaches_the_readme_application(tmp_path: Path) -> None:
-    for page in (ROOT / "README.md", DOCS / "internals" / "alternatives.md"):
+    for page in (ROOT / "README.md", DOCS / "operations" / "deployment.md"):
         for directive, code in blocks(page):
             if directive.startswith("file: "):
                 (tmp_path / directive.removeprefix("file: ")).write_text(code)

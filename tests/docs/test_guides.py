@@ -41,11 +41,28 @@ def run_python(folder: Path, *arguments: str) -> str:
     return result.stdout + result.stderr
 
 
-@pytest.mark.parametrize(("guides", "count"), [(["testing", "fault-injection"], 6), (["schema-changes"], 1)])
-def test_the_pytest_examples_pass(guides: list[str], count: int, tmp_path: Path) -> None:
-    for guide in guides:
+UPCASTER_TEST = """
+from decimal import Decimal
+
+from events import OrderCreated
+from sqlalchemy import create_engine
+
+from pillarbox import Event, Outbox, install
+
+
+def test_version_1_is_converted(pillarbox_outbox):
+    install(engine := create_engine("sqlite://"))
+    with engine.begin() as connection:
+        Outbox().add(connection, Event({"cents": 1990}, type="order.created", version=1), to="orders")
+    assert pillarbox_outbox.one(OrderCreated).payload == OrderCreated(Decimal("19.90"), "EUR")
+"""
+
+
+def test_the_pytest_examples_pass(tmp_path: Path) -> None:
+    for guide in ("testing", "fault-injection", "schema-changes"):
         write_files(guide, tmp_path)
-    assert f"{count} passed" in run_python(tmp_path, "-m", "pytest", "-q")
+    (tmp_path / "test_upcaster.py").write_text(UPCASTER_TEST)
+    assert "4 passed" in run_python(tmp_path, "-m", "pytest", "-q")
 
 
 OLD_PRODUCER_TEST = """
@@ -70,6 +87,9 @@ class OldProducerTests(TestCase):
         with captured_events() as events:
             after.place_order(20)
         assert (events.one().to, events.one().key, events.one().payload) == ("orders", "2", {"order_id": 2})
+        for _ in range(2):
+            handlers.handle(b'{"order_id": 2}', {"id": str(events.one().id).encode()})
+        assert Reservation.objects.filter(order_id=2).count() == 1
 """
 
 
@@ -77,7 +97,7 @@ def test_the_migration_from_on_commit_works_in_the_example_project(tmp_path: Pat
     shutil.copytree(ROOT / "examples" / "django", tmp_path, dirs_exist_ok=True)
     write_files("migrate-from-on-commit", tmp_path)
     (tmp_path / "test_old_producer.py").write_text(OLD_PRODUCER_TEST)
-    assert "Ran 2 tests" in run_python(tmp_path, "manage.py", "test", "test_migration", "test_old_producer")
+    assert "Ran 1 test" in run_python(tmp_path, "manage.py", "test", "test_old_producer")
 
 
 EMAIL_TEST = """

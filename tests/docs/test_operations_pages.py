@@ -12,8 +12,8 @@ from pillarbox.ops.reconcile.discrepancies import DiscrepancyKind
 from tests.paths import ROOT
 
 OPERATIONS = ROOT / "docs" / "operations"
-# The runbooks have their own test, and the Docker page runs commands in containers.
-PAGES = sorted(page.name for page in OPERATIONS.glob("*.md") if page.name not in ("runbooks.md", "docker.md"))
+# The runbooks have their own test.
+PAGES = sorted(page.name for page in OPERATIONS.glob("*.md") if page.name != "runbooks.md")
 
 
 def read(name: str) -> str:

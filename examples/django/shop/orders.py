@@ -18,5 +18,6 @@ class OrderPlaced:
 def place_order(total):
     with transaction.atomic():
         order = Order.objects.create(total=total)
-        outbox.add(Event(OrderPlaced(order.total), aggregate=("order", order.pk)))
+        event = Event(OrderPlaced(order.total), aggregate=("order", order.pk))
+        outbox.add(event, to="orders")
     return order

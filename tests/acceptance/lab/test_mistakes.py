@@ -37,5 +37,5 @@ def test_error_for_an_unknown_mistake_lists_the_valid_names(inline: Inline) -> N
 
 
 def test_documentation_shows_the_command_for_each_mistake() -> None:
-    page = (ROOT / "docs" / "internals" / "common-mistakes.md").read_text(encoding="utf-8")
-    assert set(re.findall(r"\$ pillarbox lab mistakes (\S+)", page)) == {mistake.name for mistake in MISTAKES}
+    page = (ROOT / "docs" / "internals" / "fault-lab.md").read_text(encoding="utf-8")
+    assert set(re.findall(r"`pillarbox lab mistakes ([\w-]+)", page)) == {mistake.name for mistake in MISTAKES}
