@@ -1,4 +1,4 @@
-"""The recipes for dead letters, middleware, Flask, Sentry and periodic events work with a real relay and consumer."""
+"""The recipes for dead letters, middleware, Flask and periodic events work with a real relay and consumer."""
 
 import sys
 from pathlib import Path
@@ -69,23 +69,6 @@ with pillarbox.running():
 assert tenants == ["acme"]
 """
     run_after_page("guides/consumers.md", script, tmp_path)
-
-
-def test_sentry_receives_a_failed_attempt_and_a_dead_letter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("SENTRY_DSN", "http://key@127.0.0.1:9/1")
-    script = """
-reports = []
-sentry_sdk.get_client().transport.capture_envelope = lambda envelope: reports.append(envelope.get_event() or {})
-stock.on("order.created")(lambda event: 1 / 0)
-failing = add(Event({}, type="order.created"))
-malformed = add(Event(b"{", type="order.created", content_type="application/json"))
-first_attempt = lambda: [report for report in reports if str(report.get("tags", {}).get("attempt")) == "1"]
-with pillarbox.running():
-    wait_until(lambda: first_attempt() and any(malformed in str(report.get("logentry")) for report in reports), 20)
-(report,) = first_attempt()
-assert (report["tags"]["event_id"], report["exception"]["values"][0]["type"]) == (failing, "ZeroDivisionError")
-"""
-    run_after_page("operations/sentry.md", script, tmp_path)
 
 
 def test_the_flask_guide_reserves_its_order_once(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Received, RetryPolicy
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, MissingDependencyError
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, MissingDependencyError, RetryLaterError
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER
@@ -113,24 +113,30 @@ def test_a_stop_does_not_wait_for_a_retry_that_is_due_later(harness: ConsumerHar
     assert [row.state for row in harness.parked(consumer)] == ["RETRY"]
 
 
-def test_similar_failures_are_logged_with_their_error_but_only_one_traceback(
+def test_each_distinct_exception_is_logged_once_as_an_error_however_many_events_and_retries_fail(
     harness: ConsumerHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pillarbox.text.logs.LOG_REPEAT_INTERVAL", FOREVER)
     consumer = harness.consumer(retry=RetryPolicy(base=0.01, cap=0.01))
-    errors = [KeyError("name"), ConnectionError("refused"), ConnectionError("refused")]
+
+    def find_customer() -> None:
+        raise KeyError("customer")
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
-        if errors:
-            raise errors.pop()
+        if event.attempt == 1:
+            raise RetryLaterError("busy", seconds=0.01)
+        if event.attempt in (2, 3):
+            raise KeyError("name")
+        if event.attempt == 4:
+            find_customer()
 
-    harness.send(harness.message())
+    harness.send(*(harness.message(key=str(number)) for number in range(20)))
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
-    reasons = [message.partition(" s: ")[2] for message in caplog.messages if "failed (attempt" in message]
-    assert reasons == ["ConnectionError: refused", "ConnectionError: refused", "KeyError: 'name'"]
-    assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [ConnectionError, KeyError]
+        running.wait_until(lambda: consumer.stats.applied == 20, WAIT)
+    errors = [repr(record.exc_info[1]) for record in caplog.records if record.levelno == logging.ERROR]
+    assert errors == ["KeyError('name')", "KeyError('customer')"]
+    assert sum("failed (attempt" in message for message in caplog.messages) == 2  # one for each class
     assert "inbox_transaction.py" not in caplog.text  # The traceback starts at the handler.
 
 

@@ -19,7 +19,6 @@ from sqlalchemy.orm import Session
 from pillarbox import faultpoints
 from pillarbox.config import retry
 from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error, is_outage
-from pillarbox.consumer.handling.failure_handling import log_retry
 from pillarbox.consumer.handling.handlers import HandlerRegistry
 from pillarbox.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.consumer.handling.succeeded_handlers import store_succeeded_handlers
@@ -102,7 +101,7 @@ class ParkingWorker:
         self._capacity = capacity
         self._checker = Checker(self._name, queue, outage, stats, self._monotonic)
         self._early_retries = EarlyRetries(claimant, self._monotonic)
-        self._malformed_log = LogRateLimiter()
+        self._log_limiter = LogRateLimiter()
 
     def work(self, inbox: InboxConnection) -> None:
         """Do the work that `WorkQueue.begin_parking` has announced. Errors only postpone it."""
@@ -344,7 +343,7 @@ class ParkingWorker:
         for job, event_id, failure in plan.list_failures():
             if event_id in failed_ids and failure.delay is not None:
                 self._stats.increment("retried", failure.attempts > job.attempts)  # A wait is not a failed attempt.
-                log_retry(self._name, job, failure)
+                self._log_retry(job, failure)
             elif event_id in failed_ids:
                 self._stats.increment("dead")
                 self._log_dead_letter(job, failure)
@@ -359,11 +358,25 @@ class ParkingWorker:
         delays = (event.failure.delay if event.failure else 0.0 for event in waiting)
         self._claimer.search_after(min((delay for delay in delays if delay is not None), default=inf))
 
+    def _log_retry(self, job: Job, failure: Failure) -> None:
+        """Warn once a minute for each class of error, and log the other retries for debugging."""
+        if failure.attempts > job.attempts:
+            outcome = f"failed (attempt {failure.attempts}), retrying in {failure.delay:.1f} s"
+        elif failure.cause != "no-handler":  # Unknown event types are logged once for each type.
+            outcome = f"is delayed for {failure.delay:.1f} s without using an attempt, and other keys continue"
+        else:
+            return
+        subject = (job.incoming.source, failure.attempts > job.attempts, failure.error.partition(":")[0])
+        suppressed = self._log_limiter.allow(subject, self._monotonic())
+        others = f" (and {suppressed} more since the last such warning)" if suppressed else ""
+        level = logging.DEBUG if suppressed is None else logging.WARNING
+        _log.log(level, "consumer %s: %s %s: %s%s", self._name, job.incoming, outcome, failure.error, others)
+
     def _log_dead_letter(self, job: Job, failure: Failure) -> None:
         """Log each failed event, but only one malformed or oversized message per source and minute."""
         if failure.traceback or failure.cause:
             _log.error("consumer %s: %s was dead-lettered: %s", self._name, job.incoming, failure.error)
-        elif self._malformed_log.allow(job.incoming.source, self._monotonic()) is not None:
+        elif self._log_limiter.allow(job.incoming.source, self._monotonic()) is not None:
             template = "consumer %s: %s was dead-lettered (logged once a minute; see `pillarbox failures list`): %s"
             _log.error(template, self._name, job.incoming, failure.error)
 
