@@ -41,8 +41,17 @@ def test_help_lists_the_commands_and_loads_no_database_or_broker_client(cli: Cli
 def test_help_groups_the_commands_and_gives_each_a_one_line_summary(inline: Inline) -> None:
     result = inline.run("--help", env={"COLUMNS": "80"}).out
     sections = dict(re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", result, re.MULTILINE))
+    assert list(sections) == [
+        "Common commands",
+        "Run separately",
+        "Inspect",
+        "Repair",
+        "Set up",
+        "Try out and test",
+        "Options",
+    ]
+    assert re.findall(r"^  (\S+)", sections["Common commands"], re.MULTILINE)[:3] == ["run", "status", "failures"]
     del sections["Options"]
-    assert list(sections) == ["Run", "Inspect", "Repair", "Set up", "Try out and test"]
     for line in "".join(sections.values()).splitlines():
         assert re.fullmatch(r"  [a-z-]+ +[A-Z].*\.", line)
 

@@ -27,8 +27,20 @@ def test_every_declared_check_is_run() -> None:
     assert len(re.findall(r"^@check\(", sources, re.MULTILINE)) == len(set(CHECKS))
 
 
-def test_failures_are_printed_last_with_evidence_fix_and_reason(inline: Inline, shop: Shop) -> None:
-    result = inline.run("doctor", env=shop.env)
+def test_only_the_problems_and_a_total_are_printed_by_default(inline: Inline, sqlite_url: str) -> None:
+    shop = Shop.create(sqlite_url, "database")
+    broken = inline.run("doctor", env=shop.env).out
+    assert re.search(r"FAIL .*\n +found  No relay is running\n +fix  pillarbox relay\n +why  \w", broken)
+    assert not re.search(r"^ *(pass|built in|unknown|skipped|ok)  ", broken, re.MULTILINE)
+
+    inline.run("relay", "--until-empty", "--interval", "3600", env=shop.env)
+    total, hint = inline.run("doctor", env=shop.env).out.splitlines()
+    assert re.match(r"0 fail, 0 warn, \d+ unknown, \d+ pass", total)
+    assert "--all" in hint
+
+
+def test_all_prints_every_check_and_the_failures_last(inline: Inline, shop: Shop) -> None:
+    result = inline.run("doctor", "--all", env=shop.env)
     assert result.code == 1
     # Checks that are skipped for the same reason share a line.
     assert all(f" {check.name}: " in result.out or f" {check.name}, " in result.out for check in CHECKS)

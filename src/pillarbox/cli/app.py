@@ -14,24 +14,26 @@ from pillarbox.errors import MissingDependencyError, ObjectImportError
 from pillarbox.text.wording import PROGRAM
 
 SECTIONS: Final = {
-    "Run": {
+    "Common commands": {
         "run": "run:run",
+        "status": "status:status",
+        "failures": "failures:app",
+        "dashboard": "monitoring:dashboard",
+        "doctor": "doctor:doctor",
+    },
+    "Run separately": {
         "relay": "relay:relay",
         "consume": "consume:consume",
-        "dashboard": "monitoring:dashboard",
         "metrics": "monitoring:metrics",
         "prune": "prune:prune",
     },
     "Inspect": {
-        "status": "status:status",
         "find": "trace:find",
         "trace": "trace:trace",
         "reconcile": "reconcile:reconcile",
-        "doctor": "doctor:doctor",
         "runbook": "status:runbook",
     },
     "Repair": {
-        "failures": "failures:app",
         "requeue": "reconcile:requeue",
         "redirect": "events:redirect",
         "cancel": "events:cancel",
@@ -62,6 +64,12 @@ class _RootGroup(CommandGroup):
     def help_sections(self) -> Mapping[str, list[str]]:
         plugins = sorted(name for name in self.commands if name not in _BUILT_IN_COMMANDS)
         return {title: list(names) for title, names in SECTIONS.items()} | {_PLUGIN_SECTION: plugins}
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """List the commands first. Click's default starts with the options."""
+        self.format_commands(ctx, formatter)
+        with formatter.section("Options"):
+            formatter.write_dl([record for option in self.get_params(ctx) if (record := option.get_help_record(ctx))])
 
 
 def make_app(requested: str | None = None) -> typer.Typer:

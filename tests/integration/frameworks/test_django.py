@@ -297,3 +297,10 @@ call_command("migrate", "pillarbox", "0001")
 """
     project.manage("shell", "-c", script)
     assert [count(postgres_url, f"events.pillarbox_{part}revision") for part in ("", "inbox_")] == [1, 1]
+
+
+@pytest.mark.parametrize("arguments", [("pillarbox", "--help"), ("help", "pillarbox")], ids=" ".join)
+def test_help_lists_the_commands(sqlite_url: str, tmp_path: Path, arguments: tuple[str, ...]) -> None:
+    output = Project(tmp_path, sqlite_url).manage(*arguments)
+    assert output.startswith("Usage: python manage.py pillarbox ")
+    assert "Common commands:\n  run " in output

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
@@ -42,7 +41,8 @@ _SUCCESS_VERDICTS: Final = ("pass", "built_in")
 @command(*OUTBOX_OPTIONS, "broker")
 def doctor(
     context: CommandContext,
-    only: Annotated[RepeatedValues, option("--only CHECK", "Run only this check. Repeatable.")] = None,
+    show_all: Annotated[bool, option("--all", "Print every check, not only the problems.")] = False,
+    only: Annotated[RepeatedValues, option("--only CHECK", "Run and print only this check. Repeatable.")] = None,
     inbox: Annotated[str | None, option("--inbox URL", "The consumers' database (default: the outbox's).")] = None,
     inbox_days: Annotated[
         int, option("--inbox-days N", "How many days you keep inbox records.", min=1, max=36_600)
@@ -92,33 +92,23 @@ def doctor(
     )
     outboxes = context.settings_by_outbox()
     reports = map_outboxes(outboxes, lambda config: examine(config, options))
+    show_all = show_all or bool(only)
     results = {
-        name: report if isinstance(report, PillarboxError) else _to_result(report) for name, report in reports.items()
+        name: report if isinstance(report, PillarboxError) else _to_result(report, show_all)
+        for name, report in reports.items()
     }
     if len(outboxes) > 1:
-        hint = "To see all checks of one outbox, run `pillarbox doctor --outbox NAME`."
-        return combine(results)._replace(note=adapt_commands(hint))
+        return combine(results)
     (report,) = without_errors(reports).values()
     if not context.json:
         # Disable wrapping, so that the suggested commands can be copied.
-        console().print(*_render_report(report), sep="\n", soft_wrap=True)
+        console().print(*_render_report(report, show_all), sep="\n", soft_wrap=True)
     return combine(results)._replace(render=None)
 
 
-def _to_result(report: Report) -> Result:
+def _to_result(report: Report, show_all: bool) -> Result:
     data = asdict(report) | {"errors": [*map(error_to_json, report.errors)]}
-    return Result(data, lambda: [line.plain for line in _render_problems(report)], _exit_code(report))
-
-
-def _render_problems(report: Report) -> Iterator[Text]:
-    """Render the short report that is shown for each of several outboxes."""
-    for verdict in _PROBLEM_VERDICTS:
-        for result in (result for result in report.results if result.verdict == verdict):
-            yield from _render_result(result, [item for item in result.evidence if item.verdict in _PROBLEM_VERDICTS])
-    for error in report.errors:
-        yield _labeled_line("ERROR", str(error))
-    counts = Counter(_label(result.verdict) for result in report.results)
-    yield _labeled_line("checks", ", ".join(f"{count} {label}" for label, count in sorted(counts.items())))
+    return Result(data, lambda: [line.plain for line in _render_report(report, show_all)], _exit_code(report))
 
 
 def _parse_pairs(values: RepeatedValues, option_name: str) -> dict[str, str]:
@@ -140,11 +130,46 @@ def _exit_code(report: Report) -> ExitCode:
     return ExitCode.WARNED if "warn" in verdicts else ExitCode.OK
 
 
-def _render_report(report: Report) -> Iterator[Text]:
+def _render_report(report: Report, show_all: bool) -> Iterator[Text]:
     """Render the worst results last, so that they are still on the screen when the command ends."""
     from rich.text import Text
 
     from pillarbox.doctor import Verdict
+
+    if show_all:
+        yield from _render_scope(report)
+    # An error that affects several checks is printed only once, after all results.
+    errors = {f"[{error.code}] {error.message}": error for error in report.errors}
+    for verdict in reversed(Verdict):
+        for result in report.with_verdict(verdict):
+            evidence = [
+                item
+                for item in result.evidence
+                if item.text not in errors and (show_all or item.verdict in _PROBLEM_VERDICTS)
+            ]
+            # The evidence is sorted worst first. If no remaining item has the result's verdict, then the verdict came
+            # from one of `errors`, and the result is listed under that error instead.
+            if evidence and evidence[0].verdict is verdict:
+                yield from _render_result(result, evidence)
+                yield from [] if verdict in _SUCCESS_VERDICTS else [Text()]
+    for text, error in errors.items():
+        affected = [result.name for result in report.results if any(item.text == text for item in result.evidence)]
+        yield _labeled_line("ERROR", text, "bold red")
+        yield _labeled_line("not checked", ", ".join(affected))
+        yield _labeled_line("fix", adapt_commands(error.fix))
+        yield Text()
+    counts = {verdict: len(report.with_verdict(verdict)) for verdict in Verdict}
+    totals = [
+        Text(f"{count} {_label(verdict)}", _VERDICT_STYLES[verdict] if count else "")
+        for verdict, count in counts.items()
+    ]
+    yield Text(", ").join(totals).append(f" ({report.seconds:.1f} s).{' The report is partial.' if errors else ''}")
+    if not show_all:
+        yield Text("Add --all to see every check, and what the unknown ones need.", "dim")
+
+
+def _render_scope(report: Report) -> Iterator[Text]:
+    from rich.text import Text
 
     yield _labeled_line("database", report.database)
     yield _labeled_line("broker", report.broker or "-")
@@ -152,29 +177,6 @@ def _render_report(report: Report) -> Iterator[Text]:
         names = ", ".join(skipped.name for skipped in report.skipped if skipped.reason == reason)
         yield _labeled_line("skipped", f"{names}: {reason}")
     yield Text()
-    # An error that affects several checks is printed only once, after all results.
-    errors = {f"[{error.code}] {error.message}": error for error in report.errors}
-    for verdict in reversed(Verdict):
-        for result in report.with_verdict(verdict):
-            evidence = [item for item in result.evidence if item.text not in errors]
-            # The evidence is sorted worst first. If no remaining item has the result's verdict, then the verdict came
-            # from one of `errors`, and the result is listed under that error instead.
-            if evidence and evidence[0].verdict is verdict:
-                yield from [] if verdict in _SUCCESS_VERDICTS else [Text()]
-                yield from _render_result(result, evidence)
-    for text, error in errors.items():
-        affected = [result.name for result in report.results if any(item.text == text for item in result.evidence)]
-        yield Text()
-        yield _labeled_line("ERROR", text, "bold red")
-        yield _labeled_line("not checked", ", ".join(affected))
-        yield _labeled_line("fix", adapt_commands(error.fix))
-    yield Text()
-    counts = {verdict: len(report.with_verdict(verdict)) for verdict in Verdict}
-    totals = [
-        Text(f"{count} {_label(verdict)}", _VERDICT_STYLES[verdict] if count else "")
-        for verdict, count in counts.items()
-    ]
-    yield Text(", ").join(totals).append(f" ({report.seconds:.1f} s).{' The report is partial.' if errors else ''}")
 
 
 def _render_result(result: CheckResult, evidence: list[Evidence]) -> Iterator[Text]:

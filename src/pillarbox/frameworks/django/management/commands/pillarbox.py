@@ -20,15 +20,14 @@ from pillarbox.text.masking import MASK
 
 
 class Command(BaseCommand):
-    help = (
-        "Run the relay and the consumers, inspect the outbox, or replay dead letters."
-        " Run it without arguments to list all commands."
-    )
+    help = "Run the relay and the consumers, inspect the outbox, or replay dead letters."
     requires_system_checks = ("pillarbox",)
     _is_command_line = False  # It stays False with call_command().
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("args", metavar="run | relay | consume | status | failures …", nargs=argparse.REMAINDER)
+        parser.add_argument("args", metavar="COMMAND", nargs=argparse.REMAINDER)
+        # Both `pillarbox --help` and `help pillarbox` call this. Django's own help would list no commands.
+        parser.print_help = lambda file=None: main(["--help"], name=conf.PROGRAM)  # type: ignore[method-assign]
 
     def run_from_argv(self, argv: list[str]) -> None:
         self._is_command_line = True
