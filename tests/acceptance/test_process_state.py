@@ -115,6 +115,17 @@ def test_a_console_handler_keeps_its_format_and_no_record_is_printed_twice(tmp_p
     assert sum("--log-json does not change" in line for line in lines) == 1
 
 
+@pytest.mark.parametrize("debug", [True, False])
+def test_a_record_is_printed_once_whether_or_not_djangos_console_handler_prints_it(tmp_path: Path, debug: bool) -> None:
+    setup = (
+        f"import django.conf; django.conf.settings.configure(DEBUG={debug}); django.setup(); "
+        "shop = logging.getLogger('shop'); shop.parent = logging.getLogger('django'); "
+        "shop.info = shop.error"  # Errors also reach the handler that sends mail.
+    )
+
+    assert sum(line.endswith("reserved") for line in run_with_logging(tmp_path, setup)) == 1
+
+
 def test_an_application_without_handlers_keeps_its_levels(tmp_path: Path) -> None:
     setup = "logging.root.setLevel('INFO'); [logging.getLogger(n).setLevel('ERROR') for n in ('pillarbox', 'alembic')]"
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from pillarbox.config.models import LogConfig
 
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+_EXPORTING_PACKAGES: Final = ("opentelemetry.", "sentry_sdk.", "django.")  # Django's only handler sends mail.
 
 _package_log: Final = logging.getLogger("pillarbox")
 
@@ -58,6 +59,8 @@ class _StderrHandler(logging.StreamHandler[TextIO]):
     """Writes Pillarbox's records unless the application prints them, and other records unless it has root handlers."""
 
     def emit(self, record: logging.LogRecord) -> None:
+        if _is_printed_below_root(record):
+            return
         others = [handler for handler in logging.root.handlers if handler is not self]
         if record.name.partition(".")[0] == "pillarbox":
             if not any(map(_may_write_to_console, [*others, *_package_log.handlers])):
@@ -68,16 +71,28 @@ class _StderrHandler(logging.StreamHandler[TextIO]):
             super().emit(record)
 
 
+def _is_printed_below_root(record: logging.LogRecord) -> bool:
+    """Return True if a console handler got the record before the root logger, as Django's does if DEBUG is on."""
+    logger = logging.getLogger(record.name)
+    while logger.parent:
+        for handler in filter(_may_write_to_console, logger.handlers):
+            if record.levelno >= handler.level and handler.filter(record):
+                return True
+        logger = logger.parent
+    return False
+
+
 def _is_unrequested_pika_record(record: logging.LogRecord) -> bool:
     """pika logs several tracebacks for each error that Pillarbox reports. Setting its logger's level shows them."""
     return record.name.startswith("pika.") and logging.getLogger("pika").level == logging.NOTSET
 
 
 def _may_write_to_console(handler: logging.Handler) -> bool:
-    """Return False for files and OpenTelemetry's export. Other handlers, such as Rich's or Loguru's, usually print."""
+    """Return False for files, mail and exports. Other handlers, such as Rich's or Loguru's, usually print."""
     if isinstance(handler, logging.StreamHandler):
         return handler.stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
-    return not (isinstance(handler, logging.NullHandler) or type(handler).__module__.startswith("opentelemetry."))
+    is_export = any(base.__module__.startswith(_EXPORTING_PACKAGES) for base in type(handler).__mro__)
+    return not (is_export or isinstance(handler, logging.NullHandler))
 
 
 class TextFormatter(logging.Formatter):
