@@ -40,6 +40,23 @@ def test_the_tasks_in_the_guide_run_once(postgres_url: str, tmp_path: Path, kill
     assert count(postgres_url, "pillarbox_inbox_event") == count(postgres_url, "shop_reservation") == 3
 
 
+def test_another_backend_stops_only_the_task_consumer(sqlite_url: str, tmp_path: Path) -> None:
+    (app := tmp_path / "guide").mkdir()
+    write_files("django-tasks", app)
+    (app / "__init__.py").touch()
+    (app / "tasks.py").unlink()
+    (app / "tests.py").write_text("import unittest\nclass Tests(unittest.TestCase):\n    def test(self): pass\n")
+    with (app / "consumers.py").open("a") as consumers:
+        consumers.write('reports = TaskConsumer(backend="reports")  # These settings have no such backend.\n')
+    package = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
+    project = Project(tmp_path, sqlite_url)
+    project.settings["TASKS"] = {"default": {"BACKEND": f"{package}.backends.immediate.ImmediateBackend"}}
+    project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django", "guide"], "MIDDLEWARE": []}
+    assert "PB-041" not in project.manage("migrate", "--pythonpath=.")
+    assert "Ran 1 test" in project.manage("test", "--pythonpath=.", "guide")
+    assert "PB-041" in project.manage("pillarbox", "--pythonpath=.", "run", "tasks-default", "--until-empty", status=3)
+
+
 POOLED_TASK = """
 import threading
 from django.db import connection

@@ -157,6 +157,8 @@ class TaskConsumer(Consumer):
     Calls of any other task wait, and then become dead letters. To discard the calls of a task that you have deleted,
     pass its full name to `Consumer.ignore`.
 
+    If the backend is not a `TaskBackend`, or does not have this queue, the consumer refuses to start (PB-041).
+
     Args:
         queue: The queue's name. Defaults to ``"default"``.
         backend: The key of a `TaskBackend` in the ``TASKS`` setting. Defaults to ``"default"``.
@@ -168,7 +170,6 @@ class TaskConsumer(Consumer):
         broker_options: Options for the broker's client.
 
     Raises:
-        ConsumerError: The backend is not a `TaskBackend`, or does not have this queue (PB-041).
         SetupError: An app's ``tasks.py`` cannot be imported (PB-051).
 
     Example:
@@ -188,19 +189,13 @@ class TaskConsumer(Consumer):
         failures: FailurePolicy | None = None,
         broker_options: Mapping[str, Any] | None = None,
     ) -> None:
-        task_backend = task_backends[backend]
-        if not isinstance(task_backend, TaskBackend) or (task_backend.queues and queue not in task_backend.queues):
-            raise InvalidConsumerError(
-                f"TASKS[{backend!r}] is not a Pillarbox backend with the queue {queue!r}.",
-                fix='Set its "BACKEND" to "pillarbox.frameworks.django.TaskBackend",'
-                f' and list {queue!r} in its "QUEUES".',
-            )
+        task_backend = _find_backend(backend)
         # The name is fixed, because two consumers with different names would each run every task.
         name = _name_destination(backend, queue)
         super().__init__(
             name,
             sources=[name],
-            using=task_backend.options.get("DATABASE"),
+            using=task_backend.options.get("DATABASE") if task_backend else None,
             broker=broker,
             settings=settings,
             failures=failures,
@@ -209,9 +204,20 @@ class TaskConsumer(Consumer):
         self._queue, self._backend, self._atomic = queue, backend, atomic
         self.on(TaskCall, atomic=atomic)(self._run_task)
         self._runtime.handlers.has_task = lambda name: _find_task(name) is not None
+        # Every management command imports consumers.py, also with test settings that choose another backend.
+        self._runtime.check_before_start = self._check_backend
         for app in apps.get_app_configs():
             if module_has_submodule(app.module, "tasks"):
                 import_module_attributes(f"{app.name}.tasks")
+
+    def _check_backend(self) -> None:
+        backend = _find_backend(self._backend)
+        if backend is None or (backend.queues and self._queue not in backend.queues):
+            raise InvalidConsumerError(
+                f"TASKS[{self._backend!r}] is not a Pillarbox backend with the queue {self._queue!r}.",
+                fix='Set its "BACKEND" to "pillarbox.frameworks.django.TaskBackend", and list'
+                f' {self._queue!r} in its "QUEUES". To run only other consumers, pass their names to the command.',
+            )
 
     def _run_task(self, event: Received[TaskCall]) -> None:
         call = event.payload
@@ -259,6 +265,11 @@ class TaskConsumer(Consumer):
             return _create_signer(self._backend, self._queue).unsign(call.signature) == call.task
         except BadSignature:
             return False
+
+
+def _find_backend(alias: str) -> TaskBackend | None:
+    backend = task_backends[alias] if alias in task_backends.settings else None
+    return backend if isinstance(backend, TaskBackend) else None
 
 
 def _name_destination(backend: str, queue: str) -> str:

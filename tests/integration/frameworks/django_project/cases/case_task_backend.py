@@ -183,7 +183,7 @@ class TaskBackendCases(TestCase):
         with pytest.raises(PillarboxError, match=r"PB-010.*could not run it"):
             renamed.enqueue()
         with pytest.raises(PillarboxError, match=r"PB-041.*'missing'"):
-            TaskConsumer("missing")
+            TaskConsumer("missing").run()
         with pytest.raises(PillarboxError, match=r"PB-001.*'USING'"):
             TaskBackend("default", {"OPTIONS": {"USING": "default"}})
         assert not self.events.committed()
