@@ -11,21 +11,22 @@ from tests.docs.guides import sql_blocks
 from tests.unit.events.test_partitions import VECTORS
 
 POSTGRESQL, MYSQL = sql_blocks("other-languages")
-KEYS = [key for key, _, _ in VECTORS] + [f"order-{n}" for n in range(50)]
+KEYS = [*(key for key, _, _ in VECTORS), *(f"order-{n}" for n in range(50)), None, None]
 
 
 def check_sql_writer(url: str, sql: str) -> None:
-    engine = create_engine(url)
+    engine, events = create_engine(url), {str(uuid4()): key for key in KEYS}
     try:
         install(engine)
         with engine.begin() as connection:
-            for key in KEYS:
+            for event_id, key in events.items():
                 for statement in sql.split(";")[:-1]:
-                    connection.execute(text(statement), {"event_id": str(uuid4()), "key": key, "payload": b"{}"})
+                    connection.execute(text(statement), {"event_id": event_id, "key": key, "payload": b"{}"})
             rows = connection.execute(text("SELECT key_hash, partition_no FROM pillarbox_ready ORDER BY id")).all()
     finally:
         engine.dispose()
-    assert [tuple(row) for row in rows] == [(hash_of(key), partition_of(hash_of(key))) for key in KEYS]
+    hashes = [hash_of(event_id if key is None else key) for event_id, key in events.items()]
+    assert [tuple(row) for row in rows] == [(key_hash, partition_of(key_hash)) for key_hash in hashes]
 
     relay = relay_for(url, MemoryPublisher())
     relay.run(until_empty=True)
