@@ -23,7 +23,7 @@ class ItemCreated:
 engine = create_engine(os.getenv("DATABASE_URL", "sqlite:///shop.db"))
 broker = os.getenv("BROKER_URL", "database")
 pillarbox = Pillarbox(engine, broker=broker)
-pillarbox.tables(SQLModel.metadata)  # for create_all() and Alembic
+pillarbox.tables(SQLModel.metadata)  # for create_all()
 app = FastAPI(lifespan=pillarbox.lifespan)  # each worker runs a relay
 
 

@@ -381,7 +381,7 @@ class BrokerUnavailableError(BrokerError, code="PB-005"):
 class TablesMissingError(DatabaseError, code="PB-006"):
     """The database has no Pillarbox tables."""
 
-    fix = "Run `pillarbox init --database URL`, or print the DDL with `init --sql` and apply it yourself."
+    fix = "Run `pillarbox init --database URL`. With Alembic, call tables(target_metadata) in env.py, and migrate."
 
 
 class SchemaMismatchError(DatabaseError, code="PB-007"):

@@ -226,7 +226,10 @@ def _format_install_advice(part: str, naming: Naming) -> str:
         return f"Call install(engine, schema={naming.schema!r}), or run `pillarbox init` for that schema."
     options = "--part inbox " if part == "inbox" else ""
     options += f"--table-prefix {naming.prefix} " if naming.prefix and part != "inbox" else ""
-    return f"Run `pillarbox init {options}--database URL`, or apply the DDL that `pillarbox init --sql` prints."
+    return (
+        f"Run `pillarbox init {options}--database URL`. If you use Alembic, call tables(target_metadata) in env.py"
+        " instead, and autogenerate a migration."
+    )
 
 
 def find_schemas_outside_search_path(connection: Connection, table: str, naming: Naming) -> list[str]:
