@@ -91,7 +91,7 @@ class RejectingPublisher(Publisher):
     capabilities = PublisherCapabilities("database", positions=False, headers=True)  # the type of the shop's broker
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        return [Rejected("never", permanent=True) for _ in messages]
+        return [Rejected("never", scope="event", certain=True) for _ in messages]
 
 
 def test_key_is_unblocked_when_its_dead_letter_is_pruned(shop: Shop, inline: Inline) -> None:

@@ -21,9 +21,9 @@ class InMemory:
 
     def choose_outcome(self, message: Message) -> Outcome | None:
         if message.destination in self.missing:
-            return Rejected(f"no topic {message.destination!r}", permanent=False, destination_wide=True)
+            return Rejected(f"no topic {message.destination!r}", scope="destination", certain=True)
         if len(message.payload) >= self.too_large:
-            return Rejected("too large", permanent=True)
+            return Rejected("too large", scope="event", certain=True)
         return None
 
     def publisher(self) -> MemoryPublisher:

@@ -72,7 +72,7 @@ class Correct(Publisher):
         return self.on_failure()
 
     def on_failure(self) -> Outcome:
-        return Unknown("no acknowledgement", destination_healthy=False)
+        return Unknown("no acknowledgement")
 
 
 class ConfirmsAnyway(Correct):
@@ -82,7 +82,7 @@ class ConfirmsAnyway(Correct):
 
 class Rejects(Correct):
     def on_failure(self) -> Outcome:
-        return Rejected("no acknowledgement", permanent=False)
+        return Rejected("no acknowledgement")
 
 
 class ClaimsNothingWasSent(Correct):

@@ -115,7 +115,7 @@ def test_event_waits_until_its_topic_has_a_subscription(sns: Sns, sqlite_url: st
     with closing(open_publisher(sns.url)) as publisher:
         (outcome,) = publisher.publish([message(Topic(topic))])
         assert isinstance(outcome, Rejected)
-        assert (outcome.permanent, outcome.destination_wide) == (False, True)
+        assert (outcome.scope, outcome.certain) == ("destination", True)
         assert "SNS would discard the event" in outcome.reason
         sns.subscribe(arn, topic, raw=True)
         assert publisher.publish([message(Topic(topic))]) == [Confirmed()]

@@ -35,7 +35,7 @@ class CrashingPublisher(DatabasePublisher):
         keys = {message.key for message in poison}
         withheld = [Withheld("behind") if message.key in keys else None for message in messages]
         sent = iter(super().publish([message for message in messages if message.key not in keys]))
-        refused = Rejected("not yet", permanent=False)
+        refused = Rejected("not yet")
         return [
             refused if m in poison else outcome or next(sent) for m, outcome in zip(messages, withheld, strict=True)
         ]

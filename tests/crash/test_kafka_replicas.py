@@ -57,8 +57,8 @@ def test_topic_with_too_few_replicas_is_unavailable_while_other_topics_work(
             while True:
                 strict_outcome, other_outcome = publisher.publish([message(strict), message(other)])
                 assert not isinstance(strict_outcome, Rejected)
-                assert not (isinstance(strict_outcome, Unknown) and strict_outcome.destination_healthy)
-                if isinstance(strict_outcome, Unavailable) and strict_outcome.broker_reachable:
+                assert not (isinstance(strict_outcome, Unknown) and strict_outcome.scope == "event")
+                if isinstance(strict_outcome, Unavailable) and strict_outcome.scope == "destination":
                     break
                 assert time.monotonic() < deadline, strict_outcome
             assert isinstance(other_outcome, Confirmed)

@@ -70,7 +70,7 @@ class BackgroundPublisher:
 def is_outage(outcomes: list[Outcome]) -> bool:
     """Return whether none of the outcomes counts as an attempt or creates a dead letter."""
     return not any(
-        isinstance(outcome, Rejected) or (isinstance(outcome, Unknown) and outcome.destination_healthy)
+        isinstance(outcome, Rejected) or (isinstance(outcome, Unknown) and outcome.scope == "event")
         for outcome in outcomes
     )
 
@@ -216,7 +216,7 @@ def test_unresponsive_queue_counts_as_an_attempt_and_does_not_affect_other_queue
         assert outcomes[::2] == [Confirmed()] * 5
         for outcome in outcomes[1::2]:
             assert isinstance(outcome, Unknown)
-            assert outcome.destination_healthy
+            assert outcome.scope == "event"
         assert publisher.publish([message(Exchange("", "stuck"))]) == [Confirmed()]
 
 

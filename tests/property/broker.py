@@ -145,13 +145,13 @@ class FaultyPublisher(Publisher):
         rates = self._rates
         if self._occurs(rates.retryable):
             self._broker.count("transient rejection")
-            return Rejected("not now", permanent=False)
+            return Rejected("not now")
         if self._occurs(rates.permanent):
             self._broker.count("permanent rejection")
-            return Rejected("never", permanent=True)
+            return Rejected("never", scope="event", certain=True)
         if self._occurs(rates.destination_outage):
             self._broker.count("destination outage")
-            return Unavailable("no leader", broker_reachable=True)
+            return Unavailable("no leader", scope="destination")
         if self._occurs(rates.unknown):
             return self._unknown(message)
         return self._broker.store(self._injector.name, message)
@@ -161,7 +161,7 @@ class FaultyPublisher(Publisher):
         self._broker.count("response lost, message stored" if kind & 1 else "response lost, message not stored")
         if kind & 1:
             self._broker.store(self._injector.name, message)
-        return Unknown("no answer", destination_healthy=kind < 2)
+        return Unknown("no answer", scope="event" if kind < 2 else "broker")
 
     def _occurs(self, probability: float) -> bool:
         return not self._broker.faults_stopped and self._random.random() < probability

@@ -36,7 +36,7 @@ OUT_OF_TIME: Final = Withheld("not sent: all earlier messages were confirmed, bu
 """Neither the message nor the destination is at fault. The relay passes the message to the next ``publish`` call."""
 
 _MAX_WRAPPED_ERRORS: Final = 10
-_NO_RESPONSE: Final = Unknown("the broker did not respond in time", destination_healthy=False, known_outage=True)
+_NO_RESPONSE: Final = Unknown("the broker did not respond in time", certain=True)
 
 
 class MessageBatch:
@@ -139,7 +139,7 @@ def publish_one_by_one(
             reason = f"{type(error).__name__}: {error}"
             return [
                 *outcomes,
-                Unknown(reason, destination_healthy=False, known_outage=_proves_outage(error), cause=cause_of(error)),
+                Unknown(reason, certain=_proves_outage(error), cause=cause_of(error)),
                 *[Unavailable(reason, cause=cause_of(error))] * len(messages[index + 1 :]),
             ]
         if not isinstance(outcome, Confirmed):

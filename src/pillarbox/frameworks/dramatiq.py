@@ -258,10 +258,12 @@ class DramatiqPublisher(Publisher):
         try:
             decoded = dramatiq.Message.decode(message.payload)
         except dramatiq.DecodeError:
-            return Rejected("the event is not a Dramatiq message; other events need a separate outbox", permanent=True)
+            return Rejected(
+                "the event is not a Dramatiq message; other events need a separate outbox", scope="event", certain=True
+            )
         try:
             self._broker.enqueue(decoded)
         except MiddlewareError as error:
             # Only this message failed. An uncaught exception would count as a broker outage and stop the whole batch.
-            return Rejected(f"a middleware refused it: {type(error).__name__}: {error}", permanent=False)
+            return Rejected(f"a middleware refused it: {type(error).__name__}: {error}")
         return Confirmed()

@@ -18,7 +18,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld, is_interrupted
+from pillarbox.brokers.publishing import (
+    Confirmed,
+    Failure,
+    Outcome,
+    Rejected,
+    Unknown,
+    Withheld,
+    is_interrupted,
+    rejects_destination,
+)
 from pillarbox.events.message import Message
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.outages import MAX_HELD_KEYS
@@ -91,9 +100,9 @@ class FailureHistory:
         routes = [self._record_failure(delivery, outcome, now) for _, delivery, outcome in failures]
         attributed = list(outcomes)
         for route, (index, delivery, outcome) in zip(routes, failures, strict=True):
-            if not outcome.known_outage and self._fails_alone(delivery.key, route) and may_count:
-                is_unknown = isinstance(outcome, Unknown)
-                attributed[index] = Unknown(outcome.reason, True) if is_unknown else Rejected(outcome.reason, False)
+            if not outcome.certain and self._fails_alone(delivery.key, route) and may_count:
+                outcome_class = Unknown if isinstance(outcome, Unknown) else Rejected
+                attributed[index] = outcome_class(outcome.reason, scope="event")
         return attributed
 
     def _record_confirmed(self, delivery: Delivery) -> None:
@@ -104,10 +113,10 @@ class FailureHistory:
                 route.score += -_RECOVERY_PENALTY if has_failed else 1
                 route.new_failures.clear()
 
-    def _record_failure(self, delivery: Delivery, outcome: Outcome, now: float) -> _Route:
+    def _record_failure(self, delivery: Delivery, outcome: Failure, now: float) -> _Route:
         message = delivery.message
         # A broker that routes messages uses the event's type as the default routing key.
-        default_key = message.event_type if isinstance(outcome, Rejected) else None
+        default_key = message.event_type if outcome.scope == "route" else None
         name = (message.destination, message.routing_key or default_key)
         route = self._routes[name] = self._routes.pop(name, _Route())
         route.last_failure_at = now
@@ -155,8 +164,6 @@ class ConnectionHistory:
             self._forget_at = now + _UNRELIABLE_SECONDS
 
 
-def _looks_like_outage(outcome: Rejected | Unavailable | Unknown) -> bool:
+def _looks_like_outage(outcome: Failure) -> bool:
     """Return True for a failure that does not count as an attempt, and that the event could have caused."""
-    if isinstance(outcome, Rejected):
-        return outcome.route_wide and not outcome.destination_wide
-    return outcome.broker_reachable and (isinstance(outcome, Unavailable) or not outcome.destination_healthy)
+    return outcome.scope in ("route", "destination") and not rejects_destination(outcome)

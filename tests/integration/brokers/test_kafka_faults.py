@@ -73,7 +73,7 @@ def test_quota_throttling_does_not_count_as_an_attempt(
     late = [outcome for outcome in outcomes if isinstance(outcome, Unknown)]
     assert late
     assert all("quota" in outcome.reason for outcome in late)
-    assert not any(outcome.destination_healthy for outcome in late)
+    assert not any(outcome.scope == "event" for outcome in late)
     assert f"a quota is throttling client '{client}'" in caplog.text
 
 
@@ -135,7 +135,7 @@ def test_deleted_topic_causes_a_retryable_rejection(broker: KafkaBroker, open_ka
         admin.delete_topics([deleted.name])[deleted.name].result(10)
         (outcome,) = publisher.publish([message(deleted)])
     assert isinstance(outcome, Rejected)
-    assert not outcome.permanent
+    assert (outcome.scope, outcome.certain) != ("event", True)
 
 
 def test_unauthorized_topic_is_rejected_without_affecting_other_topics(
@@ -147,7 +147,7 @@ def test_unauthorized_topic_is_rejected_without_affecting_other_topics(
         outcomes = publisher.publish([message(allowed), message(secret), message(allowed)])
     assert confirmed([outcomes[0], outcomes[2]]) == 2
     assert isinstance(outcomes[1], Rejected)
-    assert outcomes[1].destination_wide
+    assert (outcomes[1].scope, outcomes[1].certain) == ("destination", True)
     assert "not authorized" in outcomes[1].reason
     assert outcomes[1].cause == "access-denied"
 
@@ -157,7 +157,7 @@ def test_invalid_topic_name_is_rejected_permanently(broker: KafkaBroker, open_ka
         for name in ("no spaces allowed", "x" * 255, "☃"):
             (outcome,) = publisher.publish([message(Topic(name))])
             assert isinstance(outcome, Rejected), name
-            assert outcome.permanent, name
+            assert (outcome.scope, outcome.certain) == ("event", True), name
 
 
 # At start -----------------------------------------------------------------------------------------------------------

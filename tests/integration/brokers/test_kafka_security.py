@@ -161,7 +161,7 @@ def test_visible_but_unwritable_topic_is_rejected_without_affecting_others(broke
         outcomes = publisher.publish(sent)
     assert kinds(outcomes[::2]) == [Confirmed] * 2
     assert isinstance(outcomes[1], Rejected)
-    assert outcomes[1].destination_wide
+    assert (outcomes[1].scope, outcomes[1].certain) == ("destination", True)
     assert "authoriz" in outcomes[1].reason.lower()
     assert outcomes[1].cause == "access-denied"
     assert isinstance(outcomes[3], (Rejected, Withheld))
@@ -181,7 +181,9 @@ def test_publishing_recovers_once_the_user_is_granted_write_access(
             assert isinstance(outcomes[0], (Unavailable, Unknown))
             assert "Cluster authorization failed" in outcomes[0].reason
             assert outcomes[0].cause == "access-denied"
-            assert not getattr(outcomes[0], "destination_healthy", False), "this must not count as an attempt"
+            assert not (isinstance(outcomes[0], Unknown) and outcomes[0].scope == "event"), (
+                "this must not count as an attempt"
+            )
         broker.allow_alice(destination.name)
         deadline = time.monotonic() + 20
         while kinds(publisher.publish(messages(destination, 10, keys=1))) != [Confirmed] * 10:

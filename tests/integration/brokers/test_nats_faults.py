@@ -62,7 +62,7 @@ def test_full_stream_makes_only_its_own_destination_unavailable(streams: Streams
     outcomes = publisher.publish([message(Topic(full)) for _ in range(3)] + [message(Topic(other))])
     assert [type(outcome) for outcome in outcomes] == [Confirmed, Confirmed, Unavailable, Confirmed]
     assert isinstance(outcomes[2], Unavailable)
-    assert outcomes[2].broker_reachable
+    assert outcomes[2].scope == "destination"
     assert "maximum messages exceeded" in outcomes[2].reason
     streams.api(f"STREAM.PURGE.{full}")
     assert isinstance(publisher.publish([message(Topic(full))])[0], Confirmed)
@@ -88,7 +88,7 @@ def test_message_over_the_stream_limit_is_rejected_permanently(streams: Streams,
     outcomes = publisher.publish([message(small, key=None, payload=b"x" * size) for size in (1, 2_000, 1)])
     assert [type(outcome) for outcome in outcomes] == [Confirmed, Rejected, Confirmed]
     assert isinstance(outcomes[1], Rejected)
-    assert outcomes[1].permanent
+    assert (outcomes[1].scope, outcomes[1].certain) == ("event", True)
     assert "exceeds" in outcomes[1].reason
 
 
@@ -105,7 +105,7 @@ def test_headers_count_toward_the_size_limit_and_the_connection_survives(
 def test_invalid_subject_is_rejected_permanently(publisher: Publisher, name: str) -> None:
     (refused,) = publisher.publish([message(Topic("x"), destination=name)])
     assert isinstance(refused, Rejected)
-    assert refused.permanent
+    assert (refused.scope, refused.certain) == ("event", True)
 
 
 def test_nats_control_headers_are_delivered_without_taking_effect(streams: Streams, publisher: Publisher) -> None:
@@ -128,7 +128,7 @@ def test_stream_in_the_url_must_match_the_subjects_stream(shared_server: OwnNats
         right, wrong = publisher.publish([message(Topic(allowed)), message(Topic(other))])
     assert isinstance(right, Confirmed)
     assert isinstance(wrong, Rejected)
-    assert (wrong.permanent, wrong.destination_wide) == (False, True)
+    assert (wrong.scope, wrong.certain) == ("destination", True)
     assert streams.count(other) == 0
 
 
@@ -141,7 +141,7 @@ def test_subject_with_subscribers_but_no_stream_is_rejected(shared_server: OwnNa
         (outcome,) = short_timeout.publish([message(Topic("heard.by.all"))])
     loop.stop(listener.shut_down())
     assert isinstance(outcome, Rejected)
-    assert (outcome.permanent, outcome.destination_wide) == (False, True)
+    assert (outcome.scope, outcome.certain) == ("destination", True)
 
 
 def test_routing_key_is_appended_to_the_subject(streams: Streams, publisher: Publisher) -> None:
@@ -189,7 +189,7 @@ def test_users_tokens_and_permissions() -> None:
             allowed, refused = publisher.publish([message(Topic("Orders")), message(Topic("Forbidden"))])
         assert isinstance(allowed, Confirmed)
         assert isinstance(refused, Rejected)
-        assert refused.destination_wide
+        assert (refused.scope, refused.certain) == ("destination", True)
         assert "not authorized" in refused.reason
         streams.close()
 
@@ -272,7 +272,7 @@ def test_a_frozen_server_blocks_publish_only_until_the_deadline() -> None:
                 )
                 assert {type(outcome) for outcome in outcomes} <= {Unknown, Unavailable}
                 assert re.search("no answer|no acknowledgement within", outcomes[0].reason), outcomes[0]
-                assert not any(outcome.destination_healthy for outcome in outcomes if isinstance(outcome, Unknown))
+                assert not any(outcome.scope == "event" for outcome in outcomes if isinstance(outcome, Unknown))
                 (outcome,) = publisher.publish([message(destination)])  # This time it cannot even connect.
                 assert isinstance(outcome, Unavailable)
             finally:

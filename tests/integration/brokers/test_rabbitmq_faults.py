@@ -118,7 +118,7 @@ def test_messages_sent_before_a_block_are_unknown_and_the_rest_unavailable(broke
         broker.proxy.inject(BLOCKED)
         outcomes = wait_for_outcomes()
         assert {type(outcome) for outcome in outcomes} == {Unknown, Unavailable}
-        assert not any(outcome.destination_healthy for outcome in outcomes if isinstance(outcome, Unknown))
+        assert not any(outcome.scope == "event" for outcome in outcomes if isinstance(outcome, Unknown))
         broker.proxy.heal()
         wait_until(lambda: publisher.publish([message(QUEUE)]) == [Confirmed()])
 
@@ -142,7 +142,7 @@ def test_unroutable_message_is_rejected_and_the_others_are_published(broker: Rab
             assert outcome == Confirmed()
         else:
             assert isinstance(outcome, Rejected)
-            assert (outcome.permanent, outcome.route_wide) == (False, True)
+            assert outcome.scope == "route"
             assert "unroutable" in outcome.reason
             assert "'nobody.listens'" in outcome.reason
     assert broker.bodies() == [b"1", b"3", b"5"]
@@ -155,7 +155,7 @@ def test_messages_for_a_deleted_queue_are_unroutable(broker: RabbitBroker) -> No
         broker.channel.queue_delete("events")
         (outcome,) = publisher.publish([message(QUEUE)])
     assert isinstance(outcome, Rejected)
-    assert (outcome.permanent, outcome.route_wide) == (False, True)
+    assert outcome.scope == "route"
 
 
 def test_the_same_event_returned_for_one_routing_key_is_confirmed_for_the_other(broker: RabbitBroker) -> None:
@@ -176,7 +176,7 @@ def test_a_full_queue_is_retryable(broker: RabbitBroker) -> None:
     assert outcomes[0] == Confirmed()
     refused = [outcome for outcome in outcomes if isinstance(outcome, Rejected)]
     assert len(refused) == 19
-    assert not any(outcome.permanent for outcome in refused)
+    assert not any((outcome.scope, outcome.certain) == ("event", True) for outcome in refused)
 
 
 def test_channel_is_replaced_only_after_a_rejection(broker: RabbitBroker) -> None:
@@ -205,7 +205,7 @@ def test_missing_exchange_does_not_affect_other_messages_in_a_large_batch(broker
     with closing(broker.publisher()) as publisher:
         outcomes = publisher.publish(mixed)
     assert outcomes[::2] == [Confirmed()] * 900
-    assert {(type(outcome), getattr(outcome, "permanent", None)) for outcome in outcomes[1::2]} == {(Rejected, False)}
+    assert {(type(outcome), outcome.scope) for outcome in outcomes[1::2]} == {(Rejected, "destination")}
     assert len(broker.bodies()) == 900
 
 
@@ -221,7 +221,7 @@ def test_unauthorized_message_is_rejected_and_the_others_are_published(
         with closing(open_publisher(url, timeout=5)) as publisher:
             outcomes = publisher.publish(sent)
     assert isinstance(outcomes[4], Rejected)
-    assert (outcomes[4].permanent, outcomes[4].route_wide) == (False, True)
+    assert outcomes[4].scope == "route"
     assert "ACCESS_REFUSED" in outcomes[4].reason
     assert [outcome for index, outcome in enumerate(outcomes) if index != 4] == [Confirmed()] * 9
 
@@ -232,7 +232,7 @@ def test_overlong_header_name_rejects_only_its_own_message(broker: RabbitBroker)
     with closing(broker.publisher()) as publisher:
         outcomes = publisher.publish(sent)
     assert isinstance(outcomes[1], Rejected)
-    assert outcomes[1].permanent
+    assert (outcomes[1].scope, outcomes[1].certain) == ("event", True)
     assert (outcomes[0], outcomes[2]) == (Confirmed(), Confirmed())
 
 

@@ -37,7 +37,9 @@ def test_queue_rejection_does_not_reorder_a_key(broker: RabbitBroker, kind: str)
         outcomes = publisher.publish(sent)
         for key in ("k-0", "k-1", "k-2", "k-3"):
             assert first_failure(sent, outcomes, key) == Rejected
-        assert not any(outcome.permanent for outcome in outcomes if isinstance(outcome, Rejected))
+        assert not any(
+            (outcome.scope, outcome.certain) == ("event", True) for outcome in outcomes if isinstance(outcome, Rejected)
+        )
         remaining = [
             outgoing for outgoing, outcome in zip(sent, outcomes, strict=True) if not isinstance(outcome, Confirmed)
         ]
@@ -97,7 +99,7 @@ def test_deleted_exchange_blocks_only_its_own_keys(broker: RabbitBroker) -> None
             assert first_failure(mixed[600::2], outcomes[::2], key) in (Rejected, Unknown)
         (head, *_rest) = publisher.publish(shop[300:])
         assert isinstance(head, Rejected)
-        assert head.destination_wide
+        assert (head.scope, head.certain) == ("destination", True)
         broker.channel.exchange_declare("shop", "topic")
         broker.channel.queue_bind("events", "shop", "#")
         resend(publisher.publish, shop[300:])

@@ -37,8 +37,7 @@ def test_missing_exchange_is_detected_before_sending_and_is_not_declared(broker:
         (outcome,) = publisher.publish([message(Topic("shop"), payload=b"x" * 100_000)])
         assert broker.proxy.sent - before < 1_000
         assert isinstance(outcome, Rejected)
-        assert outcome.destination_wide
-        assert not outcome.permanent
+        assert (outcome.scope, outcome.certain) == ("destination", True)
         assert not exists(broker, "shop")
         broker.channel.exchange_declare("shop", "fanout")
         broker.channel.queue_bind("events", "shop")
@@ -57,7 +56,7 @@ def test_write_permission_is_enough_to_publish(broker: RabbitBroker) -> None:
                 existing, absent = publisher.publish([message(Topic("shop")), message(Topic("nowhere"))])
             assert existing == Confirmed()
             assert isinstance(absent, Rejected)
-            assert not absent.permanent
+            assert (absent.scope, absent.certain) != ("event", True)
             assert missing in absent.reason
 
 
@@ -104,8 +103,7 @@ def test_conflicting_queue_is_reported_and_does_not_block_other_exchanges(broker
     with closing(open_publisher(f"{broker.url}?declare=quorum", timeout=10)) as publisher:
         bad, good = publisher.publish([message(Topic("shop")), message(QUEUE)])
     assert isinstance(bad, Rejected)
-    assert bad.destination_wide
-    assert not bad.permanent
+    assert (bad.scope, bad.certain) == ("destination", True)
     assert "x-queue-type" in bad.reason
     assert good == Confirmed()
 

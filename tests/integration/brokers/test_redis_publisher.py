@@ -300,7 +300,7 @@ def test_stream_that_the_user_may_not_write_does_not_block_others(server: OwnRed
     denied, confirmed = publisher.publish([message(Topic("payments")), message(ORDERS)])
     assert confirmed == Confirmed()
     assert isinstance(denied, Rejected)
-    assert (denied.destination_wide, denied.permanent) == (True, False)
+    assert (denied.scope, denied.certain) == ("destination", True)
     assert "PB-008" in denied.reason
 
 

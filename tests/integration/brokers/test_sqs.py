@@ -4,6 +4,7 @@ import json
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -81,7 +82,7 @@ class TestPublishing:
         with closing(open_publisher(sqs.url)) as publisher:
             outcomes = publisher.publish(sent)
         assert [*map(type, outcomes)] == [Confirmed, Confirmed, Rejected, Confirmed, Withheld, Confirmed]
-        assert outcomes[2].permanent
+        assert (outcomes[2].scope, outcomes[2].certain) == ("event", True)
         assert sorted(item.body for item in sqs.arrived(queue, 4)) == [b"0", b"1", b"3", b"5"]
 
     def test_only_the_invalid_message_is_rejected_if_the_server_rejects_the_whole_request(
@@ -92,7 +93,7 @@ class TestPublishing:
         sent[1] = sent[1]._replace(payload=b"x" * sqs.too_large)
         with closing(open_publisher(sqs.url)) as publisher:
             first, second, third = publisher.publish(sent)
-        assert (first, third, type(second), second.permanent) == (Confirmed(), Confirmed(), Rejected, True)
+        assert (first, third, second) == (Confirmed(), Confirmed(), Rejected(second.reason, certain=True))
 
     def test_event_that_is_published_again_after_it_was_consumed_is_delivered_again(self, sqs: Sqs) -> None:
         """`requeue` and `replay` do this. SQS would discard a message with a known deduplication ID."""
@@ -159,10 +160,10 @@ class TestErrors:
     @pytest.mark.parametrize(
         ("status", "code", "expected"),
         [
-            (400, "RequestThrottled", Unavailable("", broker_reachable=True, known_outage=True)),
-            (400, "KmsAccessDenied", Rejected("", permanent=False, destination_wide=True, cause="access-denied")),
+            (400, "RequestThrottled", Unavailable("", scope="destination", certain=True)),
+            (400, "KmsAccessDenied", Rejected("", scope="destination", certain=True, cause="access-denied")),
             (403, "ExpiredToken", Unavailable("", cause="access-denied")),
-            (503, "ServiceUnavailable", Unknown("", destination_healthy=False)),
+            (503, "ServiceUnavailable", Unknown("")),
         ],
     )
     def test_error_does_not_count_as_an_attempt_and_boto3_does_not_repeat_the_request(
@@ -170,14 +171,14 @@ class TestErrors:
     ) -> None:
         with failing_aws(status, code) as (url, requests), closing(make_publisher(url)) as publisher:
             (outcome,) = publisher.publish([message(Topic("orders"))])
-        assert (type(outcome), outcome._replace(reason="")) == (type(expected), expected)
+        assert (type(outcome), replace(outcome, reason="")) == (type(expected), expected)
         assert "the server's text" in outcome.reason
         assert len(requests) == 1
 
     def test_destination_that_aws_calls_invalid_does_not_dead_letter_its_events(self) -> None:
         with failing_aws(403, "InvalidParameterValue") as (url, _), closing(make_publisher(url)) as publisher:
             (outcome,) = publisher.publish([message(Topic("orders"))])  # With the status 403, the lookup fails.
-        assert outcome == Rejected(outcome.reason, permanent=False, destination_wide=True, cause="destination-missing")
+        assert outcome == Rejected(outcome.reason, scope="destination", certain=True, cause="destination-missing")
 
     def test_credentials_file_is_read_again_after_the_credentials_were_refused(
         self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path

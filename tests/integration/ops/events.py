@@ -23,7 +23,7 @@ def add(outbox: SqlOutbox, *texts: str, user: int | str = 7, to: Any = "orders",
 def reject_misspelled(message: Message) -> Rejected | None:
     is_missing = message.destination == "ordres"
     return (
-        Rejected("unknown topic", permanent=False, destination_wide=True, cause="destination-missing")
+        Rejected("unknown topic", scope="destination", certain=True, cause="destination-missing")
         if is_missing
         else None
     )

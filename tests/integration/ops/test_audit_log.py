@@ -25,7 +25,7 @@ pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_a_replay_is_a_replay_whatever_its_reason(outbox: SqlOutbox) -> None:
     transactions, reason = Transactions(outbox.engine), "canceled: the ticket was wrong"
     (event_id,) = add(outbox, "1")
-    relay(outbox, MemoryPublisher(lambda _: Rejected("too large", permanent=True))).run(until_empty=True)
+    relay(outbox, MemoryPublisher(lambda _: Rejected("too large", scope="event", certain=True))).run(until_empty=True)
     transactions.write(lambda connection: repair.replay(connection, [event_id], by="ann", reason=reason))
     (entry,) = transactions.read(audit.read_outbox_entries)
     assert (entry.action, entry.reason) == ("replay", reason)
@@ -37,7 +37,7 @@ def test_a_requeue_does_not_count_as_a_replay(outbox: SqlOutbox) -> None:
     relay(outbox, MemoryPublisher()).run(until_empty=True)
     sent = transactions.read(lambda connection: read_deliveries(connection, get_by_event_ids(connection, [event_id])))
     assert transactions.write(lambda connection: repair.requeue_deliveries(connection, sent, by="ann", reason="lost"))
-    relay(outbox, MemoryPublisher(lambda _: Rejected("too large", permanent=True))).run(until_empty=True)
+    relay(outbox, MemoryPublisher(lambda _: Rejected("too large", scope="event", certain=True))).run(until_empty=True)
     assert [row.replays for row in transactions.read(lambda conn: [*iter_failed_rows(conn, [event_id])])] == [0]
 
 

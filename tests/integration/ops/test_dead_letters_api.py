@@ -48,7 +48,7 @@ class Shop:
         relay_for(self.engine, broker, settings, table_prefix=PREFIX).run(until_empty=True)
 
     def reject_all(self) -> None:
-        self.publish(MemoryPublisher(lambda _: Rejected("too large", permanent=False)))
+        self.publish(MemoryPublisher(lambda _: Rejected("too large")))
 
     def execute(self, sql: str) -> None:
         with self.engine.begin() as connection:

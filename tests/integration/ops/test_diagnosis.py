@@ -100,7 +100,7 @@ def test_a_destination_that_rejects_every_event_is_reported(outbox: SqlOutbox, m
     outbox.add([event(key="a")])
     relay = outbox.relay()
     rules = FailureRules(RetryPolicy(), "hold", lambda: 0.5, lambda scope: 60.0, lambda destination: 1_000)
-    decision = decide(Batch({}, relay.read()), [Rejected("invalid", permanent=True)], rules)
+    decision = decide(Batch({}, relay.read()), [Rejected("invalid", scope="event", certain=True)], rules)
     relay.settle(parked=decision.parked)
     assert findings_by_cause(monitor)["destination-rejects"].evidence == [
         "the destination rejects every event: invalid"

@@ -40,7 +40,7 @@ def wait_for(engine: Engine, **states: int) -> None:
 @pytest.fixture
 def broker() -> MemoryPublisher:
     """A broker that fails for the event 0."""
-    return MemoryPublisher(lambda sent: Unavailable("busy", broker_reachable=True) if sent.payload == b"0" else None)
+    return MemoryPublisher(lambda sent: Unavailable("busy", scope="destination") if sent.payload == b"0" else None)
 
 
 def test_retried_held_and_pending_events_can_be_discarded(

@@ -47,7 +47,11 @@ def tables_with(outbox: SqlOutbox, text: str) -> Iterator[str]:
 
 
 def reject_bad(message: Message) -> Rejected | None:
-    return Rejected(f"invalid: {message.payload.decode()}", permanent=True) if b"bad" in message.payload else None
+    return (
+        Rejected(f"invalid: {message.payload.decode()}", scope="event", certain=True)
+        if b"bad" in message.payload
+        else None
+    )
 
 
 def fail(key: str) -> None:

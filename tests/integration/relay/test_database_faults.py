@@ -148,7 +148,9 @@ def test_manual_edits_to_the_relay_tables_lose_no_events(harness: RelayHarness, 
 
 
 def test_held_events_whose_hold_was_deleted_are_published_after_the_next_sweep(harness: RelayHarness) -> None:
-    broker = MemoryPublisher(lambda message: Rejected("no", permanent=True) if message.payload == b"bad" else None)
+    broker = MemoryPublisher(
+        lambda message: Rejected("no", scope="event", certain=True) if message.payload == b"bad" else None
+    )
     harness.add("k", payload=b"bad")
     harness.add("k", "k", "k")
     with running_relay(harness.url, broker):

@@ -17,7 +17,11 @@ class FailingPublisher(MemoryPublisher):
 
     def __init__(self) -> None:
         super().__init__()
-        self._outcomes = [Unknown("silence", True), Rejected("not now", False), Rejected("never", True)]
+        self._outcomes = [
+            Unknown("silence", scope="event"),
+            Rejected("not now"),
+            Rejected("never", scope="event", certain=True),
+        ]
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         return [self._outcomes.pop(0) if message.key == "bad" else Confirmed() for message in messages]

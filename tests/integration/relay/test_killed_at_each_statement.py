@@ -88,4 +88,4 @@ def test_a_connection_killed_at_each_statement_loses_nothing(harness: RelayHarne
 def reject_occasionally() -> Callable[[Message], Rejected | None]:
     """Return a broker callback that rejects every thirtieth attempt."""
     count = itertools.count(1)
-    return lambda message: Rejected("busy", permanent=False) if next(count) % 30 == 0 else None
+    return lambda message: Rejected("busy") if next(count) % 30 == 0 else None

@@ -46,7 +46,9 @@ def test_events_behind_a_dead_letter_are_parked_and_released_in_order(
     harness: RelayHarness, broker: MemoryPublisher, count: int
 ) -> None:
     """Events are parked and released in bulk, not with a statement each, and other keys are still published."""
-    broker.answer = lambda message: Rejected("no", permanent=True) if message.payload == b"poison" else None
+    broker.answer = lambda message: (
+        Rejected("no", scope="event", certain=True) if message.payload == b"poison" else None
+    )
     add_events(harness, "k", 1, b"poison")
     add_events(harness, "k", count)
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
@@ -130,7 +132,9 @@ def test_thousand_events_are_parked_with_few_statements_of_limited_size(harness:
     )  # all in one partition, and therefore in one batch
     broker = MemoryPublisher(
         lambda message: (
-            None if message.key == accepted_key else Rejected(reason if message.key != "k" else "no", permanent=True)
+            None
+            if message.key == accepted_key
+            else Rejected(reason if message.key != "k" else "no", scope="event", certain=True)
         )
     )
     engine = relay_engine(harness.database.url, pool_size=2)

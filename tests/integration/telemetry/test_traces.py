@@ -206,7 +206,9 @@ def test_relay_spans_and_links_are_limited_per_second(spans: Spans) -> None:
 
 def test_only_sampled_and_attempted_events_have_a_span(spans: Spans) -> None:
     batch = [traced(TRACEPARENT[:-1] + "0"), traced("1" * 55, "other"), traced(), traced()]
-    SendSpans("kafka").record(batch, [Confirmed(), Confirmed(), Rejected("too large", True), Withheld("behind")], 1)
+    SendSpans("kafka").record(
+        batch, [Confirmed(), Confirmed(), Rejected("too large", scope="event", certain=True), Withheld("behind")], 1
+    )
     event, batch_span = spans.get_finished_spans()
     assert (event.attributes["error.type"], event.status.description) == ("rejected", "too large")
     assert (batch_span.name, batch_span.attributes["error.type"], len(batch_span.links)) == ("send", "rejected", 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -111,40 +112,40 @@ def test_only_the_failed_messages_of_a_batch_are_rejected() -> None:
 @pytest.mark.parametrize(
     ("code", "outcome"),
     [
-        (KafkaError.MSG_SIZE_TOO_LARGE, Rejected("", permanent=True)),
-        (KafkaError.INVALID_RECORD, Rejected("", permanent=True)),
-        (KafkaError.TOPIC_EXCEPTION, Rejected("", permanent=True)),
+        (KafkaError.MSG_SIZE_TOO_LARGE, Rejected("", scope="event", certain=True)),
+        (KafkaError.INVALID_RECORD, Rejected("", scope="event", certain=True)),
+        (KafkaError.TOPIC_EXCEPTION, Rejected("", scope="event", certain=True)),
         (
             KafkaError.TOPIC_AUTHORIZATION_FAILED,
-            Rejected("", permanent=False, destination_wide=True, cause="access-denied"),
+            Rejected("", scope="destination", certain=True, cause="access-denied"),
         ),
-        (KafkaError.INVALID_TIMESTAMP, Rejected("", permanent=False, destination_wide=True)),
+        (KafkaError.INVALID_TIMESTAMP, Rejected("", scope="destination", certain=True)),
         (KafkaError.CLUSTER_AUTHORIZATION_FAILED, Unavailable("", cause="access-denied")),
         (
             KafkaError.UNKNOWN_TOPIC_OR_PART,
-            Rejected("", permanent=False, destination_wide=True, cause="destination-missing"),
+            Rejected("", scope="destination", certain=True, cause="destination-missing"),
         ),
-        (KafkaError._UNKNOWN_TOPIC, Rejected("", permanent=False, destination_wide=True, cause="destination-missing")),
-        (KafkaError.NOT_ENOUGH_REPLICAS, Unavailable("", broker_reachable=True, cause="too-few-replicas")),
-        (KafkaError.LEADER_NOT_AVAILABLE, Unavailable("", broker_reachable=True, cause="too-few-replicas")),
+        (KafkaError._UNKNOWN_TOPIC, Rejected("", scope="destination", certain=True, cause="destination-missing")),
+        (KafkaError.NOT_ENOUGH_REPLICAS, Unavailable("", scope="destination", cause="too-few-replicas")),
+        (KafkaError.LEADER_NOT_AVAILABLE, Unavailable("", scope="destination", cause="too-few-replicas")),
         (KafkaError._QUEUE_FULL, Unavailable("")),
-        (KafkaError._MSG_TIMED_OUT, Unknown("", destination_healthy=True)),
-        (KafkaError.REQUEST_TIMED_OUT, Unknown("", destination_healthy=True)),
-        (KafkaError._PURGE_INFLIGHT, Unknown("", destination_healthy=True)),
-        (KafkaError._PURGE_QUEUE, Unknown("", destination_healthy=False)),
-        (KafkaError._TRANSPORT, Unknown("", destination_healthy=False)),
-        (KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER, Unknown("", destination_healthy=False)),
-        (KafkaError._FATAL, Unknown("", destination_healthy=False)),
-        (KafkaError.NOT_ENOUGH_REPLICAS_AFTER_APPEND, Unknown("", destination_healthy=False, cause="too-few-replicas")),
-        (KafkaError.UNKNOWN, Unknown("", destination_healthy=True)),
-        (32_000, Unknown("", destination_healthy=True)),
+        (KafkaError._MSG_TIMED_OUT, Unknown("", scope="event")),
+        (KafkaError.REQUEST_TIMED_OUT, Unknown("", scope="event")),
+        (KafkaError._PURGE_INFLIGHT, Unknown("", scope="event")),
+        (KafkaError._PURGE_QUEUE, Unknown("")),
+        (KafkaError._TRANSPORT, Unknown("")),
+        (KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER, Unknown("")),
+        (KafkaError._FATAL, Unknown("")),
+        (KafkaError.NOT_ENOUGH_REPLICAS_AFTER_APPEND, Unknown("", cause="too-few-replicas")),
+        (KafkaError.UNKNOWN, Unknown("", scope="event")),
+        (32_000, Unknown("", scope="event")),
     ],
 )
 def test_each_error_code_maps_to_its_outcome(code: int, outcome: Outcome) -> None:
     classified = classify_error(code, "text")
-    if isinstance(outcome, Unavailable) or (isinstance(outcome, Unknown) and not outcome.destination_healthy):
-        outcome = outcome._replace(known_outage=True)  # Other partitions may accept events in the meantime.
-    assert classified._replace(reason="") == outcome
+    if isinstance(outcome, Unavailable) or (isinstance(outcome, Unknown) and outcome.scope != "event"):
+        outcome = replace(outcome, certain=True)  # Other partitions may accept events in the meantime.
+    assert replace(classified, reason="") == outcome
     assert classified.reason
 
 
@@ -153,9 +154,9 @@ def test_timeout_marks_the_destination_unhealthy_if_too_few_replicas_are_in_sync
     (healthy,) = publish([message(TOPIC)], ScriptedProducer(timed_out, isrs=2))
     (starved,) = publish([message(TOPIC)], ScriptedProducer(timed_out, isrs=1))
     assert isinstance(healthy, Unknown)
-    assert healthy.destination_healthy
+    assert healthy.scope == "event"
     assert isinstance(starved, Unknown)
-    assert not starved.destination_healthy
+    assert starved.scope != "event"
     assert "too few replicas" in starved.reason
     assert (healthy.cause, starved.cause) == (None, "too-few-replicas")
 

@@ -147,7 +147,7 @@ def test_invalid_url_is_refused(url: str) -> None:
 def test_each_server_error_maps_to_its_outcome(error: dict[str, object], kind: type) -> None:
     outcome = classify_ack({"error": error}, "orders")
     assert type(outcome) is kind
-    assert getattr(outcome, "permanent", False) is (error.get("err_code") == 10054)
+    assert ((outcome.scope, outcome.certain) == ("event", True)) is (error.get("err_code") == 10054)
 
 
 def test_malformed_acknowledgment_is_unknown() -> None:
@@ -186,7 +186,7 @@ def test_failure_withholds_its_key_in_all_overlapping_batches() -> None:
     queue.begin(batches[0])
     queue.begin(batches[1])
     bad, good = sent(queue)
-    queue.fail(bad, Rejected("no", permanent=True))
+    queue.fail(bad, Rejected("no", scope="event", certain=True))
     queue.begin(batches[2])  # The first batch is still in flight, so its caller has not seen the failure.
     assert [type(outcome) for outcome in batches[0].outcomes] == [Rejected, type(None), Withheld, type(None)]
     for batch in batches[1:]:
@@ -217,7 +217,7 @@ def test_fail_remaining_fails_the_first_message_of_each_key_and_withholds_the_re
     queue.begin(batch)
     head = queue.next_message()
     assert head is not None
-    queue.fail(head, Unknown("?", destination_healthy=False))
+    queue.fail(head, Unknown("?"))
     queue.fail_remaining(batch, Unavailable("!"))
     assert [type(outcome) for outcome in batch.outcomes] == [
         Unknown,
@@ -251,7 +251,7 @@ def test_no_message_is_confirmed_after_an_unconfirmed_one_of_its_key(data: st.Da
                 queue.confirm(head, Confirmed(None, 1))
                 arrived.append(head)
             else:
-                queue.fail(head, Unknown("?", destination_healthy=False))
+                queue.fail(head, Unknown("?"))
     for batch in batches:
         queue.fail_remaining(batch, Unavailable("!"))
     assert all(batch.done.is_set() and batch.pending == 0 for batch in batches)

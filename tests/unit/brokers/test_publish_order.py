@@ -49,7 +49,7 @@ def test_failure_withholds_the_later_messages_of_its_key() -> None:
     batch = ChainedBatch(sent)
     batch.ready()
     batch.confirm([0], Confirmed())
-    batch.fail([3], Rejected("no", permanent=False))
+    batch.fail([3], Rejected("no"))
     batch.fail_remaining(Unavailable("gone"))
     kinds = [type(outcome) for outcome in batch.results()]
     assert kinds == [Confirmed, Unavailable, Unavailable, Rejected, Withheld, Withheld, Withheld]
@@ -61,14 +61,14 @@ def test_failure_withholds_the_later_messages_of_its_key() -> None:
 def test_messages_without_a_key_are_all_ready() -> None:
     batch = ChainedBatch([outgoing._replace(key=None) for outgoing in messages(TOPIC, 3)])
     assert batch.ready() == {"there": [0, 1, 2]}
-    batch.fail([0], Unknown("late", destination_healthy=True))
+    batch.fail([0], Unknown("late", scope="event"))
     assert batch.outcomes[1] is None
 
 
 def test_unordered_messages_of_a_key_are_all_ready_and_nothing_waits_for_them() -> None:
     batch = ChainedBatch(messages(TOPIC, 6, keys=1), unordered=[1, 2, 4])
     assert batch.ready() == {"there": [0, 1, 2, 4]}
-    batch.fail([1], Rejected("no", permanent=False))
+    batch.fail([1], Rejected("no"))
     assert batch.confirm([0], Confirmed()) == [3]
     assert [type(outcome) for outcome in batch.outcomes] == [Confirmed, Rejected] + [type(None)] * 4
 
@@ -77,7 +77,7 @@ def test_unordered_messages_of_a_key_are_all_ready_and_nothing_waits_for_them() 
 
 
 def test_failures_injected_in_memory_stop_their_key() -> None:
-    answers: dict[bytes, Outcome] = {b"4": Unknown("lost", destination_healthy=True), b"5": Unavailable("away")}
+    answers: dict[bytes, Outcome] = {b"4": Unknown("lost", scope="event"), b"5": Unavailable("away")}
     attempted: list[Message] = []
 
     def answer(outgoing: Message) -> Outcome | None:

@@ -85,7 +85,7 @@ def test_unusable_properties_are_refused_before_anything_is_written(text: str) -
 def test_first_outcome_of_a_message_is_final() -> None:
     batch = ChainedBatch(messages(Topic("t"), 3))
     batch.confirm((0, 1), Confirmed())
-    batch.fail_remaining(Unknown("late", destination_healthy=False))
+    batch.fail_remaining(Unknown("late"))
     batch.fail_remaining(Confirmed())
     assert batch.done.is_set()
     assert [type(outcome) for outcome in batch.results()] == [Confirmed, Confirmed, Unknown]

@@ -116,9 +116,7 @@ def test_events_behind_a_parked_poison_event_stay_held(successors: int) -> None:
     outbox, publisher = MemoryOutbox(), MemoryPublisher()
     head, *rest = events_of_key(1 + successors)
     outbox.add([head, *rest])
-    publisher.answer = lambda message: (
-        Rejected("not yet", permanent=False) if message.event_id == head.event_id else None
-    )
+    publisher.answer = lambda message: Rejected("not yet") if message.event_id == head.event_id else None
     first = relay(outbox, publisher)
     with first.started():
         wait_until(lambda: states(outbox) == ["RETRY"] + ["HELD"] * successors)

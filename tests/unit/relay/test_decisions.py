@@ -192,7 +192,7 @@ def decide_batch(rows: list[Delivery], outcomes: list[Outcome], rules: FailureRu
 
 def test_failed_event_holds_its_key_while_other_keys_are_published() -> None:
     rows = [delivery(1), delivery(2), delivery(3, 2)]
-    decision = decide_batch(rows, [Rejected("busy", False), Withheld("behind 1"), Confirmed(0, 7)])
+    decision = decide_batch(rows, [Rejected("busy"), Withheld("behind 1"), Confirmed(0, 7)])
     assert [(parked.key.id, parked.state, parked.attempts) for parked in decision.parked] == [
         (1, "RETRY", 1),
         (2, "HELD", 0),
@@ -215,7 +215,7 @@ def test_outage_parks_nothing_and_records_the_first_unpublished_id() -> None:
 
 
 def test_unavailable_destination_is_held_entirely_unless_some_of_its_events_succeeded() -> None:
-    no_leader = Unavailable("no leader", broker_reachable=True, known_outage=True)
+    no_leader = Unavailable("no leader", scope="destination", certain=True)
     decision = decide_batch([delivery(1), delivery(2, 2)], [no_leader, no_leader])
     assert [ordering_key.key_hash for ordering_key in decision.holds] == [1, EVERY_KEY]
     assert [(parked.key.id, parked.state) for parked in decision.parked] == [(1, "RETRY"), (2, "HELD")]
@@ -224,7 +224,7 @@ def test_unavailable_destination_is_held_entirely_unless_some_of_its_events_succ
 
 
 def test_rejection_for_a_routing_key_holds_only_the_affected_keys() -> None:
-    no_queue = Rejected("no queue", permanent=False, route_wide=True)
+    no_queue = Rejected("no queue", scope="route")
     rows = [delivery(1), delivery(2, 2), delivery(3)]
     decision = decide_batch(rows, [no_queue, no_queue, Withheld("behind 1")])
     assert [(ordering_key.key_hash, hold.mode) for ordering_key, hold in decision.holds.items()] == [
@@ -241,14 +241,16 @@ def test_rejection_for_a_routing_key_holds_only_the_affected_keys() -> None:
 
 
 @pytest.mark.parametrize("first", [Withheld("no time"), Unavailable("down")])
-@pytest.mark.parametrize("second", [Rejected("no", True), Rejected("busy", False), Unknown("late", True)])
+@pytest.mark.parametrize(
+    "second", [Rejected("no", scope="event", certain=True), Rejected("busy"), Unknown("late", scope="event")]
+)
 def test_failed_event_is_not_parked_while_an_earlier_event_is_unconfirmed(first: Outcome, second: Outcome) -> None:
     decision = decide_batch([delivery(1), delivery(2)], [first, second])
     assert (decision.parked, decision.holds, decision.first_remaining_ids) == ([], {}, {0: 1})
 
 
 def test_unavailable_destination_also_parks_its_events_that_a_broker_outage_stopped() -> None:
-    no_leader = Unavailable("no leader", broker_reachable=True, known_outage=True)
+    no_leader = Unavailable("no leader", scope="destination", certain=True)
     decision = decide_batch(
         [delivery(1), delivery(2, 2), delivery(3)], [Unavailable("down"), no_leader, Withheld("behind 1")]
     )
@@ -258,7 +260,7 @@ def test_unavailable_destination_also_parks_its_events_that_a_broker_outage_stop
 
 def test_exhausted_retries_hold_the_key_unless_the_policy_is_skip() -> None:
     last = [delivery(1, attempts=2), delivery(2)]
-    outcomes: list[Outcome] = [Unknown("late", True), Withheld("")]
+    outcomes: list[Outcome] = [Unknown("late", scope="event"), Withheld("")]
     assert [(parked.state, parked.attempts) for parked in decide_batch(last, outcomes).parked] == [
         ("DEAD", 3),
         ("HELD", 0),
@@ -275,7 +277,7 @@ def test_exhausted_retries_hold_the_key_unless_the_policy_is_skip() -> None:
 def test_an_event_without_a_key_fails_without_a_hold_since_nothing_can_follow_it() -> None:
     rows = [delivery(1), delivery(2, 2)]
     rows = [row._replace(message=row.message._replace(key=None)) for row in rows]
-    decision = decide_batch(rows, [Rejected("busy", False), Rejected("no", True)])
+    decision = decide_batch(rows, [Rejected("busy"), Rejected("no", scope="event", certain=True)])
     assert [(parked.key.id, parked.state) for parked in decision.parked] == [(1, "RETRY"), (2, "DEAD")]
     assert (decision.holds, decision.skipped) == ({}, 0)
     batch = Batch({0: owned()}, rows[1:])
@@ -292,7 +294,7 @@ def test_event_that_fails_while_a_hold_drains_gets_its_own_backoff_hold(
     row = delivery(1)
     row = row._replace(message=row.message._replace(key=key))
     batch = Batch({0: owned()}, [row], [], {}, {ordering_key._replace(key_hash=EVERY_KEY): False})
-    decision = decide(batch, [Rejected("busy", False)], RULES._replace(on_failure=policy))
+    decision = decide(batch, [Rejected("busy")], RULES._replace(on_failure=policy))
     assert [(hold.mode, hold.due_in) for hold in decision.holds.values()] == [("backoff", decision.parked[0].due_in)]
     assert list(decision.holds) == [ordering_key]
 
@@ -307,7 +309,7 @@ def test_a_drain_frees_its_key_only_when_nothing_is_left() -> None:
     assert drain(False, [Confirmed(), Confirmed()]).freed == [ordering_key]
     assert drain(True, [Confirmed(), Confirmed()]).freed == []
     assert drain(False, [Confirmed(), Unavailable("down")]).freed == []
-    failed = drain(False, [Confirmed(), Rejected("no", True)])
+    failed = drain(False, [Confirmed(), Rejected("no", scope="event", certain=True)])
     assert (failed.freed, [hold.mode for hold in failed.holds.values()]) == ([], ["dead"])
 
 
@@ -316,8 +318,8 @@ def test_a_drain_frees_its_key_only_when_nothing_is_left() -> None:
 )
 def test_every_event_is_settled_or_remains_and_no_confirmation_is_lost(plan: list[tuple[int, str]]) -> None:
     outcomes_by_name: dict[str, Outcome] = {
-        "ok": Confirmed(0, 1), "no": Rejected("no", True), "busy": Rejected("busy", False),
-        "away": Unavailable("", True), "down": Unavailable(""), "lost": Unknown("", True),
+        "ok": Confirmed(0, 1), "no": Rejected("no", scope="event", certain=True), "busy": Rejected("busy"),
+        "away": Unavailable("", scope="destination"), "down": Unavailable(""), "lost": Unknown("", scope="event"),
     }  # fmt: skip
     rows = [delivery(row, key_hash) for row, (key_hash, _) in enumerate(plan, start=1)]
     stopped: set[int] = set()

@@ -6,6 +6,7 @@ The relay runs in simulated time, which passes only while it has nothing to do.
 import itertools
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
 from random import Random
 from unittest.mock import patch
 
@@ -22,19 +23,22 @@ from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.relay.test_failures import message
 
-ERROR = Unavailable("error", broker_reachable=True)
-AMBIGUOUS = [ERROR, Unknown("timeout", False, True)]
+ERROR = Unavailable("error", scope="destination")
+AMBIGUOUS = [ERROR, Unknown("timeout", scope="destination")]
 EVENT_FAILURES = [
     *AMBIGUOUS,
-    Rejected("invalid", permanent=True),
-    Rejected("retryable", permanent=False),
-    Rejected("nack", permanent=False, route_wide=True),
-    Unknown("unconfirmed", destination_healthy=True),
+    Rejected("invalid", scope="event", certain=True),
+    Rejected("retryable"),
+    Rejected("nack", scope="route"),
+    Unknown("unconfirmed", scope="event"),
 ]
-KNOWN_OUTAGES = [ERROR._replace(reason="no-leader", known_outage=True), Rejected("missing", False, True)]
+KNOWN_OUTAGES = [
+    replace(ERROR, reason="no-leader", certain=True),
+    Rejected("missing", scope="destination", certain=True),
+]
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))]
 LEASE = 3_600
-RESET = Unknown("connection reset", destination_healthy=False)
+RESET = Unknown("connection reset")
 
 
 class AtomicPublisher(MemoryPublisher):
@@ -50,7 +54,7 @@ class RaisingPublisher(MemoryPublisher):
 
     def send(self, published: Message) -> Outcome:
         if failure := self.answer(published):
-            raise RuntimeError from ConnectionRefusedError() if failure.known_outage else ConnectionResetError()
+            raise RuntimeError from ConnectionRefusedError() if failure.certain else ConnectionResetError()
         return Confirmed()
 
 
@@ -129,7 +133,7 @@ def test_outage_uses_no_attempts_and_causes_few_retries(outage: Outcome, seed: i
         simulation.outage = outage
         waiting = simulation.add(keys) | simulation.add(20, key="busy")
         for _ in range(20):  # Another destination fails and recovers all the time.
-            simulation.add(1, Rejected("nack", False, route_wide=True, known_outage=True), destination="other")
+            simulation.add(1, Rejected("nack", scope="route", certain=True), destination="other")
             yield 1
             simulation.add(1, destination="other")
             yield 2
@@ -227,7 +231,7 @@ def test_event_that_breaks_the_connection_is_found_while_other_partitions_have_a
     simulation.run(script())
 
 
-@pytest.mark.parametrize(("outage", "tries_per_second"), [(RESET, 20), (RESET._replace(known_outage=True), 1)])
+@pytest.mark.parametrize(("outage", "tries_per_second"), [(RESET, 20), (replace(RESET, certain=True), 1)])
 def test_outage_that_breaks_every_connection_uses_no_attempts_and_causes_few_tries(
     outage: Outcome, tries_per_second: int
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -18,8 +19,8 @@ from tests.unit.relay.deliveries import delivery
 from tests.unit.relay.test_failures import SETTINGS, key_in_partition, message
 from tests.waiting import wait_until
 
-BUSY = Unavailable("busy", broker_reachable=True)
-NACK = Rejected("nack", permanent=False, route_wide=True)
+BUSY = Unavailable("busy", scope="destination")
+NACK = Rejected("nack", scope="route")
 
 
 def is_counted(history: FailureHistory, number: int, outcome: Outcome, **fields: str) -> bool:
@@ -28,7 +29,7 @@ def is_counted(history: FailureHistory, number: int, outcome: Outcome, **fields:
     return classify(attributed) in ("retryable", "unknown")
 
 
-@pytest.mark.parametrize("failure", [BUSY, NACK, Unknown("500", False, True)])
+@pytest.mark.parametrize("failure", [BUSY, NACK, Unknown("500", scope="destination")])
 def test_failure_counts_once_for_each_time_that_other_events_were_accepted(failure: Outcome) -> None:
     history = FailureHistory()
     assert not any(is_counted(history, 1, failure) for _ in range(5))
@@ -39,11 +40,11 @@ def test_failure_counts_once_for_each_time_that_other_events_were_accepted(failu
 @pytest.mark.parametrize(
     ("failure", "accepted"),
     [
-        (BUSY._replace(known_outage=True), {}),
-        (NACK._replace(known_outage=True), {}),
-        (NACK._replace(destination_wide=True), {}),
+        (replace(BUSY, certain=True), {}),
+        (replace(NACK, certain=True), {}),
+        (replace(NACK, scope="destination", certain=True), {}),
         (Unavailable("the broker is down"), {}),
-        (Unknown("another event may have broken the connection", False), {}),
+        (Unknown("another event may have broken the connection"), {}),
         (BUSY, {"destination": "other"}),
         (BUSY, {"routing_key": "other"}),
         (NACK, {"event_type": "other"}),
@@ -79,7 +80,7 @@ def test_overloaded_destination_makes_no_event_use_up_its_attempts(failure_rate:
     assert max(attempts) <= 2
 
 
-@pytest.mark.parametrize("failure", [BUSY, Unknown("500", False, True)])
+@pytest.mark.parametrize("failure", [BUSY, Unknown("500", scope="destination")])
 @pytest.mark.parametrize("failing", [1, 5])
 def test_failing_events_become_dead_letters_and_do_not_block_their_partition(
     failure: Outcome, failing: int, monkeypatch: pytest.MonkeyPatch

@@ -67,7 +67,7 @@ def test_hold_from_a_settlement_with_a_lost_response_is_reloaded_before_its_key_
     def answer(published: Message) -> Outcome | None:
         if rejecting and published.event_id == "e-1":
             dropper.enabled = True
-            return Rejected("not now", permanent=False)
+            return Rejected("not now")
         return None
 
     publisher = MemoryPublisher(answer)
@@ -100,7 +100,7 @@ def test_relay_continues_after_responses_are_lost_for_longer_than_the_lease() ->
 
 def test_retry_moved_below_the_watermark_is_published_although_the_response_was_lost() -> None:
     outbox, dropper = MemoryOutbox(), ResponseDropper("move_due")
-    failures = iter([Rejected("not now", permanent=False)])
+    failures = iter([Rejected("not now")])
     publisher = MemoryPublisher(lambda published: next(failures, None) if published.event_id == "e-1" else None)
     store = MemoryStore(outbox, relay_id="a", lease=0.5, fault=dropper)
     relay = Relay(store, publisher, SETTINGS.model_copy(update={"on_failure": "skip", "retry": SLOW_RETRY}))
@@ -163,7 +163,7 @@ def relay_on(outbox: MemoryOutbox, publisher: MemoryPublisher, calls: CallHooks,
 def add_dead_letter_with_held_events(outbox: MemoryOutbox) -> None:
     """Make event 1 a dead letter that holds events 2 and 3, and leave all partitions unowned."""
     publisher = MemoryPublisher(
-        lambda published: Rejected("no", permanent=True) if published.event_id == "e-1" else None
+        lambda published: Rejected("no", scope="event", certain=True) if published.event_id == "e-1" else None
     )
     with relay_on(outbox, publisher, CallHooks(), "before").started():
         outbox.add([message(number) for number in (1, 2, 3)])
@@ -334,7 +334,7 @@ def test_single_read_ends_crash_recovery_for_all_partitions_without_suspects(
 
 
 def test_dead_letters_without_a_key_create_no_hold_and_can_be_replayed() -> None:
-    outbox, publisher = MemoryOutbox(), MemoryPublisher(lambda _: Rejected("no", permanent=True))
+    outbox, publisher = MemoryOutbox(), MemoryPublisher(lambda _: Rejected("no", scope="event", certain=True))
     relay = relay_on(outbox, publisher, CallHooks())
     with relay.started():
         outbox.add([message(number)._replace(key=None) for number in range(20)])
@@ -353,10 +353,10 @@ def test_backoff_is_respected_under_the_skip_policy_while_a_destination_recovers
 
     def answer(published: Message) -> Outcome | None:
         if not healthy.is_set():
-            return Unavailable("no leader", broker_reachable=True)
+            return Unavailable("no leader", scope="destination")
         if published.event_id == "e-1":
             attempt_times.append(time.monotonic())
-            return Rejected("busy", permanent=False)
+            return Rejected("busy")
         return None
 
     store = MemoryStore(outbox, relay_id="a", lease=5.0)
@@ -396,7 +396,9 @@ def key_in_partition(partition: int, index: int = 0) -> str:
 def test_partitions_take_turns_when_their_parked_events_are_released() -> None:
     outbox = MemoryOutbox()
     publisher = MemoryPublisher(
-        lambda published: Rejected("no", True) if published.event_id in ("e-0", "e-1000") else None
+        lambda published: (
+            Rejected("no", scope="event", certain=True) if published.event_id in ("e-0", "e-1000") else None
+        )
     )
     with relay_on(outbox, publisher, CallHooks(), "before").started():
         long, *_ = outbox.add([message(number, key_in_partition(0)) for number in range(500)])
@@ -417,7 +419,9 @@ def test_draining_a_long_hold_does_not_delay_other_keys_of_its_partition() -> No
     outbox = MemoryOutbox()
     long_keys, head = [key_in_partition(0, index) for index in range(2)], key_in_partition(0, 2)
     publisher = MemoryPublisher(
-        lambda published: Rejected("no", True) if published.event_id in ("e-0", "e-1000") else None
+        lambda published: (
+            Rejected("no", scope="event", certain=True) if published.event_id in ("e-0", "e-1000") else None
+        )
     )
     with relay_on(outbox, publisher, CallHooks(), "before").started():
         first_ids = [
@@ -425,7 +429,7 @@ def test_draining_a_long_hold_does_not_delay_other_keys_of_its_partition() -> No
             for n, key in enumerate(long_keys)
         ]
         wait_until(lambda: set(outbox.states().values()) == {"HELD", "DEAD"})
-    failures = iter([Rejected("busy", permanent=False)] * 3)
+    failures = iter([Rejected("busy")] * 3)
     publisher.answer = lambda published: next(failures, None) if published.key == head else None
     for number in first_ids:
         outbox.replay(number)

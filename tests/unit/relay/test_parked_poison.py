@@ -72,7 +72,7 @@ class RelayRun:
             raise Killed
         if not self._refused:
             self._refused = True
-            return Rejected("not at first", permanent=False)
+            return Rejected("not at first")
         return None
 
     def _fault(self, name: str, when: str) -> None:

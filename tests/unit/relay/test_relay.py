@@ -133,7 +133,7 @@ def test_partitions_with_large_events_take_turns() -> None:
 
 def test_a_retry_holds_back_its_own_key_only() -> None:
     outbox = MemoryOutbox()
-    failures = iter([Rejected("busy", permanent=False)] * 2)
+    failures = iter([Rejected("busy")] * 2)
 
     def answer(published: Message) -> Outcome | None:
         return next(failures, None) if published.payload == b"0" else None
@@ -153,7 +153,7 @@ def test_dead_letter_holds_its_key_until_it_is_replayed() -> None:
     outbox = MemoryOutbox()
     broken = True
     publisher = MemoryPublisher(
-        lambda published: Rejected("no", permanent=True) if broken and published.payload == b"0" else None
+        lambda published: Rejected("no", scope="event", certain=True) if broken and published.payload == b"0" else None
     )
     ids = outbox.add([message("a", 0), message("a", 1), message("b", 2)])
     with running(make_relay(outbox, publisher)):
@@ -168,7 +168,9 @@ def test_dead_letter_holds_its_key_until_it_is_replayed() -> None:
 
 def test_key_continues_when_its_dead_letter_is_discarded() -> None:
     outbox = MemoryOutbox()
-    publisher = MemoryPublisher(lambda published: Rejected("no", permanent=True) if published.payload == b"0" else None)
+    publisher = MemoryPublisher(
+        lambda published: Rejected("no", scope="event", certain=True) if published.payload == b"0" else None
+    )
     ids = outbox.add([message("a", 0), message("a", 1)])
     with running(make_relay(outbox, publisher)):
         wait_until(lambda: outbox.states()[(ids[1], 0)] == "HELD")
@@ -178,7 +180,9 @@ def test_key_continues_when_its_dead_letter_is_discarded() -> None:
 
 def test_key_continues_past_a_dead_letter_under_the_skip_policy() -> None:
     outbox = MemoryOutbox()
-    publisher = MemoryPublisher(lambda published: Rejected("no", permanent=True) if published.payload == b"0" else None)
+    publisher = MemoryPublisher(
+        lambda published: Rejected("no", scope="event", certain=True) if published.payload == b"0" else None
+    )
     ids = outbox.add([message("a", 0), message("a", 1)])
     relay = make_relay(outbox, publisher, on_failure="skip")
     with running(relay):
@@ -205,7 +209,7 @@ def test_unavailable_destination_does_not_stop_the_others() -> None:
     down = True
     publisher = MemoryPublisher(
         lambda published: (
-            Unavailable("no leader", broker_reachable=True) if down and published.destination == "failing" else None
+            Unavailable("no leader", scope="destination") if down and published.destination == "failing" else None
         )
     )
     outbox.add([message(f"k{n % 7}", n, "failing" if n % 2 else "healthy") for n in range(200)])
@@ -220,7 +224,7 @@ def test_destination_that_rejects_everything_is_retried_without_counting_attempt
     outbox = MemoryOutbox()
     missing = True
     publisher = MemoryPublisher(
-        lambda published: Rejected("no topic", permanent=False, destination_wide=True) if missing else None
+        lambda published: Rejected("no topic", scope="destination", certain=True) if missing else None
     )
     outbox.add([message("a", n) for n in range(20)])
     relay = make_relay(outbox, publisher)
@@ -235,7 +239,9 @@ def test_destination_that_rejects_everything_is_retried_without_counting_attempt
 def test_destination_that_rejects_every_event_as_invalid_creates_few_dead_letters() -> None:
     outbox = MemoryOutbox()
     rejecting = True
-    publisher = MemoryPublisher(lambda published: Rejected("invalid", permanent=True) if rejecting else None)
+    publisher = MemoryPublisher(
+        lambda published: Rejected("invalid", scope="event", certain=True) if rejecting else None
+    )
     outbox.add([message(f"k{n}", n) for n in range(60)])
     relay = make_relay(outbox, publisher)
     with running(relay):
@@ -248,7 +254,7 @@ def test_destination_that_rejects_every_event_as_invalid_creates_few_dead_letter
 def test_valid_event_is_published_after_a_long_series_of_invalid_ones() -> None:
     outbox = MemoryOutbox()
     publisher = MemoryPublisher(
-        lambda published: Rejected("invalid", permanent=True) if int(published.payload) < 30 else None
+        lambda published: Rejected("invalid", scope="event", certain=True) if int(published.payload) < 30 else None
     )
     outbox.add([message("k", n) if n >= 30 else message(f"k{n}", n) for n in range(31)])
     with running(make_relay(outbox, publisher, batch=5)):
@@ -257,7 +263,7 @@ def test_valid_event_is_published_after_a_long_series_of_invalid_ones() -> None:
 
 def test_event_with_an_unknown_outcome_is_published_again_before_later_events() -> None:
     outbox = MemoryOutbox()
-    lost = iter([Unknown("no answer", destination_healthy=False)])
+    lost = iter([Unknown("no answer")])
     publisher = MemoryPublisher(lambda published: next(lost, None) if published.payload == b"5" else None)
     outbox.add(messages(3, 10))
     with running(make_relay(outbox, publisher)):
@@ -351,7 +357,7 @@ def test_poison_event_becomes_a_dead_letter_and_other_events_are_published(drain
     def answer(published: Message) -> Outcome | None:
         if published.payload == b"777":
             if not armed:
-                return Rejected("later", permanent=False)
+                return Rejected("later")
             raise Crash
         return None
 

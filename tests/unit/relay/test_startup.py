@@ -64,7 +64,7 @@ def test_missing_exchange_is_logged_once_and_not_for_each_event(caplog: pytest.L
     caplog.set_level(logging.INFO, "pillarbox.relay")
     outbox = MemoryOutbox()
     outbox.add([message(f"k{number}", number) for number in range(20)] + [message("other", 99, "payments")])
-    publisher = MemoryPublisher(lambda rejected: Rejected(f"no exchange {rejected.destination!r}", permanent=False))
+    publisher = MemoryPublisher(lambda rejected: Rejected(f"no exchange {rejected.destination!r}"))
     with running(relay := make_relay(outbox, publisher)):
         wait_until(lambda: relay.stats.retried >= 21)
     lines = [record.getMessage() for record in caplog.records if ": RETRY, " in record.getMessage()]

@@ -152,8 +152,7 @@ class PublisherConformance(PublisherOrderConformance, PublisherOutageConformance
         with harness.publisher() as publisher:
             (rejected,) = publisher.publish([message(missing)])
             assert isinstance(rejected, Rejected)
-            assert not rejected.permanent
-            assert rejected.destination_wide
+            assert (rejected.scope, rejected.certain) == ("destination", True)
             assert missing.name in rejected.reason
             harness.under_test.create(missing)
             deadline = time.monotonic() + 10  # a new destination takes a moment to reach every node
@@ -174,7 +173,7 @@ class PublisherConformance(PublisherOrderConformance, PublisherOutageConformance
             assert count_outcomes(publisher.publish([message(destination)])) == {"Confirmed": 1}
         rejected = outcomes.pop(17)
         assert isinstance(rejected, Rejected)
-        assert rejected.permanent
+        assert (rejected.scope, rejected.certain) == ("event", True)
         assert count_outcomes(outcomes) == {"Confirmed": 39}
         # After the rejection, the publisher may have resent the other messages, so they can arrive more than once.
         assert set(harness.arrived_ids(destination, 40)) >= {item.event_id for item in sent} - {sent[17].event_id}
@@ -189,7 +188,7 @@ class PublisherConformance(PublisherOrderConformance, PublisherOutageConformance
         assert isinstance(outcomes[1], Rejected)
         # On RabbitMQ, "" is the default exchange, which routes to the queue that the routing key names. That queue
         # could be created later, so the rejection applies to the route and is not permanent.
-        assert outcomes[1].permanent or outcomes[1].route_wide
+        assert outcomes[1].scope == "route" or (outcomes[1].scope, outcomes[1].certain) == ("event", True)
 
     # Opening and closing
 

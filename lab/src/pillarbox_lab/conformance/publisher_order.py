@@ -308,7 +308,7 @@ def assert_key_blocked_at(sent: Sequence[Message], outcomes: Sequence[Outcome], 
     """
     rejected = outcomes[rejected_index]
     assert isinstance(rejected, Rejected), rejected
-    assert rejected.permanent or rejected.route_wide
+    assert rejected.scope == "route" or (rejected.scope, rejected.certain) == ("event", True)
     key = (sent[rejected_index].destination, sent[rejected_index].key)
     for index, (item, outcome) in enumerate(zip(sent, outcomes, strict=True)):
         if index > rejected_index and (item.destination, item.key) == key:
@@ -329,7 +329,7 @@ def count_outcomes_of_key(sent: Sequence[Message], outcomes: Sequence[Outcome], 
 
 def is_missing_destination_rejection(outcome: Outcome) -> bool:
     """Return whether the outcome is a retryable rejection for a missing destination."""
-    return isinstance(outcome, Rejected) and outcome.destination_wide and not outcome.permanent
+    return isinstance(outcome, Rejected) and outcome.scope == "destination" and outcome.certain
 
 
 def resend(

@@ -171,7 +171,7 @@ class PublisherOutageConformance:
         outcomes = self._call(lambda: publisher.publish(sent))
         assert len(outcomes) == len(sent)
         for outcome in outcomes:
-            counts = isinstance(outcome, Rejected) or (isinstance(outcome, Unknown) and outcome.destination_healthy)
+            counts = isinstance(outcome, Rejected) or (isinstance(outcome, Unknown) and outcome.scope == "event")
             assert not counts, f"An outage must not count as an attempt: {outcome}"
         return outcomes
 

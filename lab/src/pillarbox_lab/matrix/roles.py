@@ -113,7 +113,7 @@ class _AckDroppingPublisher(Publisher):
         try:
             reach("relay.stored")
         except InjectedError as error:
-            return [Unknown(str(error), destination_healthy=False) for _ in outcomes]
+            return [Unknown(str(error)) for _ in outcomes]
         return outcomes
 
 

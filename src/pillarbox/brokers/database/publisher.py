@@ -147,7 +147,7 @@ class DatabasePublisher(Publisher):
             if isinstance(outcomes[0], Unavailable):
                 self._is_checked = False  # The server may restart with other settings.
                 if was_sent and not is_lock_conflict(error):
-                    return [Unknown(error.message, destination_healthy=False, cause=cause_of(error))] * len(records)
+                    return [Unknown(error.message, cause=cause_of(error))] * len(records)
             return outcomes
         if self._restores:
             self._restores.record_published(published_before + len(records))
@@ -155,12 +155,16 @@ class DatabasePublisher(Publisher):
 
     def _find_rejection(self, message: Message) -> Rejected | None:
         if not 0 < len(message.destination) <= _MAX_TOPIC_LENGTH or "\0" in message.destination:
-            return Rejected(f"a topic's name must have 1 to {_MAX_TOPIC_LENGTH} characters and no NUL", permanent=True)
+            return Rejected(
+                f"a topic's name must have 1 to {_MAX_TOPIC_LENGTH} characters and no NUL", scope="event", certain=True
+            )
         # With escaping, a character of the headers takes up to 14 bytes, and a byte of the payload up to 2.
         if (size := len(message.payload) + 7 * len(message.headers or "")) > self._max_bytes:
             reason = f"too large for the database broker: {size:,} bytes, the limit is {self._max_bytes:,}"
             is_server_limit = self._max_bytes < self._configured_max_bytes
-            return Rejected(reason + ("; increase max_allowed_packet" if is_server_limit else ""), permanent=True)
+            return Rejected(
+                reason + ("; increase max_allowed_packet" if is_server_limit else ""), scope="event", certain=True
+            )
         return None
 
 
@@ -168,9 +172,9 @@ def _to_record(message: Message) -> NewRecord | Rejected:
     try:
         headers = dict(to_headers(message))
     except (ValueError, AttributeError) as error:  # Another program may have written the event's row.
-        return Rejected(f"the event's headers are invalid: {error}", permanent=True)
+        return Rejected(f"the event's headers are invalid: {error}", scope="event", certain=True)
     if message.headers and {*map(type, headers.values())} != {str}:
-        return Rejected("the event's headers are invalid: each value must be a string", permanent=True)
+        return Rejected("the event's headers are invalid: each value must be a string", scope="event", certain=True)
     return NewRecord(message.destination, message.key, headers, message.payload)
 
 

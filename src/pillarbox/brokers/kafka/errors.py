@@ -9,7 +9,7 @@ from typing import Final
 
 from confluent_kafka import KafkaError
 
-from pillarbox.brokers.publishing import Cause, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Cause, FailureScope, Outcome, Rejected, Unavailable, Unknown
 
 TOO_LARGE: Final = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE})
 
@@ -124,21 +124,20 @@ def classify_error(code: int, text: str, *, problem: str | None = None, broker_r
     """
     cause = CAUSES_BY_CODE.get(code)
     if code in _PERMANENT:
-        return Rejected(f"{text} ({_EXPLANATIONS[code]})" if code in _EXPLANATIONS else text, permanent=True)
+        return Rejected(
+            f"{text} ({_EXPLANATIONS[code]})" if code in _EXPLANATIONS else text, scope="event", certain=True
+        )
     if code in _ADVICE:
-        return Rejected(f"{text}: {_ADVICE[code]}", permanent=False, destination_wide=True, cause=cause)
+        return Rejected(f"{text}: {_ADVICE[code]}", scope="destination", certain=True, cause=cause)
     if code in MISSING:
-        return Rejected(text, permanent=False, destination_wide=True, cause=cause)
+        return Rejected(text, scope="destination", certain=True, cause=cause)
     if code in _NOT_WRITTEN:
-        return Unavailable(text, broker_reachable=code in _PARTITION_ERRORS, known_outage=True, cause=cause)
+        return Unavailable(
+            text, scope="destination" if code in _PARTITION_ERRORS else "broker", certain=True, cause=cause
+        )
     reason = _PURGED.get(code, text)
     if problem is not None:
-        return Unknown(
-            f"{reason}: {problem}",
-            destination_healthy=False,
-            broker_reachable=broker_reachable,
-            known_outage=True,
-            cause=cause,
-        )
+        scope: FailureScope = "destination" if broker_reachable else "broker"
+        return Unknown(f"{reason}: {problem}", scope=scope, certain=True, cause=cause)
     is_outage = code in _OUTAGE or code == KafkaError._PURGE_QUEUE
-    return Unknown(reason, destination_healthy=not is_outage, known_outage=is_outage, cause=cause)
+    return Unknown(reason, scope="broker" if is_outage else "event", certain=is_outage, cause=cause)

@@ -15,7 +15,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType, Top
 from pillarbox.brokers.kafka.client import NO_SUCH_TOPIC, KafkaClients
 from pillarbox.brokers.kafka.errors import CAUSES_BY_CODE
 from pillarbox.brokers.kafka.url import parse_kafka_url
-from pillarbox.brokers.publishing import Cause, Rejected
+from pillarbox.brokers.publishing import Cause, FailureScope, Rejected
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.process.background_work import create_thread
 from pillarbox.text.logs import get_logger
@@ -218,13 +218,8 @@ class TopicCache:
         code = metadata.error.code() if metadata.error is not None else KafkaError.NO_ERROR
         if code in _REJECTIONS:
             self.forget(name)
-            text, permanent = _REJECTIONS[code]
-            rejection = Rejected(
-                text.format(name=name),
-                permanent=permanent,
-                destination_wide=not permanent,
-                cause=CAUSES_BY_CODE.get(code),
-            )
+            text, scope = _REJECTIONS[code]
+            rejection = Rejected(text.format(name=name), scope=scope, certain=True, cause=CAUSES_BY_CODE.get(code))
             return TopicState(rejection, None, True)
         if metadata.partitions:
             self._found_at[name] = time.monotonic()
@@ -286,13 +281,13 @@ class TopicCache:
         return self._min_in_sync[name]
 
 
-_REJECTIONS: Final = {  # error code: (message, whether the rejection is permanent)
-    KafkaError.UNKNOWN_TOPIC_OR_PART: ("no topic {name!r}", False),
-    KafkaError._UNKNOWN_TOPIC: ("no topic {name!r}", False),
-    KafkaError.TOPIC_EXCEPTION: ("{name!r} is not a valid topic name", True),
+_REJECTIONS: Final[dict[int, tuple[str, FailureScope]]] = {
+    KafkaError.UNKNOWN_TOPIC_OR_PART: ("no topic {name!r}", "destination"),
+    KafkaError._UNKNOWN_TOPIC: ("no topic {name!r}", "destination"),
+    KafkaError.TOPIC_EXCEPTION: ("{name!r} is not a valid topic name", "event"),
     KafkaError.TOPIC_AUTHORIZATION_FAILED: (
         "not authorized for topic {name!r}: grant the relay's user WRITE and DESCRIBE on it",
-        False,
+        "destination",
     ),
 }
 

@@ -39,7 +39,7 @@ class MemoryPublisher(Publisher):
     Example:
         >>> from pillarbox.brokers import Rejected
         >>> def reject_refunds(message):
-        ...     return Rejected("not allowed", permanent=True) if message.destination == "refunds" else None
+        ...     return Rejected("not allowed", certain=True) if message.destination == "refunds" else None
         >>> publisher = MemoryPublisher(reject_refunds)
     """
 
@@ -96,7 +96,7 @@ class MemoryPublisher(Publisher):
         if self.down:
             return Unavailable("the memory broker is down")
         if not message.destination:
-            return Rejected("the destination's name is empty", permanent=True)
+            return Rejected("the destination's name is empty", scope="event", certain=True)
         outcome = self.answer(message) if self.answer else None
         if isinstance(outcome, (Rejected, Unavailable, Withheld)):
             return outcome

@@ -1,6 +1,6 @@
 """Maps JetStream responses to publish outcomes, and connection errors to Pillarbox exceptions.
 
-In an outcome, ``route_wide`` means that every message for the same subject would be rejected too.
+In an outcome, the scope ``"route"`` means that every message for the same subject would be rejected too.
 """
 
 from __future__ import annotations
@@ -38,49 +38,47 @@ def classify_ack(response: Mapping[str, Any], subject: str) -> Outcome:
     if error is None and "seq" in response:
         return Confirmed(None, int(response["seq"]))
     if not isinstance(error, Mapping):
-        return Unknown(f"the response for {subject!r} is not a JetStream acknowledgement", destination_healthy=True)
+        return Unknown(f"the response for {subject!r} is not a JetStream acknowledgement", scope="event")
     return _classify_error(error, subject)
 
 
 def no_stream(subject: str) -> Rejected:
     """Return the outcome for a subject without a stream. An operator may create one, so the message is retried."""
-    return Rejected(
-        f"no stream has the subject {subject!r}", permanent=False, route_wide=True, cause="destination-missing"
-    )
+    return Rejected(f"no stream has the subject {subject!r}", scope="route", cause="destination-missing")
 
 
 def no_leader(subject: str) -> Unavailable:
     """Return the outcome for a stream that exists but does not respond, because its leader or replicas are down."""
     reason = f"the stream of {subject!r} has no leader now"
-    return Unavailable(reason, broker_reachable=True, known_outage=True, cause="too-few-replicas")
+    return Unavailable(reason, scope="destination", certain=True, cause="too-few-replicas")
 
 
 def too_large(size: int, max_payload: int) -> Rejected:
     """Return the outcome for a message that exceeds the server's ``max_payload``, which includes the headers."""
     reason = f"too large: {size:,} bytes including headers, the server's limit is {max_payload:,} (max_payload)"
-    return Rejected(reason, permanent=True)
+    return Rejected(reason, scope="event", certain=True)
 
 
 def forbidden(text: str) -> Rejected:
     """Return the outcome for a subject that the user may not publish to."""
     reason = f"not authorized: {text}: allow the relay's user to publish to this subject"
-    return Rejected(reason, permanent=False, route_wide=True, cause="access-denied")
+    return Rejected(reason, scope="route", cause="access-denied")
 
 
 def _classify_error(error: Mapping[str, Any], subject: str) -> Outcome:
     code, error_code = int(error.get("code") or 0), int(error.get("err_code") or 0)
     reason = f"{error.get('description') or 'refused'} ({error_code or code})"
     if error_code in _TOO_LARGE:
-        return Rejected(f"too large: {reason}", permanent=True)
+        return Rejected(f"too large: {reason}", scope="event", certain=True)
     if error_code == _WRONG_STREAM:
-        return Rejected(f"{subject!r} does not belong to the URL's stream: {reason}", permanent=False, route_wide=True)
+        return Rejected(f"{subject!r} does not belong to the URL's stream: {reason}", scope="route")
     if error_code == _SEALED:
-        return Rejected(reason, permanent=False, route_wide=True)
+        return Rejected(reason, scope="route")
     if error_code == _SAME_ID_IN_PROGRESS:
-        return Unknown(reason, destination_healthy=False, broker_reachable=True)
+        return Unknown(reason, scope="destination")
     if error_code in _FULL or code >= 500:
-        return Unavailable(f"the stream of {subject!r} is not accepting messages: {reason}", broker_reachable=True)
-    return Rejected(reason, permanent=False)
+        return Unavailable(f"the stream of {subject!r} is not accepting messages: {reason}", scope="destination")
+    return Rejected(reason)
 
 
 def translate_connect_error(error: BaseException, redacted_url: str) -> PillarboxError:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import nats.errors
@@ -143,7 +144,7 @@ class PublisherSession:
         message = queued.message
         subject = subject_of(message)
         if (subject_error := publish_subject_error(subject)) is not None:
-            self._queue.fail(queued, Rejected(subject_error, permanent=True))
+            self._queue.fail(queued, Rejected(subject_error, scope="event", certain=True))
             return
         try:
             connection = await self._ensure_connected()
@@ -168,7 +169,9 @@ class PublisherSession:
         try:
             await connection.publish(sent.subject, payload, reply=reply, headers=headers)
         except (nats.errors.BadSubjectError, nats.errors.BadHeaderError) as error:
-            self._complete(reply_id, Rejected(f"cannot be written: {describe_error(error)}", permanent=True))
+            self._complete(
+                reply_id, Rejected(f"cannot be written: {describe_error(error)}", scope="event", certain=True)
+            )
         except CLIENT_ERRORS as error:  # raised before any part of the message is written
             self._complete(reply_id, Unavailable(f"not sent: {describe_error(error)}"))
             self._drop_connection(connection, describe_error(error))
@@ -199,10 +202,10 @@ class PublisherSession:
     def _apply_outcome(self, sent: InFlightMessage, outcome: Outcome) -> None:
         if isinstance(outcome, Confirmed):
             self._queue.confirm(sent.queued, outcome)
-        elif isinstance(outcome, Rejected) and outcome.route_wide and not sent.queued.message.routing_key:
+        elif isinstance(outcome, Rejected) and outcome.scope == "route" and not sent.queued.message.routing_key:
             # The rejection applies to every message with this subject. Because there is no routing key, the subject is
             # the destination's name, so the rejection counts for the whole destination.
-            self._queue.fail(sent.queued, outcome._replace(destination_wide=True))
+            self._queue.fail(sent.queued, replace(outcome, scope="destination", certain=True))
         else:
             self._queue.fail(sent.queued, outcome)
         self._wake.set()
@@ -244,7 +247,7 @@ class PublisherSession:
         try:
             streams = await JetStreamApi(connection, min(2.0, self._timeout / 4)).stream_names(subject)
         except PillarboxError as error:
-            return to_unavailable(error)._replace(broker_reachable=not connection.ended.is_set())
+            return replace(to_unavailable(error), scope="broker" if connection.ended.is_set() else "destination")
         return no_leader(subject) if streams else no_stream(subject)
 
     # Timeouts
@@ -283,7 +286,7 @@ class PublisherSession:
             return
         timeout_reason = f"no acknowledgement within {self._timeout:g} s"
         reachable = self._connection is not None  # `_diagnose_missing_responses` drops an unresponsive connection
-        self._fail_in_flight(batch, Unknown(timeout_reason, destination_healthy=False, broker_reachable=reachable))
+        self._fail_in_flight(batch, Unknown(timeout_reason, scope="destination" if reachable else "broker"))
         self._queue.fail_remaining(batch, Unavailable(f"not sent within {self._timeout:g} s"))
         self._wake.set()
 
@@ -342,7 +345,7 @@ class PublisherSession:
         """Give in-flight messages the outcome ``Unknown``. Unsent messages stay queued for the next connection."""
         abandoned, self._in_flight, self._in_flight_bytes = list(self._in_flight.values()), {}, 0
         for sent in abandoned:
-            self._queue.fail(sent.queued, Unknown(text, destination_healthy=False))
+            self._queue.fail(sent.queued, Unknown(text))
         self._wake.set()
 
     def _spawn(self, coroutine: Any) -> asyncio.Task[None]:

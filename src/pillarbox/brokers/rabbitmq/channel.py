@@ -263,7 +263,7 @@ class ExchangeChannel:
         elif in_flight:
             outcome = classify_channel_close(reason, self._batch.messages[in_flight[0]])
             self._batch.fail(in_flight, outcome)
-            if outcome.destination_wide:
+            if outcome.scope == "destination":
                 self._fail_waiting(outcome)
         else:  # no message caused the close, so the broker might close every new channel too; do not retry
             cause = CAUSES_BY_REPLY_CODE.get(reason.reply_code)
@@ -273,7 +273,7 @@ class ExchangeChannel:
     def _handle_missing_exchange(self, in_flight: list[int], *, exchange_existed: bool) -> None:
         missing_outcome = no_such_exchange(self.exchange)
         # If the exchange existed earlier, messages that were sent just before its deletion may have reached a queue.
-        deleted_outcome = Unknown(f"{missing_outcome.reason} any more", destination_healthy=True)
+        deleted_outcome = Unknown(f"{missing_outcome.reason} any more", scope="event")
         self._batch.fail(in_flight, deleted_outcome if exchange_existed else missing_outcome)
         self._fail_waiting(missing_outcome)
 
@@ -458,7 +458,7 @@ def _rejection_for_failed_declare(target: tuple[str, str], reason: ChannelClosed
     what = f"exchange {target[0]!r}" if target[0] else f"queue {target[1]!r}"
     return Rejected(
         f"{what} cannot be declared: {reason.reply_text} ({reason.reply_code})",
-        permanent=False,
-        destination_wide=True,
+        scope="destination",
+        certain=True,
         cause=CAUSES_BY_REPLY_CODE.get(reason.reply_code),
     )

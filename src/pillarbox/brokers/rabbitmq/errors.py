@@ -1,7 +1,7 @@
 """Maps RabbitMQ errors to publish outcomes and to Pillarbox exceptions.
 
-A ``destination_wide`` rejection applies to every message for the exchange. A ``route_wide`` rejection applies only to
-the messages with the same routing key.
+A rejection with the scope ``"destination"`` applies to every message for the exchange. One with the scope ``"route"``
+applies only to the messages with the same routing key.
 """
 
 from __future__ import annotations
@@ -33,9 +33,7 @@ _PERMANENT: Final = frozenset({311, 406, 501, 502, 503})
 Other reply codes, such as 541 (internal error) and 506 (resource error), may be transient.
 """
 
-NACKED: Final = Rejected(
-    "the broker rejected the message (nack): the queue is full or has failed", permanent=False, route_wide=True
-)
+NACKED: Final = Rejected("the broker rejected the message (nack): the queue is full or has failed", scope="route")
 
 
 def unroutable(message: Message, routing_key: str, reply_text: str) -> Rejected:
@@ -43,32 +41,30 @@ def unroutable(message: Message, routing_key: str, reply_text: str) -> Rejected:
     exchange = f"exchange {message.destination!r}" if message.destination else "the default exchange"
     return Rejected(
         f"unroutable ({reply_text}): {exchange} has no queue for routing key {routing_key!r}; bind a queue to it",
-        permanent=False,
-        route_wide=True,
+        scope="route",
         cause="destination-missing",
     )
 
 
 def no_such_exchange(exchange: str) -> Rejected:
     """Return the outcome for a missing exchange. The message is retried, because the exchange may be declared later."""
-    return Rejected(f"no exchange {exchange!r}", permanent=False, destination_wide=True, cause="destination-missing")
+    return Rejected(f"no exchange {exchange!r}", scope="destination", certain=True, cause="destination-missing")
 
 
 def unencodable(error: Exception) -> Rejected:
     """Return the outcome for a message that AMQP cannot represent, such as one with a header name over 255 bytes."""
-    return Rejected(f"cannot be written as AMQP: {type(error).__name__}", permanent=True)
+    return Rejected(f"cannot be written as AMQP: {type(error).__name__}", scope="event", certain=True)
 
 
 def classify_channel_close(error: ChannelClosedByBroker, message: Message) -> Rejected:
     """Return the outcome for a message that caused the broker to close the channel."""
     if error.reply_code == ACCESS_REFUSED:
-        route_wide = "access to topic" in error.reply_text  # topic permissions apply to routing keys
         text = f"{error.reply_text} ({error.reply_code}): grant the relay's user write permission"
-        return Rejected(
-            text, permanent=False, destination_wide=not route_wide, route_wide=route_wide, cause="access-denied"
-        )
+        if "access to topic" in error.reply_text:  # topic permissions apply to routing keys
+            return Rejected(text, scope="route", cause="access-denied")
+        return Rejected(text, scope="destination", certain=True, cause="access-denied")
     text = f"{error.reply_text} ({error.reply_code}; the payload has {len(message.payload):,} bytes)"
-    return Rejected(text, permanent=error.reply_code in _PERMANENT)
+    return Rejected(text, scope="event", certain=error.reply_code in _PERMANENT)
 
 
 _HANDSHAKE_FIX: Final = "Check that this is the port for TLS (usually 5671), and the URL's cert and key."

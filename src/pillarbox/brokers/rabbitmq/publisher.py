@@ -143,7 +143,8 @@ class PublisherSession:
         # If the node responds and has confirmed other messages, only one queue is slow, and the connection is kept.
         healthy = self._node_responded and batch.responses > 0
         self._abandon(
-            Unknown(timeout_reason, destination_healthy=healthy), Unavailable(f"not sent within {self._timeout:g} s")
+            Unknown(timeout_reason, scope="event" if healthy else "broker"),
+            Unavailable(f"not sent within {self._timeout:g} s"),
         )
         if not healthy and self._blocked_reason is None:
             self._abort_connection(timeout_reason)
@@ -190,7 +191,7 @@ class PublisherSession:
     def _abandon_if_blocked(self) -> None:
         if self._blocked_reason is not None and self._batch.pending:
             reason = f"RabbitMQ accepts no messages now: {self._blocked_reason}"
-            self._abandon(Unknown(reason, destination_healthy=False), Unavailable(reason))
+            self._abandon(Unknown(reason), Unavailable(reason))
 
     # The connection
 
@@ -244,7 +245,7 @@ class PublisherSession:
         self._connection = None
         text = f"the connection was lost: {describe_error(reason)}"
         _log.warning("RabbitMQ at %s: %s", self._url.redacted, text)
-        self._abandon(Unknown(text, destination_healthy=False), Unavailable(text))
+        self._abandon(Unknown(text), Unavailable(text))
         self._forget_connection()
 
     def _abort_connection(self, reason: str) -> None:
@@ -282,7 +283,7 @@ class PublisherSession:
                 "RabbitMQ at %s: the connection's thread failed and will be replaced: %r", self._url.redacted, error
             )
         finally:
-            self._batch.fail_remaining(Unknown("the connection's thread has ended", destination_healthy=False))
+            self._batch.fail_remaining(Unknown("the connection's thread has ended"))
             self._run_connect_callbacks(ConnectionError("the connection's thread has ended"))
             self._ioloop.close()
 

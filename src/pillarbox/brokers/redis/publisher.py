@@ -134,7 +134,7 @@ class RedisPublisher(Publisher):
             replies = client.send([*commands, *durability.wait_commands(client.url, settings, deadline)], deadline)
             durability.require_durable(client, replies[len(commands) :])
         except BrokerError as error:
-            stored = Unknown(str(error), destination_healthy=False, cause=cause_of(error))
+            stored = Unknown(str(error), cause=cause_of(error))
         return {stream: self._find_failure(stream, replies[span]) or stored for stream, span in spans.items()}
 
     def _find_failure(self, stream: str, replies: Sequence[Any]) -> Rejected | Unavailable | None:
@@ -146,18 +146,18 @@ class RedisPublisher(Publisher):
         # Errors that the reply to EXEC lists for single commands concern the key, for example its type.
         if is_access_denied(error) or find_error(replies) is None:
             reason = f"Cannot write to the stream {stream!r}: {translated}"
-            return Rejected(reason, permanent=False, destination_wide=True, cause=cause_of(translated))
+            return Rejected(reason, scope="destination", certain=True, cause=cause_of(translated))
         return Unavailable(str(translated))
 
 
 def _encode(message: Message, max_bytes: int) -> list[bytes] | Rejected:
     if not message.destination:
-        return Rejected("The destination has no name, so it names no stream.", permanent=True)
+        return Rejected("The destination has no name, so it names no stream.", scope="event", certain=True)
     try:
         fields = encode_message(message)
     except (ValueError, TypeError, AttributeError) as error:  # Another program may have written the event's row.
-        return Rejected(f"The event's headers are invalid: {error}", permanent=True)
+        return Rejected(f"The event's headers are invalid: {error}", scope="event", certain=True)
     if (size := max(map(len, fields))) > max_bytes:
         text = f"The event has {size:,} bytes, but the server's proto-max-bulk-len is {max_bytes:,}."
-        return Rejected(text, permanent=True)
+        return Rejected(text, scope="event", certain=True)
     return fields

@@ -26,6 +26,7 @@ from pillarbox.brokers.publishing import (
     Unavailable,
     Unknown,
     check_not_forked,
+    rejects_destination,
 )
 from pillarbox.brokers.sqs.client import (
     MAX_ENTRIES,
@@ -44,7 +45,7 @@ CONCURRENT_REQUESTS: Final = 8
 SUBSCRIPTION_CHECK_SECONDS: Final = 10.0
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,256}(\.fifo)?")
-_NO_RESPONSE: Final = Unknown("AWS did not respond in time", destination_healthy=False)
+_NO_RESPONSE: Final = Unknown("AWS did not respond in time")
 
 
 class _Entry(NamedTuple):
@@ -103,14 +104,22 @@ class SqsPublisher(Publisher):
         message = batch.messages[index]
         if not _NAME.fullmatch(message.destination):
             rule = "use letters, digits, '-' and '_', and the suffix '.fifo' for FIFO"
-            return Rejected(f"{message.destination!r} is not a valid {self.service.upper()} name: {rule}", True)
+            return Rejected(
+                f"{message.destination!r} is not a valid {self.service.upper()} name: {rule}",
+                scope="event",
+                certain=True,
+            )
         try:
             headers = dict(to_headers(message)) | ({} if message.key is None else {KEY: message.key})
             body, attributes, size = encode(headers, message.payload)
         except (ValueError, AttributeError) as error:  # Another program may have written the row.
-            return Rejected(f"the event's headers are invalid: {error}", permanent=True)
+            return Rejected(f"the event's headers are invalid: {error}", scope="event", certain=True)
         if size > self.max_bytes:
-            return Rejected(f"the encoded message is too large: {size:,} bytes, of at most {self.max_bytes:,}", True)
+            return Rejected(
+                f"the encoded message is too large: {size:,} bytes, of at most {self.max_bytes:,}",
+                scope="event",
+                certain=True,
+            )
         parameters = {"Id": str(index), self.body_parameter: body, "MessageAttributes": attributes}
         if message.destination.endswith(".fifo"):
             ordering_key = batch.ordering_key(index)
@@ -140,9 +149,9 @@ class SqsPublisher(Publisher):
             if cause != "unknown":
                 outcomes[item["Id"]] = to_outcome(failure)
             elif item.get("SenderFault"):
-                outcomes[item["Id"]] = Rejected(str(failure), permanent=False)
+                outcomes[item["Id"]] = Rejected(str(failure))
             else:
-                outcomes[item["Id"]] = Unknown(str(failure), destination_healthy=False, broker_reachable=True)
+                outcomes[item["Id"]] = Unknown(str(failure), scope="destination")
         return [outcomes.get(str(entry.position), _NO_RESPONSE) for entry in entries]
 
     def _locate(self, destination: str) -> str:
@@ -186,19 +195,19 @@ def to_outcome(error: RequestError) -> Rejected | Unavailable | Unknown:
     reason = mask_text(str(error.to_public() if error.cause in ("credentials", "denied") else error))
     match error.cause:
         case "invalid":
-            return Rejected(reason, permanent=True)
+            return Rejected(reason, scope="event", certain=True)
         case "missing":
-            return Rejected(reason, permanent=False, destination_wide=True, cause="destination-missing")
+            return Rejected(reason, scope="destination", certain=True, cause="destination-missing")
         case "denied":
-            return Rejected(reason, permanent=False, destination_wide=True, cause="access-denied")
+            return Rejected(reason, scope="destination", certain=True, cause="access-denied")
         case "throttled":
-            return Unavailable(reason, broker_reachable=True, known_outage=True)
+            return Unavailable(reason, scope="destination", certain=True)
         case "credentials":
             return Unavailable(reason, cause="access-denied")
         case "unreachable":
             return Unavailable(reason)
         case _:
-            return Unknown(reason, destination_healthy=False)
+            return Unknown(reason)
 
 
 class _BatchSender:
@@ -271,7 +280,7 @@ class _BatchSender:
                 self._enqueue(self._batch.confirm([entry.position], outcome))
                 continue
             self._batch.fail([entry.position], outcome)
-            if isinstance(outcome, Unavailable | Unknown) and not outcome.broker_reachable:
+            if isinstance(outcome, Unavailable | Unknown) and outcome.scope == "broker":
                 self._outage = Unavailable(outcome.reason, cause=outcome.cause)
-            elif isinstance(outcome, Unavailable) or (isinstance(outcome, Rejected) and outcome.destination_wide):
+            elif isinstance(outcome, Unavailable) or rejects_destination(outcome):
                 self._batch.fail([waiting.position for waiting in self._ready.pop(destination, ())], outcome)

@@ -225,10 +225,12 @@ class CeleryPublisher(Publisher):
         outcomes = self._publisher.publish(messages, unordered)
         if self._events is None or any(map(is_interrupted, outcomes)):  # The relay must first find the cause.
             return outcomes
-        # The relay sees the two brokers as one. Set `broker_reachable` even if one of them is down, so that the relay
-        # pauses only the affected destinations and keeps publishing to the other broker.
+        # The relay sees the two brokers as one. If one of them is down, report an outage of the destination, so that
+        # the relay pauses only the affected destinations and keeps publishing to the other broker.
         return [
-            outcome._replace(broker_reachable=True) if isinstance(outcome, (Unavailable, Unknown)) else outcome
+            replace(outcome, scope="destination")
+            if isinstance(outcome, Unavailable | Unknown) and outcome.scope == "broker"
+            else outcome
             for outcome in outcomes
         ]
 
@@ -305,13 +307,13 @@ class _TaskPublisher(Publisher):
     def _publish_task(self, message: Message) -> Outcome:
         if not _is_task(message):
             reason = "the event is not a Celery task; use CeleryPublisher(app, events=URL) to publish other events"
-            return Rejected(reason, permanent=True)
+            return Rejected(reason, scope="event", certain=True)
         headers = json.loads(message.headers or "{}")
         properties = AmqpProperties.read(headers[PROPERTIES])
         try:
             declare = [self._app.amqp.queues[headers[QUEUE_HEADER]]] if QUEUE_HEADER in headers else []
         except KeyError as error:
-            return Rejected(f"task_queues has no queue {error}", permanent=False, route_wide=True)
+            return Rejected(f"task_queues has no queue {error}", scope="route")
         self.open()
         connection_errors = (OSError, *self._connection.connection_errors)
         try:
@@ -333,11 +335,9 @@ class _TaskPublisher(Publisher):
             self.close()
             if isinstance(error, connection_errors):
                 raise
-            # For example, the broker is out of memory or read-only. `route_wide` tells the relay that the error affects
+            # For example, the broker is out of memory or read-only. The scope tells the relay that the error affects
             # every message with this exchange and routing key.
-            return Rejected(
-                f"{type(error).__name__}: {error}", permanent=False, route_wide=True, cause=_cause_of(error)
-            )
+            return Rejected(f"{type(error).__name__}: {error}", scope="route", cause=_cause_of(error))
         return Confirmed()
 
 

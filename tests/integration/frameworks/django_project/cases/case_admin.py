@@ -41,7 +41,7 @@ urlpatterns = [path("operations/", operations.urls), path("", admin.site.urls)]
 
 class RejectingPublisher(MemoryPublisher):
     def publish(self, messages, unordered=()):
-        return [Rejected("far too large", permanent=True), *[Withheld("behind it")] * (len(messages) - 1)]
+        return [Rejected("far too large", scope="event", certain=True), *[Withheld("behind it")] * (len(messages) - 1)]
 
 
 @override_settings(ROOT_URLCONF=__name__)
