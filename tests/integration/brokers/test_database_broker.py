@@ -19,7 +19,7 @@ from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.database.restores import RestoreDetector
 from pillarbox.brokers.database.topics import NewRecord, Topics, append
-from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected
 from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
 from pillarbox.errors import BrokerMisconfiguredError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
@@ -524,14 +524,6 @@ def test_reading_does_not_create_a_mistyped_sqlite_file(tmp_path: Path) -> None:
 def test_a_url_without_a_usable_database_is_refused(url: str) -> None:
     with pytest.raises(InvalidUrlError):
         make_publisher(url)
-
-
-@pytest.mark.parametrize("headers", ["[", "[]", '{"attempt": 1}'])
-def test_invalid_headers_reject_only_their_event(tmp_path: Path, headers: str) -> None:
-    orders = Topic("orders")
-    messages = [message(orders, key="a", headers=headers), message(orders, key="a"), message(orders, key="b")]
-    with closing(open_publisher(f"database+sqlite:///{tmp_path}/events.db")) as publisher:
-        assert [type(outcome) for outcome in publisher.publish(messages)] == [Rejected, Withheld, Confirmed]
 
 
 def test_the_password_in_the_url_is_masked() -> None:

@@ -105,15 +105,14 @@ class DatabasePublisher(Publisher):
             return [to_unavailable(error)] * len(messages)
         batch, blocked_keys, records = MessageBatch(messages, unordered), BlockedKeys(), list[NewRecord]()
         for index, message in enumerate(messages):
-            record = self._find_rejection(message) or _to_record(message)
-            outcome: Outcome | None = record if isinstance(record, Rejected) else None
+            outcome: Outcome | None = self._find_rejection(message)
             if outcome is not None or blocked_keys:
                 key = batch.ordering_key(index)
                 outcome = batch.outcomes[index] = blocked_keys.get(key) or outcome
                 if outcome is not None:
                     blocked_keys.block(key, message)
-            if outcome is None and isinstance(record, NewRecord):
-                records.append(record)
+            if outcome is None:
+                records.append(NewRecord(message.destination, message.key, dict(to_headers(message)), message.payload))
         appended = iter(self._append(records) if records else ())
         return [next(appended) if outcome is None else outcome for outcome in batch.outcomes]
 
@@ -166,16 +165,6 @@ class DatabasePublisher(Publisher):
                 reason + ("; increase max_allowed_packet" if is_server_limit else ""), scope="event", certain=True
             )
         return None
-
-
-def _to_record(message: Message) -> NewRecord | Rejected:
-    try:
-        headers = dict(to_headers(message))
-    except (ValueError, AttributeError) as error:  # Another program may have written the event's row.
-        return Rejected(f"the event's headers are invalid: {error}", scope="event", certain=True)
-    if message.headers and {*map(type, headers.values())} != {str}:
-        return Rejected("the event's headers are invalid: each value must be a string", scope="event", certain=True)
-    return NewRecord(message.destination, message.key, headers, message.payload)
 
 
 def _identify(url: str, engine: Engine, schema: str = "") -> BrokerIdentity:

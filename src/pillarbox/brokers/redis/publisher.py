@@ -153,10 +153,7 @@ class RedisPublisher(Publisher):
 def _encode(message: Message, max_bytes: int) -> list[bytes] | Rejected:
     if not message.destination:
         return Rejected("The destination has no name, so it names no stream.", scope="event", certain=True)
-    try:
-        fields = encode_message(message)
-    except (ValueError, TypeError, AttributeError) as error:  # Another program may have written the event's row.
-        return Rejected(f"The event's headers are invalid: {error}", scope="event", certain=True)
+    fields = encode_message(message)
     if (size := max(map(len, fields))) > max_bytes:
         text = f"The event has {size:,} bytes, but the server's proto-max-bulk-len is {max_bytes:,}."
         return Rejected(text, scope="event", certain=True)

@@ -112,7 +112,7 @@ class SqsPublisher(Publisher):
         try:
             headers = dict(to_headers(message)) | ({} if message.key is None else {KEY: message.key})
             body, attributes, size = encode(headers, message.payload)
-        except (ValueError, AttributeError) as error:  # Another program may have written the row.
+        except ValueError as error:
             return Rejected(f"the event's headers are invalid: {error}", scope="event", certain=True)
         if size > self.max_bytes:
             return Rejected(

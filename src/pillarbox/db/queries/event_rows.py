@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, NamedTuple
+from itertools import starmap
+from typing import Annotated, Final, NamedTuple
 
+import msgspec
 from sqlalchemy import Connection
 
 from pillarbox.db.dialects import dialect_of
@@ -13,6 +14,7 @@ from pillarbox.db.dialects.base import KeyIndex, Keys
 from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.events.destination import Destination
+from pillarbox.events.limits import MAX_NAME_LENGTH
 
 IDS_PER_STATEMENT: Final = 1_000
 """The most IDs in one statement.
@@ -30,6 +32,9 @@ ERASED_CONTENT_TYPE: Final = "application/x-pillarbox-erased"
 """The content type of an event whose payload was erased. Such an event must never be published."""
 
 _MAX_GAP: Final = 16
+_Name = Annotated[str, msgspec.Meta(max_length=MAX_NAME_LENGTH, pattern=r"^[^\0]*$")]  # It must fit into a column.
+_decode_destinations: Final = msgspec.json.Decoder(list[tuple[_Name, _Name | None]]).decode
+
 _EVENTS: Final = KeyIndex("pillarbox_event", ("id",))
 _RECEIPTS: Final = KeyIndex("pillarbox_receipt", ("id", "destination_no"))
 _ATTEMPTS: Final = KeyIndex("pillarbox_attempt", ("id",))
@@ -137,13 +142,16 @@ def count_destinations(more_destinations: str | None) -> int:
     >>> count_destinations(None), count_destinations('[["audit", null]]'), count_destinations("{")
     (1, 2, 0)
     """
-    if more_destinations is None:
-        return 1
+    others = parse_more_destinations(more_destinations)
+    return 0 if others is None else 1 + len(others)
+
+
+def parse_more_destinations(more_destinations: str | bytes | None) -> list[Destination] | None:
+    """Return the destinations after an event's first one, or None if another program wrote the column wrongly."""
     try:
-        destinations = json.loads(more_destinations)
-    except ValueError:
-        return 0
-    return 1 + len(destinations) if isinstance(destinations, list) else 0
+        return [] if more_destinations is None else [*starmap(Destination, _decode_destinations(more_destinations))]
+    except msgspec.DecodeError:
+        return None
 
 
 def group_ids(ids: Sequence[int]) -> list[tuple[int, int]]:
@@ -197,7 +205,10 @@ def destination_of(
     """
     if destination_no == 0:
         return Destination(first_name or "", routing_key)
-    try:
-        return Destination(*json.loads(more_destinations or "[]")[destination_no - 1])
-    except (ValueError, IndexError, TypeError):
-        return Destination("")
+    return find_other_destination(destination_no, more_destinations) or Destination("")
+
+
+def find_other_destination(destination_no: int, more_destinations: str | bytes | None) -> Destination | None:
+    """Return the destination with this number, which is not 0. Return None if the event has no such destination."""
+    others = parse_more_destinations(more_destinations) or ()
+    return others[destination_no - 1] if 0 < destination_no <= len(others) else None

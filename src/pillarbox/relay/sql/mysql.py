@@ -14,12 +14,10 @@ client, at no extra cost for the server.
 
 from __future__ import annotations
 
-import json
 import secrets
 import time
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from contextlib import contextmanager
-from datetime import datetime
 from typing import Any, Final
 
 from sqlalchemy import Connection, exc, text
@@ -28,6 +26,7 @@ from pillarbox.db.connections.persistent_connection import Database
 from pillarbox.db.dialects import MYSQL, is_mariadb
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.inspection import is_multi_primary
+from pillarbox.db.queries.event_rows import find_other_destination
 from pillarbox.db.raw_sql import chunked, chunked_by_weight, fetch
 from pillarbox.events.message import Message
 from pillarbox.relay.sql.statements import (
@@ -51,6 +50,7 @@ from pillarbox.relay.sql.statements import (
     in_span_sql,
     match_leases,
     new_tuple,
+    parse_time,
     sql_list,
 )
 from pillarbox.relay.store import Delivery, DeliveryKey, Hold, Lease, Parked, Progress, Span
@@ -396,10 +396,9 @@ def _unpack_message(parts: list[bytes], destination_no: int) -> tuple[int, Messa
     size = int(omitted_size) if omitted_size else len(payload)
     destination, routing_key = raw_destination.decode(), None if raw_routing_key == _NULL else raw_routing_key.decode()
     if destination_no:
-        try:
-            destination, routing_key = json.loads(more_destinations)[destination_no - 1]
-        except (ValueError, IndexError, TypeError):
+        if (other := find_other_destination(destination_no, more_destinations)) is None:
             return size, None
+        destination, routing_key = other
     fields = (
         event_id.decode(),
         event_type.decode(),
@@ -407,7 +406,7 @@ def _unpack_message(parts: list[bytes], destination_no: int) -> tuple[int, Messa
         None if aggregate_type == _NULL else aggregate_type.decode(),
         None if aggregate_id == _NULL else aggregate_id.decode(),
         None if event_key == _NULL else event_key.decode(),
-        datetime.fromisoformat(f"{occurred_at.decode()}+00:00"),
+        parse_time(f"{occurred_at.decode()}+00:00"),
         None if headers == _NULL else headers.decode(),
         content_type.decode(),
         None if omitted_size else payload,

@@ -6,7 +6,6 @@ table statistics. Callers pass keys in sorted order, so that all transactions lo
 
 from __future__ import annotations
 
-import json
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -19,7 +18,7 @@ from sqlalchemy import Connection, exc
 from pillarbox.db import clock
 from pillarbox.db.connections.persistent_connection import Database
 from pillarbox.db.dialects import Dialect
-from pillarbox.db.queries.event_rows import ERASED_CONTENT_TYPE
+from pillarbox.db.queries.event_rows import ERASED_CONTENT_TYPE, find_other_destination
 from pillarbox.db.raw_sql import fetch
 from pillarbox.events.message import Message
 from pillarbox.relay.store import Delivery, DeliveryKey, Hold, Lease, Parked, Progress, Sent, Span
@@ -296,16 +295,22 @@ def build_message(event: Sequence[Any], destination_no: int) -> Message | None:
     *identity, occurred_at, headers, content_type, payload, destination, routing_key, more_destinations = event
     if type(payload) is memoryview:  # psycopg2
         payload = payload.tobytes()
-    if destination_no > 0:
-        try:
-            destination, routing_key = json.loads(more_destinations or "[]")[destination_no - 1]
-        except (ValueError, IndexError, TypeError):
+    if destination_no:
+        if (other := find_other_destination(destination_no, more_destinations)) is None:
             return None
-    if type(occurred_at) is str:
-        occurred_at = datetime.fromisoformat(occurred_at)
-    fields = (*identity, clock.aware(occurred_at), headers, content_type, payload, destination, routing_key)
+        destination, routing_key = other
+    occurred_at = parse_time(occurred_at) if type(occurred_at) is str else clock.aware(occurred_at)
+    fields = (*identity, occurred_at, headers, content_type, payload, destination, routing_key)
     message: Message = new_tuple(Message, fields)
     return message
+
+
+def parse_time(text: str) -> datetime | None:
+    """Parse a stored time. Return None for an invalid one, such as MySQL's zero date, which `invalid_rows` reports."""
+    try:
+        return clock.aware(datetime.fromisoformat(text))
+    except ValueError:
+        return None
 
 
 def _decode_row(row: Sequence[Any]) -> SizedRow:
