@@ -128,7 +128,10 @@ class PrefetchingSource(Protocol):
 
 @runtime_checkable
 class ExclusiveSource(Protocol):
-    """A `Source` whose broker assigns each key to one process under a lease that this process can verify."""
+    """A `Source` whose broker assigns each key to one process under a lease that this process can verify.
+
+    Its broker delivers without waiting for acknowledgments, so the consumer collects them for up to a second.
+    """
 
     def is_leased(self, incoming: IncomingMessage) -> bool:
         """Return whether no other process can get the message's key for some seconds. Thread-safe, and without I/O."""

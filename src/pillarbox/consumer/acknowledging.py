@@ -15,7 +15,7 @@ from pillarbox.text.logs import get_logger
 _log = get_logger("pillarbox.consumer")
 
 MAX_ACK_DELAY_SECONDS: Final = 1.0
-"""The longest delay of an acknowledgment under constant load. This limits the redeliveries after a crash."""
+"""The longest delay of an acknowledgment. This limits the redeliveries after a crash."""
 
 EMPTY_POLL_ACK_DELAY_SECONDS: Final = 0.05
 """The longest delay of an acknowledgment after an empty poll. The broker may be waiting for acknowledgments."""
@@ -32,12 +32,13 @@ class Acknowledger:
         self._pending: list[IncomingMessage] = []
         self._pending_since = 0.0
 
-    def acknowledge_if_due(self, source: Source, *, poll_was_empty: bool) -> None:
+    def acknowledge_if_due(self, source: Source, *, broker_may_wait: bool) -> None:
+        """``broker_may_wait`` means that the last poll was empty, and that missing acknowledgments can cause that."""
         if not self._collect_finished():
             return
-        max_delay = EMPTY_POLL_ACK_DELAY_SECONDS if poll_was_empty else MAX_ACK_DELAY_SECONDS
+        max_delay = EMPTY_POLL_ACK_DELAY_SECONDS if broker_may_wait else MAX_ACK_DELAY_SECONDS
         is_late = self._monotonic() - self._pending_since >= max_delay
-        is_idle = poll_was_empty and self._queue.is_empty
+        is_idle = broker_may_wait and self._queue.is_empty
         if is_late or is_idle or len(self._pending) >= self._queue.ack_batch:
             self.acknowledge_all(source)
 

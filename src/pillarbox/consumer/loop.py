@@ -127,6 +127,7 @@ class ConsumerLoop:
         self._name = name
         self._open_source = open_source
         self._source: Source | None = None
+        self._broker_awaits_acks = True
         self._parser = handlers.parser
         self._workers = workers
         self._stats = runtime.stats
@@ -237,6 +238,7 @@ class ConsumerLoop:
 
     def _connect(self) -> None:
         self._source = source = self._open_source()
+        self._broker_awaits_acks = not isinstance(source, ExclusiveSource)
         with self._queue.pending_work() as work:
             work.quick_handlers.is_leased = source.is_leased if isinstance(source, ExclusiveSource) else None
 
@@ -280,7 +282,7 @@ class ConsumerLoop:
         free_slots = queue.free_slots
         messages = self._poll(source, 0.0, free_slots) if free_slots else []
         timeout = BUSY_POLL_SECONDS if free_slots and queue.is_active else POLL_SECONDS
-        self._acknowledger.acknowledge_if_due(source, poll_was_empty=not messages)
+        self._acknowledger.acknowledge_if_due(source, broker_may_wait=self._broker_awaits_acks and not messages)
         if not free_slots:
             queue.wait_for_workers(queue.seconds_until_due(timeout))
             self._keep_alive()
@@ -300,7 +302,7 @@ class ConsumerLoop:
     def _keep_alive(self) -> None:
         if self._source is None:
             return
-        self._acknowledger.acknowledge_if_due(self._source, poll_was_empty=False)
+        self._acknowledger.acknowledge_if_due(self._source, broker_may_wait=False)
         if self._monotonic() - self._polled_at >= KEEP_ALIVE_SECONDS:
             # Acknowledge first, because the poll may revoke partitions, whose offsets can then no longer be committed.
             self._acknowledger.acknowledge_all(self._source)

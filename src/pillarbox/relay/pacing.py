@@ -14,8 +14,8 @@ MIN_PAUSE: Final = 0.005
 _MIN_PAUSE_BEFORE_COMMIT: Final = 0.0003
 """The shortest pause while the relay waits for the commit of an event that it knows about."""
 
-_PAUSE_FRACTION: Final = 0.25
-"""The pause as a fraction of the time since the last activity."""
+_PAUSE_FRACTION_BEFORE_COMMIT: Final = 0.25
+"""The pause during that wait, as a fraction of the time since the wake-up."""
 
 _TASK_DELAY_MARGIN: Final = 0.1
 
@@ -25,11 +25,12 @@ class Pacing:
     """Tracks the relay's recent activity. Times are passed in, as monotonic seconds.
 
     A wake-up often means that more commits are about to follow, and these may not cause a wake-up of their own. The
-    relay therefore polls frequently after any activity, and slows down gradually to ``poll_max``.
+    relay therefore polls again soon after any activity, and doubles the pause up to ``poll_max``. An event that is
+    committed 20 ms after the last activity thus waits at most another 20 ms.
 
     >>> pacing = Pacing(RelaySettings())
     >>> pacing.record_work(now=100.0)
-    >>> [pacing.pause(now) for now in (100.0, 101.0, 160.0)]
+    >>> [pacing.pause(now) for now in (100.0, 100.25, 160.0)]
     [0.005, 0.25, 0.56]
     """
 
@@ -69,8 +70,8 @@ class Pacing:
 
         All relays of an outbox are woken for each event, so the shortest pause grows with ``relay_count``.
         """
-        shortest = MIN_PAUSE
+        shortest, pause = MIN_PAUSE, now - max(self._started_at, self._worked_at, self._woken_at)
         if self._expects_commit and self._woken_at > self._worked_at:
             shortest = min(MIN_PAUSE, _MIN_PAUSE_BEFORE_COMMIT * relay_count**2)
-        inactive_seconds = now - max(self._started_at, self._worked_at, self._woken_at)
-        return min(max(shortest, inactive_seconds * _PAUSE_FRACTION), self.settings.poll_max)
+            pause *= _PAUSE_FRACTION_BEFORE_COMMIT
+        return min(max(shortest, pause), self.settings.poll_max)

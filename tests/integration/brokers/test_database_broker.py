@@ -366,7 +366,14 @@ def test_an_event_takes_one_statement_to_publish_and_one_to_fetch_among_many_top
             assert ids(fetch(member, 1)) == [sent.event_id]
             assert other.poll(0.0, 1) == []
     _publish, read = statements
-    assert re.search(r"partition_id = ANY\('{\d+}'", read), "it reads a single partition"
+    assert re.findall("o.partition_id = .*", read) == ["o.partition_id = %s"], "it reads a single partition"
+
+
+def test_a_new_member_finds_the_only_message_among_many_topics_with_two_reads(broker: Broker) -> None:
+    sent = broker.send("1")
+    with closing(make_source(broker.url, "stock", [*numbered("idle", 10), "orders"], {"lease": FOREVER})) as member:
+        member.open()
+        assert ids([*member.poll(0.0, 1), *member.poll(0.0, 1)]) == sent
 
 
 @on_postgres

@@ -23,10 +23,10 @@ class AckHarness(QueueHarness):
     def acknowledge(self, messages: Sequence[IncomingMessage]) -> None:
         self.acknowledged += [message.position for message in messages]
 
-    def finish_one(self, *, poll_was_empty: bool = False) -> int:
+    def finish_one(self, *, broker_may_wait: bool = False) -> int:
         """Finish the next message, and return how many messages have been acknowledged."""
         self.settle(Finished())
-        self.acknowledger.acknowledge_if_due(self, poll_was_empty=poll_was_empty)
+        self.acknowledger.acknowledge_if_due(self, broker_may_wait=broker_may_wait)
         return len(self.acknowledged)
 
 
@@ -37,17 +37,17 @@ def test_half_of_the_buffer_is_acknowledged_at_a_time() -> None:
 
 
 @pytest.mark.parametrize(
-    ("poll_was_empty", "max_delay"), [(False, MAX_ACK_DELAY_SECONDS), (True, EMPTY_POLL_ACK_DELAY_SECONDS)]
+    ("broker_may_wait", "max_delay"), [(False, MAX_ACK_DELAY_SECONDS), (True, EMPTY_POLL_ACK_DELAY_SECONDS)]
 )
-def test_later_messages_do_not_extend_the_delay_of_an_acknowledgment(poll_was_empty: bool, max_delay: float) -> None:
+def test_later_messages_do_not_extend_the_delay_of_an_acknowledgment(broker_may_wait: bool, max_delay: float) -> None:
     harness = AckHarness(messages=8)
     for expected in (0, 0, 3):
-        assert harness.finish_one(poll_was_empty=poll_was_empty) == expected
+        assert harness.finish_one(broker_may_wait=broker_may_wait) == expected
         harness.clock.advance(0.6 * max_delay)
 
 
 def test_idle_consumer_acknowledges_immediately() -> None:
-    assert AckHarness(messages=1).finish_one(poll_was_empty=True) == 1
+    assert AckHarness(messages=1).finish_one(broker_may_wait=True) == 1
 
 
 def test_messages_of_a_closed_source_are_not_acknowledged_to_the_next_one() -> None:
@@ -55,5 +55,5 @@ def test_messages_of_a_closed_source_are_not_acknowledged_to_the_next_one() -> N
     harness.finish_one()
     harness.acknowledger.acknowledge_all(None)
     harness.acknowledger.discard_pending()
-    harness.finish_one(poll_was_empty=True)
+    harness.finish_one(broker_may_wait=True)
     assert harness.acknowledged == [1]

@@ -31,3 +31,24 @@ def test_the_pause_is_shortest_while_a_single_relay_expects_a_commit(pacing: Pac
     pacing.record_wakeup(100.0, before_commit=True)
     assert pacing.pause(100.0) < pacing.pause(100.0, relay_count=2) < pacing.pause(100.0, relay_count=16) == MIN_PAUSE
     assert pacing.pause(200.0) == pacing.settings.poll_max  # The transaction may have rolled back.
+
+
+def poll_times_after_an_event(pacing: Pacing) -> list[float]:
+    """Return the seconds from an event until each poll of the next second."""
+    pacing.record_work(100.0)
+    times = [0.0]
+    while times[-1] < 1.0:
+        times.append(times[-1] + pacing.pause(100.0 + times[-1]))
+    return times
+
+
+def test_a_single_event_is_followed_by_few_empty_polls(pacing: Pacing) -> None:
+    assert len(poll_times_after_an_event(pacing)) <= 10
+
+
+@pytest.mark.parametrize("late_by", [0.0001, 0.006, 0.021, 0.1, 0.9])
+def test_a_writer_that_could_not_notify_waits_no_longer_than_its_commit_was_late(
+    pacing: Pacing, late_by: float
+) -> None:
+    wait = min(at for at in poll_times_after_an_event(pacing) if at >= late_by) - late_by
+    assert wait <= min(max(MIN_PAUSE, late_by), pacing.settings.poll_max)

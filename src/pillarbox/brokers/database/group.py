@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from math import inf
 from typing import Any, Final
 
@@ -132,6 +133,10 @@ class GroupMember:
     def readable(self) -> list[Assignment]:
         return [assignment for assignment in self.assignments.values() if assignment.release_by is None]
 
+    def unread(self) -> list[Assignment]:
+        """Return the partitions that may have messages to read."""
+        return [part for part in self.readable() if part.id in self._changed or part.next_offset < part.end_offset]
+
     def has_valid_lease(self, margin: float = 0.0) -> bool:
         """Return False if another member may have taken over. This process measures from before its last renewal."""
         return time.monotonic() + margin < self.renewed_at + self.lease
@@ -177,33 +182,28 @@ class GroupMember:
         else:
             self._report_lost_partitions()
 
-    def read_end_offsets(self, *, with_messages: bool = False) -> dict[int, tuple[Any, ...]]:
-        """Find out where the changed partitions end. Give up all if the database contradicts this member's offsets.
+    def read(self, parts: Sequence[Assignment], count: int) -> list[tuple[Any, ...]]:
+        """Return up to ``count`` messages of each of ``parts``, and find out where all changed partitions end.
 
-        After a restore or a failover that has lost messages, their offsets are used again. A member that trusted its
-        memory would skip the new messages.
-
-        Returns:
-            With ``with_messages``, the row of each message that is the only unacknowledged one of its partition, by
-            partition ID. This saves a round trip.
+        Give up all partitions if the database contradicts this member's offsets. After a restore or a failover that has
+        lost messages, their offsets are used again. A member that trusted its memory would skip the new messages.
         """
         changed = {self._changed.pop() for _ in range(len(self._changed))} & self.assignments.keys()
-        if not changed:
-            return {}
-        is_single = (
-            "m.partition_id = p.id"
-            " AND m.message_offset = CASE WHEN p.next_offset = o.next_offset + 1 THEN o.next_offset END"
-        )
-        found = self._database.query(
+        select = (
             "SELECT o.next_offset, p.next_offset, p.id, m.message_offset, m.message_key, m.headers, m.payload"
             " FROM pillarbox_broker_offset o JOIN pillarbox_broker_partition p ON p.id = o.partition_id"
-            f" LEFT JOIN pillarbox_broker_message m ON {is_single if with_messages else '1 = 0'}"
-            f" WHERE o.consumer = ? AND {self._database.dialect.id_in(changed, 'o.partition_id')} AND o.owner = ?",
-            self.consumer,
-            self.id,
+            " LEFT JOIN pillarbox_broker_message m ON m.partition_id = p.id AND m.message_offset BETWEEN ? AND ?"
+            " WHERE o.consumer = ? AND o.owner = ?"
         )
-        rows = [(partition_id, committed, end) for committed, end, partition_id, *_ in found]
-        is_consistent = len(rows) == len(changed)
+        selects = [f"{select} AND o.partition_id = ?"] * len(parts)  # With parameters, PostgreSQL reuses its plan.
+        values = [(part.next_offset, part.next_offset + count - 1, self.consumer, self.id, part.id) for part in parts]
+        parameters = [*chain.from_iterable(values)]
+        if others := changed - {part.id for part in parts}:
+            selects.append(f"{select} AND {self._database.dialect.id_in(others, 'o.partition_id')}")
+            parameters += 0, -1, self.consumer, self.id  # The range of messages is empty.
+        found = self._database.query(" UNION ALL ".join(selects), *parameters)
+        rows = {(partition_id, committed, end) for committed, end, partition_id, *_ in found}
+        is_consistent = len(rows) == len(parts) + len(others)
         for partition_id, committed, end in rows:
             assignment = self.assignments[partition_id]
             assignment.end_offset = end
@@ -214,7 +214,7 @@ class GroupMember:
                 first_offset = "SELECT first_offset FROM pillarbox_broker_partition p WHERE p.id = partition_id"
                 self._update_own(f"next_offset = ({first_offset})", beyond_end)
             self._report_lost_partitions()
-        return {row[2]: row[2:] for row in found if row[3] is not None}
+        return [row[2:] for row in found if row[3] is not None and row[3] < row[1]]
 
     def commit(self) -> None:
         """Store the offset of each partition's first unacknowledged message."""

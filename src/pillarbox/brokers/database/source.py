@@ -139,9 +139,9 @@ class DatabaseSource:
                 self._member.heartbeat()
             if time.monotonic() >= self._check_topics_at:
                 self._warn_about_unused_topics()
-            if limit and not self._buffer:
+            if unread := self._member.unread() if limit and not self._buffer else []:
                 count = min(max(limit, _READ_COUNT), self._max_read_count)
-                self._buffer += self._read_messages(count)
+                self._buffer += self._read_messages(unread, count)
                 if self._buffer:
                     average_size = sum(len(message.body) for message in self._buffer) // len(self._buffer)
                     self._max_read_count = max(1, min(2 * self._max_read_count, _READ_BYTES // (average_size + 1_000)))
@@ -149,8 +149,9 @@ class DatabaseSource:
             if not limit or self._buffer or time.monotonic() >= deadline:
                 messages = [self._buffer.popleft() for _ in range(min(limit, len(self._buffer)))]
                 return [message for message in messages if self._is_assigned(message.position)]
-            wake_at = min(deadline, self._member.heartbeat_due_at, self._monitor.due_at)
-            self._member.woken.wait(wake_at - time.monotonic())
+            if not unread:  # Otherwise, the read may have found messages in other partitions.
+                wake_at = min(deadline, self._member.heartbeat_due_at, self._monitor.due_at)
+                self._member.woken.wait(wake_at - time.monotonic())
 
     def _warn_about_unused_topics(self) -> None:
         """Other brokers report a missing topic. This one creates it, even in a database that no relay publishes to."""
@@ -167,32 +168,16 @@ class DatabaseSource:
             )
         self._check_topics_at = float("inf")
 
-    def _read_messages(self, count: int) -> list[IncomingMessage]:
+    def _read_messages(self, unread: list[Assignment], count: int) -> list[IncomingMessage]:
         """Read about ``count`` messages. The partitions take turns, so that a busy one cannot starve the others."""
-        # After a timeout or large messages, `count` is small. One message of each partition could then be too much.
-        single_rows = self._member.read_end_offsets(with_messages=count >= _READ_COUNT)
-        behind = [part for part in self._member.readable() if part.next_offset < part.end_offset]
-        if not behind:
-            return []
-        start = self._first_partition % len(behind)
-        chosen = (behind[start:] + behind[:start])[: min(count, _READ_PARTITIONS)]
-        self._first_partition = start + len(chosen)
-        ends = {part.id: min(part.end_offset, part.next_offset + count // len(chosen)) for part in chosen}
-        rows = [row for part in chosen if (row := single_rows.get(part.id)) and row[1] == part.next_offset]
-        if unread := [part for part in chosen if part.id not in {row[0] for row in rows}]:
-            select = "SELECT partition_id, message_offset, message_key, headers, payload FROM pillarbox_broker_message"
-            rows += self._database.query(
-                " UNION ALL ".join(
-                    f"{select} WHERE partition_id = {part.id}"
-                    f" AND message_offset BETWEEN {part.next_offset} AND {ends[part.id] - 1}"
-                    for part in unread
-                )
-            )
+        start = self._first_partition % len(unread)
+        chosen = (unread[start:] + unread[:start])[: min(count, _READ_PARTITIONS)]
+        self._first_partition, share = start + len(chosen), count // len(chosen)
+        rows = self._member.read(chosen, share)
+        if not self._member.has_joined:
+            return []  # The database was restored, or another member has taken over.
+        ends = {part.id: min(part.end_offset, part.next_offset + share) for part in chosen}
         if missing := sum(ends[part.id] - part.next_offset for part in chosen) - len(rows):
-            self._member.mark_changed(ends)
-            self._member.read_end_offsets()
-            if not self._member.assignments or any(part.end_offset < ends[part.id] for part in chosen):
-                return []  # The database was restored, or another member has taken over.
             _log.error(
                 "consumer %s skips %s of %s, because their rows in pillarbox_broker_message were deleted;"
                 " see `pillarbox runbook consumer-missed-events`",
