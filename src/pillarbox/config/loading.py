@@ -28,6 +28,7 @@ from pillarbox.errors import ConfigError, UntrustedConfigFileError
 from pillarbox.text.logs import get_logger
 from pillarbox.text.masking import mask_text
 
+RUN_RELAY_VARIABLE: Final = "PILLARBOX_RUN_RELAY"
 _FILE_NAME: Final = "pillarbox.toml"
 _FILE_VARIABLE: Final = "PILLARBOX_CONFIG"
 _APPLICATION_SOURCE: Final = "the application's settings"
@@ -36,7 +37,7 @@ _APPLICATION_SOURCE: Final = "the application's settings"
 _NON_SETTING_PREFIXES: Final = (
     _FILE_VARIABLE,
     "PILLARBOX_APP",
-    "PILLARBOX_RUN_RELAY",
+    RUN_RELAY_VARIABLE,
     "PILLARBOX_TEST_",
     "PILLARBOX_REQUIRE_SERVICES",
 )
@@ -145,6 +146,16 @@ def warn_once(warning: str) -> None:
 def setting_keys() -> list[str]:
     """Return the dotted key of every setting."""
     return [key for key, _ in _flatten(dict(Config()))]
+
+
+def should_run_relay(argument: bool | None, *, default: bool) -> bool:
+    """Decide whether to run a relay. ``argument`` takes precedence, then PILLARBOX_RUN_RELAY, then ``default``."""
+    if argument is not None:
+        return argument
+    value = os.environ.get(RUN_RELAY_VARIABLE, "").strip().lower()
+    if value not in ("", "1", "true", "0", "false"):
+        raise ConfigError(f"{RUN_RELAY_VARIABLE} is {value!r}.", fix="Set it to 1 or 0.")
+    return value in ("1", "true") if value else default
 
 
 def _validate(values: dict[str, Any], sources: Mapping[str, str]) -> Config:

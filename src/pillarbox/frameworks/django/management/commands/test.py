@@ -10,7 +10,7 @@ from typing import Any
 from django.apps import apps
 from django.core.management import find_commands
 
-from pillarbox.application import RUN_RELAY_VARIABLE
+from pillarbox.config.loading import RUN_RELAY_VARIABLE
 from pillarbox.test_mode import enable_test_mode
 
 

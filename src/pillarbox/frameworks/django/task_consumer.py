@@ -1,0 +1,168 @@
+"""The consumer that runs the calls of ``django.tasks`` that ``task_backend.py`` has stored."""
+
+from __future__ import annotations
+
+import os
+import socket
+import traceback
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import django
+from django.apps import apps
+from django.core.signing import BadSignature
+from django.db import transaction
+from django.utils import timezone
+from django.utils.module_loading import module_has_submodule
+
+from pillarbox.consumer import Broker, ConsumerSettings, FailurePolicy, Received
+from pillarbox.consumer.handling.handlers import UnknownTaskError
+from pillarbox.errors import (
+    DeserializationError,
+    InvalidConsumerError,
+)
+from pillarbox.frameworks.django import conf
+from pillarbox.frameworks.django.consumer import Consumer, import_module_attributes
+from pillarbox.frameworks.django.task_backend import (
+    TaskBackend,
+    TaskCall,
+    create_result,
+    create_signer,
+    find_task,
+    name_destination,
+)
+
+if TYPE_CHECKING or django.VERSION >= (6, 0):
+    from django.tasks import signals, task_backends
+    from django.tasks.base import TaskContext, TaskError, TaskResultStatus
+else:  # task_backend.py has already reported a missing backport.
+    from django_tasks import signals, task_backends
+    from django_tasks.base import TaskContext, TaskError, TaskResultStatus
+
+
+class TaskConsumer(Consumer):
+    """A consumer that runs the tasks of one queue. Create it in an app's ``consumers.py``.
+
+    Its name is ``tasks-<queue>``, or ``tasks-<backend>-<queue>`` for a backend other than ``default``. A task runs in
+    autocommit mode, as with other backends, and at least once: after a crash it runs again.
+
+    The consumer imports each app's ``tasks.py``, but never a module that a message names. It runs only functions that
+    are declared with ``@task`` for its queue and backend, or that the application moved there with ``task.using()``.
+    Calls of any other task wait, and then become dead letters. To discard the calls of a task that you have deleted,
+    pass its full name to `Consumer.ignore`.
+
+    If the backend is not a `TaskBackend`, or does not have this queue, the consumer refuses to start (PB-041).
+
+    Args:
+        queue: The queue's name. Defaults to ``"default"``.
+        backend: The key of a `TaskBackend` in the ``TASKS`` setting. Defaults to ``"default"``.
+        atomic: Run each task inside ``transaction.atomic()``, together with its inbox record, so that its database
+            writes take effect once. Defaults to False.
+        broker: The broker to read from. Defaults to ``PILLARBOX["BROKER"]``.
+        settings: Concurrency, batching and timeouts. Defaults to ``ConsumerSettings()``.
+        failures: How to retry and when to give up. Defaults to ``FailurePolicy()``.
+        broker_options: Options for the broker's client.
+
+    Raises:
+        SetupError: An app's ``tasks.py`` cannot be imported (PB-051).
+
+    Example:
+        In ``shop/consumers.py``:
+
+            emails = TaskConsumer("emails", settings=ConsumerSettings(workers=4))
+    """
+
+    def __init__(
+        self,
+        queue: str = "default",
+        *,
+        backend: str = "default",
+        atomic: bool = False,
+        broker: str | Broker | None = None,
+        settings: ConsumerSettings | None = None,
+        failures: FailurePolicy | None = None,
+        broker_options: Mapping[str, Any] | None = None,
+    ) -> None:
+        task_backend = _find_backend(backend)
+        # The name is fixed, because two consumers with different names would each run every task.
+        name = name_destination(backend, queue)
+        super().__init__(
+            name,
+            sources=[name],
+            using=task_backend.options.get("DATABASE") if task_backend else None,
+            broker=broker,
+            settings=settings,
+            failures=failures,
+            broker_options=broker_options,
+        )
+        self._queue, self._backend, self._atomic = queue, backend, atomic
+        self.on(TaskCall, atomic=atomic)(self._run_task)
+        self._runtime.handlers.has_task = lambda name: find_task(name) is not None
+        # Every management command imports consumers.py, also with test settings that choose another backend.
+        self._runtime.check_before_start = self._check_backend
+        for app in apps.get_app_configs():
+            if module_has_submodule(app.module, "tasks"):
+                import_module_attributes(f"{app.name}.tasks")
+
+    def _check_backend(self) -> None:
+        backend = _find_backend(self._backend)
+        if backend is None or (backend.queues and self._queue not in backend.queues):
+            raise InvalidConsumerError(
+                f"TASKS[{self._backend!r}] is not a Pillarbox backend with the queue {self._queue!r}.",
+                fix='Set its "BACKEND" to "pillarbox.frameworks.django.TaskBackend", and list'
+                f' {self._queue!r} in its "QUEUES". To run only other consumers, pass their names to the command.',
+            )
+
+    def _run_task(self, event: Received[TaskCall]) -> None:
+        call = event.payload
+        if (declared := find_task(call.task)) is None:
+            raise UnknownTaskError(call.task)
+        if (declared.backend, declared.queue_name) != (self._backend, self._queue) and not self._is_signed(call):
+            raise DeserializationError(
+                f"The task {call.task!r} is declared for the queue {declared.queue_name!r} of the backend "
+                f"{declared.backend!r}, so the consumer {self.name!r} does not run it.",
+                fix="If you changed the task's queue, enqueue the call again. If it was enqueued with task.using(), "
+                "give this process the same SECRET_KEY and replay it. Otherwise, find out who published the message.",
+            )
+        task = declared.using(priority=0, queue_name=self._queue, backend=self._backend)
+        sender, now = type(task.get_backend()), timezone.now()
+        result = replace(
+            create_result(task, event.id, call.args, call.kwargs, event.occurred_at),
+            status=TaskResultStatus.RUNNING,
+            started_at=now,
+            last_attempted_at=now,
+            # Django counts the attempts by this list. The workers of the earlier attempts are not stored.
+            worker_ids=[*[""] * (event.attempt - 1), f"{socket.gethostname()[:50]}:{os.getpid()}"],
+        )
+        signals.task_started.send(sender, task_result=result)
+        context = [TaskContext(task_result=result)] if task.takes_context else []
+        try:
+            return_value = task.call(*context, *result.args, **result.kwargs)
+        except Exception as error:
+            failure = TaskError(
+                exception_class_path=f"{type(error).__module__}.{type(error).__qualname__}",
+                traceback=traceback.format_exc(),
+            )
+            result = replace(result, status=TaskResultStatus.FAILED, finished_at=timezone.now(), errors=[failure])
+            signals.task_finished.send_robust(sender, task_result=result)  # A receiver must not hide the task's error.
+            raise
+        result = replace(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
+        object.__setattr__(result, "_return_value", return_value)  # Django's own backends set it in the same way.
+        send_finished = partial(signals.task_finished.send_robust, sender, task_result=result)
+        if self._atomic:
+            transaction.on_commit(send_finished, conf.resolve_alias(self.using))
+        else:
+            send_finished()
+
+    def _is_signed(self, call: TaskCall) -> bool:
+        try:
+            return create_signer(self._backend, self._queue).unsign(call.signature) == call.task
+        except BadSignature:
+            return False
+
+
+def _find_backend(alias: str) -> TaskBackend | None:
+    backend = task_backends[alias] if alias in task_backends.settings else None
+    return backend if isinstance(backend, TaskBackend) else None
