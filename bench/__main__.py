@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
 from typing import Any
 
@@ -90,4 +91,5 @@ def parser() -> argparse.ArgumentParser:
 
 
 if __name__ == "__main__":
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # Otherwise each measured process would compile its modules.
     sys.exit(main())

@@ -26,7 +26,7 @@ _HISTORY = "--sent 10000000 --pending 100000"
 
 RUNS = (
     Run("peers", "peers --rounds 3 --steady-seconds 3 --events 40000", 245),
-    Run("web", "web", 250),
+    Run("web", "web", 850),
     Run("handlers-latency", "handlers latency", 35),
     Run("handlers-empty", "handlers empty", 135),
     Run("handlers-wait", "handlers wait", 205),

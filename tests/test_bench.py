@@ -187,7 +187,7 @@ def test_sizing_counts_at_least_the_rows_and_bytes_that_an_event_must_write(caps
 @pytest.mark.long
 @pytest.mark.usefixtures("postgres_url")
 def test_requests_are_measured_with_and_without_a_relay(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["web", "--events", "50000", "--seconds", "0.5", "--rounds", "1", "--json"]) == 0
+    assert main(["web", "--events=50000", "--seconds=0.5", "--warm-up=0.2", "--rounds=1", "--json"]) == 0
     summary = json.loads(capsys.readouterr().out)
 
     for variants in summary["results"].values():

@@ -49,6 +49,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             bulk(url, BulkSpec(0, _EVENTS_PER_SHARD, broker.destination, 300))
         log_progress(f"{len(urls)} outboxes are ready")
         cases = {"one": urls[:1], "all": urls}
+        _time_status(urls[:1], broker)  # The first run compiles the modules.
         rounds = [{name: _time_status(case, broker) for name, case in cases.items()} for _ in range(options.rounds)]
         relay = {name: _measure_relay(case, broker) for name, case in cases.items()}
     seconds = {name: round(statistics.median(times[name] for times in rounds), 3) for name in cases}

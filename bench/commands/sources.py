@@ -45,7 +45,8 @@ SIDES: Final = {
 }
 COLUMNS: Final = ("events_per_second", "p50_ms", "p99_ms", "sender_cpu_us", "database_cpu_us", "broker_cpu_us")
 WRITERS: Final = 16  # Enough to sustain the rate when a commit takes 10 ms.
-WARM_UP: Final = 0.5  # Seconds of writing that are excluded from the results.
+WARM_UP: Final = 2.0  # Seconds of writing that are excluded from the results.
+MIN_RATE_SHARE: Final = 0.95  # Writers that fall further behind show that the machine is overloaded.
 JVM_WARM_UP_BACKLOGS: Final = 3  # Debezium becomes faster while the JVM compiles it.
 
 Figures = dict[str, float]
@@ -58,8 +59,8 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=[*SIDES], help="Debezium requires Kafka")
     parser.add_argument("--events", type=int, default=200_000, help="backlog size (a quarter for untuned Debezium)")
     parser.add_argument("--per-transaction", type=int, default=1_000, help="backlog events per transaction")
-    parser.add_argument("--rate", type=int, default=1_000, help="events per second in the steady phase")
-    parser.add_argument("--seconds", type=float, default=3, help="duration of the steady phase; 0 omits it")
+    parser.add_argument("--rate", type=int, default=200, help="events per second in the steady phase")
+    parser.add_argument("--seconds", type=float, default=10, help="duration of the steady phase; 0 omits it")
     parser.add_argument("--partitions", type=int, default=TOPIC_PARTITIONS, help="partitions of the Kafka topic")
     parser.add_argument("--replicas", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=5)
@@ -155,6 +156,8 @@ class SideRunner:
             measured = commits[int(WARM_UP * self.options.rate) :]
             result = latency_percentiles(measured, consumer.end())
         written = round(len(measured) / (measured[-1][1] - measured[0][1]) * 1e9)
+        if written < MIN_RATE_SHARE * self.options.rate:
+            raise RuntimeError(f"the writers reached only {written} of {self.options.rate} events/s; lower --rate")
         return {"p50_ms": result["p50"], "p99_ms": result["p99"], "written_per_second": written}
 
 

@@ -4,7 +4,7 @@ The relay is embedded in the web worker. The controls have no relay, or a separa
 publishes only the requests' events. With a backlog, it also publishes old events as fast as it can.
 
 Requests arrive at a fixed rate, with jitter. Latency counts from the scheduled time, so a stall counts against every
-request that it has delayed.
+request that it has delayed. The first seconds are not measured, because a new relay is still warming up.
 """
 
 from __future__ import annotations
@@ -60,9 +60,10 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--broker", choices=("database", *BROKERS[:-1]), default="database")
     parser.add_argument("--frameworks", nargs="+", choices=SERVERS, default=list(SERVERS))
     parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=VARIANTS)
-    parser.add_argument("--events", type=int, default=200_000, help="the size of the backlog")
+    parser.add_argument("--events", type=int, default=600_000, help="the size of the backlog")
     parser.add_argument("--requests", type=float, default=40, help="requests per second")
-    parser.add_argument("--seconds", type=float, default=6, help="the duration of each measurement")
+    parser.add_argument("--seconds", type=float, default=20, help="the duration of each measurement")
+    parser.add_argument("--warm-up", type=float, default=4, help="the seconds of requests before each measurement")
     parser.add_argument("--rounds", type=int, default=3)
     parser.set_defaults(run=run, table=format_table)
 
@@ -87,6 +88,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         **describe_servers("postgres", options.broker),
         "requests_per_second": options.requests,
         "seconds": options.seconds,
+        "warm_up": options.warm_up,
         "rounds": options.rounds,
         "results": results,
         "machine": machine.facts(),
@@ -130,6 +132,7 @@ class Benchmark:
                 stack.callback(post, port, "/relay/stop")
             post(port, "/orders")
             wait_until(lambda: relay == "none" or self._count_published(), 60)
+            send_requests(port, self.options.requests, self.options.warm_up, seed)
             before, started_at = self._count_published(), time.monotonic()
             latencies = send_requests(port, self.options.requests, self.options.seconds, seed)
             seconds, published = time.monotonic() - started_at, self._count_published()
