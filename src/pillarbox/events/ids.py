@@ -102,6 +102,11 @@ def is_uuid(text: str) -> bool:
     return _UUID.fullmatch(text) is not None
 
 
+def read_creation_time(event_id: str) -> float | None:
+    """Return the Unix time in a version 7 UUID, or None for any other ID."""
+    return (UUID(event_id).int >> 80) / 1_000 if is_uuid(event_id) and UUID(event_id).version == 7 else None
+
+
 def is_derived_id(text: str) -> bool:
     return _DERIVED_ID.fullmatch(text) is not None
 

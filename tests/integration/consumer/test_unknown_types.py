@@ -9,6 +9,7 @@ from dataclasses import make_dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pytest
 from sqlalchemy import update
@@ -186,6 +187,17 @@ def test_an_event_waits_if_the_outbox_may_have_pruned_it(
     monkeypatch.chdir(tmp_path)
     install(harness.database, ["outbox"])
     assert consume(harness, harness.message(1, event_type=paid)) == ["RETRY"]
+
+
+def test_an_event_waits_if_it_is_older_than_the_outboxs_retention(harness: ConsumerHarness, paid: str) -> None:
+    def message_from(days_ago: int) -> Message:
+        milliseconds = int((datetime.now(UTC) - timedelta(days=days_ago)).timestamp() * 1_000)
+        return harness.message(event_type=paid, event_id=str(UUID(f"{milliseconds:012x}70008000{days_ago:012x}")))
+
+    assert consume(harness, message_from(9)) == [], "a service without an outbox has no events of its own"
+    install(harness.database, ["outbox"])
+    assert consume(harness, message_from(6)) == []
+    assert consume(harness, message_from(8)) == ["RETRY"]
 
 
 def test_a_restart_does_not_begin_the_wait_again(harness: ConsumerHarness, paid: str) -> None:

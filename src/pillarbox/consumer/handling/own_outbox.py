@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 
 from sqlalchemy import Connection, inspect
@@ -13,6 +14,8 @@ from pillarbox.db.errors import translate_error
 from pillarbox.db.naming import Naming, strip_prefix
 from pillarbox.db.raw_sql import execute
 from pillarbox.errors import AccessDeniedError
+from pillarbox.events.ids import read_creation_time
+from pillarbox.events.limits import DEFAULT_RETENTION
 from pillarbox.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -26,16 +29,25 @@ class OwnOutbox:
         is_expected: The settings show that the application has an outbox. If the consumer sees none, the outbox is in
             another database, or MySQL hides it from this user.
         is_incomplete: Some of the application's recent events may be pruned, or in another outbox.
+        keep: The seconds after which the outbox may prune an event that the broker still has.
 
     Attributes:
         tables: The event tables that have been found.
     """
 
-    def __init__(self, prefix: str | None = None, *, is_expected: bool = False, is_incomplete: bool = False) -> None:
+    def __init__(
+        self,
+        prefix: str | None = None,
+        *,
+        is_expected: bool = False,
+        is_incomplete: bool = False,
+        keep: float = DEFAULT_RETENTION,
+    ) -> None:
         self.tables: list[str] = []
         self._table = None if prefix is None else Naming(prefix).name("pillarbox_event")
         self._is_expected = is_expected
         self._is_incomplete = is_incomplete
+        self._keep = keep
 
     def may_contain(self, event_id: str, inbox: InboxConnection) -> bool:
         """Return False if the event comes from another service."""
@@ -57,8 +69,11 @@ class OwnOutbox:
         tables = self.tables = self.tables or self._find_tables(connection)
         if not tables:
             return self._is_expected
+        created_at = read_creation_time(event_id)
+        if self._is_incomplete or (created_at is not None and time.time() - created_at >= self._keep):
+            return True
         queries = (f"SELECT 1 FROM {table} WHERE event_id = ?" for table in tables)
-        return self._is_incomplete or any(execute(connection, sql, event_id).first() for sql in queries)
+        return any(execute(connection, sql, event_id).first() for sql in queries)
 
     def _find_tables(self, connection: Connection) -> list[str]:
         names = [name for name in inspect(connection).get_table_names() if strip_prefix(name) == "pillarbox_event"]

@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from uuid import UUID
 
+from pillarbox.events.ids import read_creation_time
 from pillarbox.ops.reconcile.discrepancies import Discrepancy, DiscrepancyKind
 from pillarbox.ops.reconcile.scratch import Observation
 
@@ -232,9 +233,8 @@ def _creation_time_upper_bound(observations: Sequence[Observation]) -> float | N
 
     This is the timestamp in a UUIDv7 event ID. For other IDs, it is the time of the earliest observation.
     """
-    event_id = _parse_uuid(observations[0].event_id)
-    if event_id is not None and event_id.version == 7:
-        return (event_id.int >> 80) / 1_000
+    if (created_at := read_creation_time(observations[0].event_id)) is not None:
+        return created_at
     return min((observation.at for observation in observations if observation.at is not None), default=None)
 
 
