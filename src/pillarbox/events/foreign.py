@@ -22,6 +22,7 @@ AMQP_TYPE: Final = "amqp_type"
 MEDIA_TYPE: Final = cloudevents.NAMES[CONTENT_TYPE]
 KAFKA_POSITION: Final = "pillarboxPosition"  # Identifies a record that has no ID.
 KAFKA_NULL_VALUE: Final = "kafka_null_value"
+NATS_SUBJECT: Final = "nats_subject"  # The source may be a pattern that matches several subjects.
 
 ORIGINAL: Final = "pillarboxOriginal"
 """The header of a parsed message that has its original headers and key, as JSON."""
@@ -99,7 +100,7 @@ def assign_event_id(fields: dict[str, str], key: str | None, source: str) -> Non
     is_cloudevent_id = fields.pop(_CLOUDEVENT_ID, None) == producer_id and bool(cloudevent_source)
     if fields.pop(cloudevents.OUTBOX_SOURCE, None) == cloudevent_source and is_cloudevent_id and is_uuid(producer_id):
         return  # Another program has converted an outbox's CloudEvent, for example to structured mode.
-    topic = None if is_cloudevent_id or is_uuid(producer_id) else source
+    topic = None if is_cloudevent_id or is_uuid(producer_id) else fields.get(NATS_SUBJECT, source)
     fields[ID] = derive_id(producer_id, fields.get(TYPE), key, cloudevent_source, topic)
     fields[ORIGINAL_ID] = escape_invalid_bytes(producer_id)
     if cloudevent_source:

@@ -313,7 +313,8 @@ class _OnceCallWrapper(CallWrapper):
 
     def _read_event_id(self, raw_headers: Mapping[str, Any], record: object) -> str:
         """Return the event ID, or an empty string. ``record`` is the message of the broker's client."""
-        raw_headers = {AMQP_TYPE: _read_field(record, "type"), **raw_headers}
+        # Many AMQP producers state the type only in the routing key.
+        raw_headers = {AMQP_TYPE: _read_field(record, "type") or _read_field(record, "routing_key"), **raw_headers}
         headers = {name: _to_text(name, value) for name, value in raw_headers.items() if value is not None}
         if is_native(headers):
             return read_event_id(headers)

@@ -22,7 +22,7 @@ from tests.acceptance.processes import Inline
 from tests.conformance.shared_database import shared_database
 from tests.integration.consumer.commands import run_command
 from tests.integration.consumer.test_other_producers import TYPE, collect, consume, on_kafka, on_rabbitmq, replay_all
-from tests.integration.consumer.test_untrusted_headers import BODY, RawKafka, RawRabbit
+from tests.integration.consumer.test_untrusted_headers import BODY, RawKafka, RawNats, RawRabbit
 from tests.integration.consumer.test_untrusted_headers import broker as broker
 from tests.integration.debezium.harness import open_debezium_harness
 from tests.kafka_connect import kafka_connect
@@ -143,6 +143,30 @@ def test_a_failed_event_with_a_binary_key_blocks_only_that_key_and_is_found_by_t
     for producer_id, is_found in (("订单_0", True), ("付款_0", False)):  # Both IDs give the same prefix.
         assert (event_id in inline.run("find", producer_id, "--json", "--database", url).out) == is_found
     assert f"failures replay {event_id}" in run_command(harness, "trace", event_id, "--json")
+
+
+@on_kafka
+def test_ids_that_a_parser_takes_from_a_binary_header_are_not_mistaken_for_duplicates(
+    harness: ConsumerHarness, broker: RawKafka
+) -> None:
+    produce(broker, harness.source, [(b"7", BODY, {"row": row.to_bytes(8)}) for row in (127, 128, 129)])
+    consumer = harness.recording_consumer()
+    consumer.message_parser(lambda message: ParsedMessage(id=message.headers["row"], type=TYPE))
+    consume(harness, consumer, 3)
+    assert (consumer.stats.applied, consumer.stats.duplicates) == (1, 0)
+    assert ["not UTF-8" in row.error for row in harness.dead_letters(consumer)] == [True, True]
+
+
+@pytest.mark.parametrize("broker", ["nats"], indirect=True)
+def test_equal_ids_on_two_subjects_of_one_pattern_are_different_events(
+    harness: ConsumerHarness, broker: RawNats
+) -> None:
+    stream = broker.streams.make("{}.>")
+    for region in ("eu", "us", "eu"):
+        broker.send_with_headers(f"{stream}.{region}", [({b"id": b"1", b"eventType": TYPE.encode()}, BODY)])
+    events = collect(consumer := harness.consumer(sources=[f"{stream}.*"]))
+    consume(harness, consumer, 3)
+    assert sorted(event.headers["nats_subject"] for event in events) == [f"{stream}.eu", f"{stream}.us"]
 
 
 @on_rabbitmq

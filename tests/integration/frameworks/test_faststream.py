@@ -169,6 +169,20 @@ async def test_messages_that_share_an_id_differ_by_their_source_type_and_key(eng
     assert logged_work(engine) == [str(number) for number in range(9)]
 
 
+async def test_messages_without_a_type_differ_by_their_routing_key(engine):
+    broker, exchange = rabbit.RabbitBroker(), rabbit.RabbitExchange("shop", type=rabbit.ExchangeType.TOPIC)
+
+    @broker.subscriber(rabbit.RabbitQueue("orders", routing_key="order.*"), exchange)
+    @once("stock", sessionmaker(engine))
+    def reserve(session: Session, order: Order) -> None:
+        session.execute(log_work(order.id))
+
+    async with rabbit.TestRabbitBroker(broker):
+        for number, routing_key in [*enumerate(("order.placed", "order.paid"))] * 2:
+            await broker.publish(Order(id=number), exchange=exchange, routing_key=routing_key, headers={"id": "7"})
+    assert logged_work(engine) == ["0", "1"]
+
+
 async def test_a_session_injected_by_depends_commits_with_the_inbox_record(engine, sessions):
     broker = rabbit.RabbitBroker()
 

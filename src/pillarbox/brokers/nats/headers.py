@@ -14,7 +14,7 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from pillarbox.brokers.nats.url import NatsUrl
-from pillarbox.events.foreign import BROKER_TIMESTAMP
+from pillarbox.events.foreign import BROKER_TIMESTAMP, NATS_SUBJECT
 from pillarbox.events.ids import decode_header, escape_invalid_bytes
 from pillarbox.events.message import KEY, Message, to_headers
 
@@ -100,9 +100,9 @@ MSG_ID: Final = "Nats-Msg-Id"
 EXPECTED_STREAM: Final = "Nats-Expected-Stream"
 
 
-def text_properties(headers: Mapping[str, str] | None, stored_at: float) -> dict[str, str]:
+def text_properties(headers: Mapping[str, str] | None, subject: str, stored_at: float) -> dict[str, str]:
     """Return the server's fields that a consumer may need to identify another producer's message."""
-    properties = {BROKER_TIMESTAMP: str(int(stored_at * 1_000))}
+    properties = {BROKER_TIMESTAMP: str(int(stored_at * 1_000)), NATS_SUBJECT: subject}
     if headers and MSG_ID in headers:
         properties[MSG_ID] = escape_invalid_bytes(headers[MSG_ID])
     return properties

@@ -277,7 +277,7 @@ class NatsSource(ThreadedSource):
             durable.source, headers, message.data, headers.get(KEY), delivery, redelivered, origin=origin
         )
         if not is_native(headers):
-            incoming = incoming._replace(properties=text_properties(message.headers, stored_at))
+            incoming = incoming._replace(properties=text_properties(message.headers, message.subject, stored_at))
         self._unacked.add(delivery, durable.ack_wait, len(message.data))
         if self.leases:
             self._resequencers[durable].add(incoming, number)
