@@ -9,7 +9,7 @@ import os
 import ssl
 import threading
 import time
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from datetime import UTC
 from email.utils import parsedate_to_datetime
@@ -62,7 +62,13 @@ class Endpoint:
         self._lock = threading.Lock()
 
     def send(self, event: Received[bytes]) -> None:
-        self._start_request(event).result()
+        request = self._start_request(event)
+        try:
+            while not request.done():  # A shutdown or `handler_timeout` can interrupt a thread only between waits.
+                wait([request], 0.1)
+            request.result()
+        finally:
+            request.cancel()
 
     async def send_async(self, event: Received[bytes]) -> None:
         await asyncio.wrap_future(self._start_request(event))

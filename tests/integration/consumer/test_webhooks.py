@@ -19,7 +19,18 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.pool import NullPool
 from standardwebhooks import Webhook, WebhookVerificationError
 
-from pillarbox import Consumer, Event, FailurePolicy, Outbox, Pillarbox, Received, RetryPolicy, install, relay_for
+from pillarbox import (
+    Consumer,
+    ConsumerSettings,
+    Event,
+    FailurePolicy,
+    Outbox,
+    Pillarbox,
+    Received,
+    RetryPolicy,
+    install,
+    relay_for,
+)
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.consumer.error_text import format_traceback
 from pillarbox.errors import ConfigError, ConsumerError, RetryLaterError, WebhookFailedError
@@ -129,6 +140,28 @@ def test_an_async_engine_can_be_created_later_and_an_outage_ends_in_a_dead_lette
         assert "the response is invalid" in text
         assert TOKEN not in text
         assert SECRET not in text
+
+
+def test_a_shutdown_interrupts_a_request_that_hangs(sqlite_url: str, server: WebhookServer) -> None:
+    disconnected = threading.Event()
+
+    def trickle(request: Request) -> Iterator[bytes]:
+        try:
+            yield from endless(b"HTTP/1.1 200 X\r\nslow: ", b"x", 0.05)(request)
+        finally:
+            disconnected.set()
+
+    server.behaviors["shop"] = trickle
+    application = Pillarbox(engine := create_engine(sqlite_url), broker="database")
+    application.install()
+    consumer = application.consumer("shop", sources=["orders"], settings=ConsumerSettings(shutdown_timeout=0.2))
+    consumer.send_webhooks(["paid"], url=f"{server.url}/shop", secret=SECRET, timeout=FOREVER)
+    add(engine, "orders", "paid", [0])
+    with relay_for(engine, "database").started(), pytest.raises(TimeoutError, match="still running"), consumer.start():
+        wait_until(lambda: server.requests["shop"])
+    wait_until(disconnected.is_set, 5)
+    assert consumer.stats.applied == 0
+    engine.dispose()
 
 
 def test_django_sends_webhooks_outside_a_transaction(sqlite_url: str, server: WebhookServer, tmp_path: Path) -> None:
