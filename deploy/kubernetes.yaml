@@ -4,6 +4,7 @@
 #   database and broker. Give each release its own tag.
 # - Replace `shop:consumer` with your consumer, and copy its Deployment for each further consumer.
 # - Create a Secret named `pillarbox` with the keys PILLARBOX_DATABASE and PILLARBOX_BROKER.
+#   To give each workload its own database user, use one Secret for each. See the roles in the security guide.
 # - If that database user cannot create tables, put the owner's PILLARBOX_DATABASE in a Secret named `pillarbox-init`.
 apiVersion: apps/v1
 kind: Deployment

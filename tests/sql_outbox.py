@@ -204,8 +204,7 @@ class SqlOutbox:
             self._rename("pillarbox_receipt_gone", "pillarbox_receipt")
 
     def _rename(self, old: str, new: str) -> None:
-        # The view would either follow the table to its new name or block the rename.
-        self.run("DROP VIEW IF EXISTS pillarbox_status", f"ALTER TABLE {old} RENAME TO {new}")
+        self.run(f"ALTER TABLE {old} RENAME TO {new}")
 
 
 class Writer:

@@ -1,5 +1,6 @@
 # Publishes both distributions to PyPI with trusted publishing. See "Release" in CONTRIBUTING.md.
-# PyPI checks the name of this file and of the environment.
+# PyPI checks the name of this file and of the environment. Every action is pinned to a commit, here and in
+# tests.yml, because a tag can be moved, and each job of this run could replace the files that are published.
 name: Publish
 
 on:
@@ -28,7 +29,7 @@ jobs:
     # One environment each, because PyPI refuses two pending publishers with the same configuration.
     environment: pypi-${{ matrix.distribution }}
     steps:
-      - uses: actions/download-artifact@v8
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c  # v8.0.1
         with:
           name: dist
           path: built/
@@ -39,4 +40,4 @@ jobs:
           name="$DISTRIBUTION-${GITHUB_REF_NAME#v}"
           mkdir dist
           mv "built/$name.tar.gz" "built/$name-py3-none-any.whl" dist/
-      - uses: pypa/gh-action-pypi-publish@release/v1
+      - uses: pypa/gh-action-pypi-publish@dc37677b2e1c63e2034f94d8a5b11f265b73ba33  # v1.14.2

@@ -163,7 +163,9 @@ def _is_balanced(engine: Engine, relays: int) -> bool:
 
 
 def _is_published(engine: Engine) -> bool:
-    return not _scalar(engine, "SELECT COUNT(*) FROM pillarbox_status WHERE status <> 'SENT'")
+    return not _scalar(
+        engine, "SELECT (SELECT COUNT(*) FROM pillarbox_ready) + (SELECT COUNT(*) FROM pillarbox_parked)"
+    )
 
 
 def _scalar(engine: Engine, sql: str) -> Any:

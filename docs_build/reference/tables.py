@@ -16,8 +16,8 @@ from pillarbox.ops.status import STATE_DESCRIPTIONS
 
 POSTGRESQL = make_url("postgresql://").get_dialect()()
 
-# The view has these states in addition to those that `pillarbox status` describes. It does not have MISPLACED.
-VIEW_STATES = {name: text for name, text in STATE_DESCRIPTIONS.items() if name != "MISPLACED"} | {
+# The documented query has these states in addition to those that `pillarbox status` describes, but not MISPLACED.
+STATES = {name: text for name, text in STATE_DESCRIPTIONS.items() if name != "MISPLACED"} | {
     "SENT": "confirmed by the broker",
     "ORPHAN": "neither queued nor published, because a row was deleted: pillarbox runbook orphans",
 }
@@ -43,7 +43,7 @@ GROUPS = {
 
 def generate() -> Iterator[str]:
     yield "## States"
-    states = [(f"`{name}`", re.sub(r"pillarbox .*", r"`\g<0>`", text)) for name, text in VIEW_STATES.items()]
+    states = [(f"`{name}`", re.sub(r"pillarbox .*", r"`\g<0>`", text)) for name, text in STATES.items()]
     yield table(("Status", "Deliveries that are"), states)
     yield "## Tables by purpose"
     links = {purpose: ", ".join(f"[`{name}`](#{name})" for name in names.split()) for purpose, names in GROUPS.items()}

@@ -20,7 +20,7 @@ def test_redirect_needs_a_confirmation(shop: Shop, inline: Inline) -> None:
     event_id, _ = shop.add_events(2, to="ordres")
     assert inline.run("redirect", "ordres", "orders", env=shop.env).code == 2
     assert inline.run("redirect", "ordres", "orders", "--dry-run", "--json", env=shop.env).json["events"] == 2
-    assert shop.rows("SELECT DISTINCT destination FROM pillarbox_status") == [("ordres",)]
+    assert shop.rows("SELECT DISTINCT destination FROM pillarbox_event") == [("ordres",)]
     assert inline.run("redirect", "ordres", "orders", "--yes", "--by", "ann", env=shop.env).code == 0
     assert "redirected to orders by ann" in " ".join(inline.run("trace", event_id, env=shop.env).out.split())
     assert inline.run("redirect", "ordres", "orders", "--yes", env=shop.env).code == 1

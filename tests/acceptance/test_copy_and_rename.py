@@ -12,6 +12,7 @@ from pillarbox.ops.diagnose import runbook
 from tests.acceptance.incidents import until
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
+from tests.state_query import DELIVERIES
 
 pytestmark = pytest.mark.parametrize("database_name", ["mysql", "postgres"], indirect=True)
 
@@ -74,7 +75,7 @@ def test_a_copy_runs_none_of_productions_unfinished_events(database_url: str, in
     follow("staging-copy", shop, inline, DATABASE=name)
 
     assert shop.rows("SELECT affected FROM pillarbox_audit WHERE action = 'discard-unfinished'") == [(253 + 5 + 2,)]
-    assert {*shop.rows("SELECT status FROM pillarbox_status")} == {("SENT",), ("DISCARDED",), ("CANCELED",)}
+    assert {*shop.rows(f"SELECT status FROM {DELIVERIES}")} == {("SENT",), ("DISCARDED",), ("CANCELED",)}
     new_events = publish(shop, 3)
     for consumer in ("mailer", "only-on-staging"):
         handled: list[str] = []

@@ -11,6 +11,7 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
+from tests.state_query import DELIVERIES
 
 
 class HeldShop(NamedTuple):
@@ -24,7 +25,7 @@ class HeldShop(NamedTuple):
         return self.shop.env
 
     def states(self) -> list[object]:
-        return [row[0] for row in self.shop.rows("SELECT status FROM pillarbox_status ORDER BY id")]
+        return [row[0] for row in self.shop.rows(f"SELECT status FROM {DELIVERIES} ORDER BY id")]
 
     def published_ids(self) -> list[str]:
         """Return the event IDs in the order in which the broker stored them."""

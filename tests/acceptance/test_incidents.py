@@ -20,6 +20,7 @@ from tests.acceptance.incidents import (
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, get
 from tests.prometheus import assert_alerts_fire
+from tests.state_query import DELIVERIES
 
 QUICK = {(consumer_dead_letter, "postgres"), (rows_deleted_by_hand, "mysql")}
 WITHOUT_CONSUMER = ("consumer-down", "destination-unconsumed")  # most of these deployments run no consumer
@@ -76,7 +77,7 @@ def test_incident_is_diagnosed_alerted_and_resolved(
             for line in item["commands"]:
                 run_suggested_command(deployment, inline, line)
         deployment.add(5)
-        until(lambda: not deployment.count("pillarbox_status WHERE status <> 'SENT'") and not findings(), "recovery")
+        until(lambda: not deployment.count(f"{DELIVERIES} WHERE status <> 'SENT'") and not findings(), "recovery")
     print(f"diagnosed after {seconds:.1f} s\n{status_text}")
 
 

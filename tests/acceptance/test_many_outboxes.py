@@ -11,6 +11,7 @@ from pillarbox.process.concurrency import MAX_THREADS, map_concurrently
 from tests.acceptance.processes import Finished, Inline
 from tests.acceptance.shop import Shop
 from tests.acceptance.test_relay_outboxes import write_settings
+from tests.state_query import DELIVERIES
 
 DOWN = Shop("mysql://user:hunter2@127.0.0.1:1/shop", "database")
 
@@ -149,7 +150,7 @@ def test_reconcile_reads_a_shared_topic_once_and_finds_each_shards_problems(
     assert (report["read"], report["found"]) == ({"outbox": 8, "broker": 9}, {"orphan": 1, "ghost": 1})
     assert inline.run("reconcile", "--json", "--outbox", "a").json["found"] == {"ghost": 1}
     assert inline.run("requeue", "--file", "found").code == 0
-    assert shops["c"].rows("SELECT COUNT(*) FROM pillarbox_status WHERE status <> 'SENT'") == [(1,)]
+    assert shops["c"].rows(f"SELECT COUNT(*) FROM {DELIVERIES} WHERE status <> 'SENT'") == [(1,)]
 
 
 def test_events_of_an_unavailable_outbox_are_not_ghosts(inline: Inline, shops: dict[str, Shop]) -> None:

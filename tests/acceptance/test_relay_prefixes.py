@@ -53,7 +53,6 @@ def test_outbox_with_a_missing_table_does_not_affect_the_other_and_resumes_in_or
 ) -> None:
     one, two = create_shops(database_url, tmp_path)
     add_events(two, range(20))
-    two.execute("DROP VIEW pillarbox_status")
     two.execute("ALTER TABLE pillarbox_ready RENAME TO two_renamed")
     with cli.started(*configure_relay(cli, one=one, two=two), "--json") as relay:
         add_events(one, range(40))

@@ -7,10 +7,11 @@ import pytest
 from pillarbox import Event, Outbox, relay_for, sqlite_engine
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
+from tests.state_query import DELIVERIES
 
 
 def states(shop: Shop) -> dict[object, object]:
-    return dict(shop.rows("SELECT status, COUNT(*) FROM pillarbox_status GROUP BY status"))
+    return dict(shop.rows(f"SELECT status, COUNT(*) FROM {DELIVERIES} GROUP BY status"))
 
 
 def test_orphans_are_counted_requeued_with_an_audit_record_and_published(inline: Inline, shop: Shop) -> None:

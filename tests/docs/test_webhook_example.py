@@ -10,6 +10,7 @@ import pytest
 
 from pillarbox import Event, Outbox, install, relay_for, sqlite_engine
 from tests.docs.test_documentation import ROOT, blocks
+from tests.state_query import DELIVERIES
 from tests.waiting import wait_until
 
 
@@ -43,7 +44,10 @@ def test_only_events_that_the_endpoint_accepted_are_marked_as_sent(sqlite_url: s
     def statuses() -> dict[str, str]:
         with engine.connect() as connection:
             return {
-                row[0]: row[1] for row in connection.exec_driver_sql("SELECT destination, status FROM pillarbox_status")
+                row[0]: row[1]
+                for row in connection.exec_driver_sql(
+                    f"SELECT destination, status FROM {DELIVERIES} JOIN pillarbox_event USING (id)"
+                )
             }
 
     with socket.socket() as not_listening:

@@ -102,7 +102,7 @@ def test_one_process_at_a_time_prunes_sqlite(sqlite_url: str) -> None:
 def test_the_relay_publishes_to_kafka(postgres_url: str, kafka_url: str, make_topic: MakeTopic) -> None:
     engine = create_outbox_with_an_event(postgres_url, make_topic(1))
     run(PILLARBOX, "relay", "--until-empty", "--database", postgres_url, "--broker", kafka_url)
-    assert select(engine, "SELECT status FROM pillarbox_status") == ["SENT"]
+    assert select(engine, "SELECT COUNT(*) FROM pillarbox_receipt") == [1]
 
 
 def test_async_psycopg_installs_the_tables(postgres_url: str) -> None:

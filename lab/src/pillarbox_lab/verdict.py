@@ -74,7 +74,7 @@ def judge(facts: Facts, consumers: Sequence[str]) -> Verdict:
 
 
 def outbox_state(outbox: Row | NotVisible | None) -> OutboxState:
-    """Interpret the event's row of `pillarbox_status`. A missing row or a status such as SENT gives NONE."""
+    """Interpret the status in the event's outbox row. A missing row or a status such as SENT gives NONE."""
     if isinstance(outbox, NotVisible):
         return OutboxState.UNKNOWN
     status = None if outbox is None else outbox.columns.get("status")

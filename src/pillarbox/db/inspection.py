@@ -65,10 +65,6 @@ def check_installation(connection: Connection) -> bool:
     return has_outbox
 
 
-def has_view(connection: Connection, name: str) -> bool:
-    return naming_of(connection).name(name) in inspect(connection).get_view_names()
-
-
 def columns(connection: Connection, table: str) -> set[str]:
     return {column["name"] for column in inspect(connection).get_columns(naming_of(connection).name(table))}
 

@@ -82,7 +82,9 @@ def test_relay_logs_the_warning_and_records_partition_and_offset_in_the_receipt(
         wait_until(lambda: "alone would acknowledge" in caplog.text)
     columns = "event_id, destination, broker_partition, broker_offset"
     with engine.connect() as connection:
-        rows = connection.execute(text(f"SELECT {columns} FROM pillarbox_status WHERE status = 'SENT'")).all()
+        rows = connection.execute(
+            text(f"SELECT {columns} FROM pillarbox_receipt JOIN pillarbox_event USING (id)")
+        ).all()
     receipts = {(topic, partition, offset): event_id for event_id, topic, partition, offset in rows}
     assert len(receipts) == 30
     assert receipts == ids_in(kafka_url, weak, other)

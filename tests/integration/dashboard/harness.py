@@ -19,6 +19,7 @@ from pillarbox.dashboard import Dashboard, DashboardOptions, User
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.inbox import Effects
 from tests.acceptance.shop import Shop
+from tests.state_query import DELIVERIES
 
 SECRET = "the same in all processes"
 SCREENS = ("now", "events", "failures", "waiting", "consumers", "doctor", "log")
@@ -130,4 +131,4 @@ class DashboardHarness:
             Effects("billing", self.engine).call(event_id, "charge", charge)
 
     def states(self) -> dict[Any, Any]:
-        return dict(self.shop.rows("SELECT status, COUNT(*) FROM pillarbox_status GROUP BY status"))
+        return dict(self.shop.rows(f"SELECT status, COUNT(*) FROM {DELIVERIES} GROUP BY status"))

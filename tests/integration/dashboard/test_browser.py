@@ -20,6 +20,7 @@ from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT
 from tests.integration.dashboard.chromium import DESKTOP, PHONE, ZOOMED, chromium, find_violations, wait_until_loaded
 from tests.integration.dashboard.harness import HOSTILE, SCREENS, DashboardHarness
+from tests.state_query import DELIVERIES
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -237,7 +238,7 @@ def test_incident_is_shown_and_resolved_in_the_dashboard(
         incident.fix()
         resolve_incident(page, deployment, incident.cause)
         deployment.add(5)
-        until(lambda: not deployment.count("pillarbox_status WHERE status <> 'SENT'"), "all to be sent", 200)
+        until(lambda: not deployment.count(f"{DELIVERIES} WHERE status <> 'SENT'"), "all to be sent", 200)
         page.click(".brand")
         # Most of these deployments run no consumer, which is a finding of its own.
         until(

@@ -1,18 +1,20 @@
 """The bridge in docs/guides/migrate-from-own-outbox.md keeps each key in order during a rolling deployment."""
 
 import json
+import os
 import random
 import runpy
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import Column, Integer, MetaData, Table, create_engine, select, text
+from sqlalchemy import Column, Integer, MetaData, NullPool, Table, create_engine, inspect, make_url, select, text
 from sqlalchemy.orm import sessionmaker
 
-from pillarbox import Event, install
+from pillarbox import Event, install, tables
 from tests.docs.guides import write_files
 
 KEYS, WRITERS, EVENTS_PER_WRITER = 3, 4, 50
@@ -46,9 +48,10 @@ def check_bridge(url: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Non
             return int(bridge["move_events"](session))
 
     try:
+        assert old_outbox.name == "outbox_event", "the most common name must not collide with ours"
+        old_outbox.create(engine)
         install(engine)
         with engine.begin() as connection:
-            old_outbox.create(connection)
             orders.create(connection)
             connection.execute(orders.insert(), [{"id": key, "version": 0} for key in range(KEYS)])
         with ThreadPoolExecutor(WRITERS) as pool:
@@ -76,3 +79,86 @@ def test_on_postgresql(postgres_url: str, tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_on_mysql(mysql_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     check_bridge(mysql_url, tmp_path, monkeypatch)
+
+
+def test_create_all_makes_both_outboxes_in_a_new_test_database(postgres_url: str, tmp_path: Path) -> None:
+    write_files("migrate-from-own-outbox", tmp_path)
+    metadata = runpy.run_path(str(tmp_path / "legacy.py"))["old_outbox"].metadata
+    tables(metadata)
+    engine = create_engine(postgres_url, poolclass=NullPool)
+    metadata.create_all(engine)
+    assert {"outbox_event", "pillarbox_event"} <= set(inspect(engine).get_table_names())
+
+
+DJANGO_FILES = {
+    "settings.py": """
+import json, os
+SECRET_KEY, USE_TZ, DEFAULT_AUTO_FIELD = "x", True, "django.db.models.BigAutoField"
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", **json.loads(os.environ["DATABASE"])}}
+INSTALLED_APPS = ["shop"] + (["pillarbox.frameworks.django"] if os.environ["RELEASE"] == "new" else [])
+PILLARBOX = {"BROKER": "database"}
+""",
+    "shop/__init__.py": "",
+    "shop/models.py": """
+from uuid import uuid4
+from django.db import models
+
+class OldOutbox(models.Model):
+    event_id, payload = models.UUIDField(default=uuid4), models.JSONField(default=dict)
+    type, key, topic = models.TextField(), models.TextField(), models.TextField()
+    sent = models.BooleanField(default=False)
+
+    class Meta:
+        db_table = "outbox_event"
+""",
+    "shop/tests.py": """
+from django.test import TestCase
+from django_bridge import move_events
+from shop.models import OldOutbox
+
+class Bridge(TestCase):
+    def test_both_outboxes_exist(self):
+        OldOutbox.objects.create(type="order.created", key="7", topic="orders")
+        assert (move_events(), move_events()) == (1, 0)
+""",
+}
+OLD_WRITE = "from shop.models import OldOutbox; OldOutbox.objects.create(type={!r}, key='7', topic='orders')"
+NEW_WRITE = """
+from django.db import transaction
+from django_bridge import add_event
+from pillarbox import Event
+
+with transaction.atomic():
+    add_event(Event({}, type="order.shipped", key="7"), to="orders")
+"""
+
+
+@pytest.mark.long
+def test_a_django_project_keeps_its_table_during_the_rollout_and_in_tests(postgres_url: str, tmp_path: Path) -> None:
+    write_files("migrate-from-own-outbox", tmp_path)
+    (tmp_path / "shop").mkdir()
+    for name, code in DJANGO_FILES.items():
+        (tmp_path / name).write_text(code)
+    url = make_url(postgres_url)
+    database = {
+        "NAME": url.database,
+        "USER": url.username,
+        "PASSWORD": url.password,
+        "HOST": url.host,
+        "PORT": url.port,
+    }
+
+    def manage(release: str, *arguments: str) -> None:
+        env = os.environ | {"DJANGO_SETTINGS_MODULE": "settings", "DATABASE": json.dumps(database), "RELEASE": release}
+        subprocess.run([sys.executable, "-m", "django", *arguments], cwd=tmp_path, env=env, check=True, timeout=60)
+
+    manage("old", "makemigrations", "shop")
+    manage("old", "migrate")
+    manage("old", "shell", "-c", OLD_WRITE.format("order.created"))
+    manage("new", "migrate")
+    manage("old", "shell", "-c", OLD_WRITE.format("order.paid"))
+    manage("new", "shell", "-c", NEW_WRITE)
+    with create_engine(postgres_url, poolclass=NullPool).connect() as connection:
+        types = connection.scalars(text("SELECT event_type FROM pillarbox_event ORDER BY id")).all()
+    assert types == ["order.created", "order.paid", "order.shipped"]
+    manage("new", "test", "--noinput", "shop")

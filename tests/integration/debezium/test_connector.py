@@ -17,6 +17,7 @@ from tests.integration.debezium.harness import DebeziumHarness, OpenHarness
 from tests.kafka_connect import delete_topics_of
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
+from tests.state_query import DELIVERIES
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -56,14 +57,14 @@ def test_events_arrive_in_order_after_a_switch_to_debezium_and_back(
         added += harness.add(4)
         assert harness.debezium("confirm").json == {"confirmed": 7}
         assert (harness.sent(), harness.problems()) == (added, {})
-        assert harness.sql("SELECT status FROM pillarbox_status") == ["SENT"] * 9
+        assert harness.sql(f"SELECT status FROM {DELIVERIES}") == ["SENT"] * 9
         assert "task RUNNING" in harness.run("debezium", "check", "--connect", harness.connect).out
 
         harness.connector.stop()
         added += harness.add(2)
         assert [*harness.problems()] == ["not-running"]
         assert harness.run("prune", "--keep", "0s").code == 0
-        assert harness.sql("SELECT status FROM pillarbox_status") == ["PENDING"] * 2
+        assert harness.sql(f"SELECT status FROM {DELIVERIES}") == ["PENDING"] * 2
         harness.debezium("remove")
         relay_for(harness.url, harness.kafka, table_prefix="shop_").run(until_empty=True)
         assert (harness.sent(), harness.connector.settings()) == (added, None)
@@ -281,7 +282,7 @@ def assert_skipped_events_are_reported_and_recovered(harness: DebeziumHarness, s
     harness.debezium("confirm", code=1).assert_stderr("PB-135", f"{len(skipped)} events")
     assert "--snapshot" in harness.problems()["events-skipped"]
     assert harness.run("prune", "--keep", "0s").code == 0
-    assert harness.sql("SELECT event_id FROM pillarbox_status WHERE status = 'PENDING' ORDER BY id") == skipped
+    assert harness.sql(f"SELECT event_id FROM {DELIVERIES} WHERE status = 'PENDING' ORDER BY id") == skipped
 
     harness.register("--snapshot")
     assert harness.debezium("confirm").json == {"confirmed": len(skipped)}

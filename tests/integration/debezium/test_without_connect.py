@@ -31,6 +31,7 @@ from tests.integration.relay.outbox_harness import findings, open_outbox_harness
 from tests.plain_drivers import open_client
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
+from tests.state_query import DELIVERIES
 from tests.waiting import wait_until
 
 pytestmark = [
@@ -149,7 +150,7 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
         assert column("SELECT broker_offset FROM pillarbox_receipt ORDER BY id") == [0, 2]
         assert column("SELECT id FROM pillarbox_ready ORDER BY id") == [2, 4]
         assert inline.run("prune", "--database", database_url, "--keep", "0s").code == 0
-        assert column("SELECT id FROM pillarbox_status WHERE status = 'PENDING' ORDER BY id") == [2, 4]
+        assert column(f"SELECT id FROM {DELIVERIES} WHERE status = 'PENDING' ORDER BY id") == [2, 4]
         assert column(tables.read(locate_table).snapshot) == [2, 4]
         assert causes() == ["debezium-skipped"]
 

@@ -251,7 +251,6 @@ def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(doctor: D
     with doctor.user() as writer, doctor.user() as relay, doctor.user() as reader:
         roles = {"writer": writer[0], "relay": relay[0], "consumer": reader[0]}
         result = doctor.assert_verdict("privileges", "fail", roles=roles)
-        assert any("EXECUTE" in evidence.fix for evidence in result.evidence) is not doctor.postgres
         doctor.apply_fix(result)
         doctor.execute(f"GRANT DELETE ON pillarbox_event TO {writer[0]}")
         doctor.apply_fix(doctor.assert_verdict("privileges", "warn", "more privileges", roles=roles))

@@ -305,7 +305,9 @@ def test_an_outage_of_the_task_or_event_broker_does_not_block_the_other(engine, 
 
     def sent():
         with engine.connect() as connection:
-            return connection.scalars(text("SELECT event_type FROM pillarbox_status WHERE status = 'SENT'")).all()
+            return connection.scalars(
+                text("SELECT event_type FROM pillarbox_receipt JOIN pillarbox_event USING (id)")
+            ).all()
 
     with application(engine, tasks) as app, relay_for(engine, CeleryPublisher(app, events=events)).started():
         for n in (1, 2, 3):

@@ -14,6 +14,7 @@ from pillarbox import Event, Outbox, errors, relay_for
 from pillarbox.frameworks.dramatiq import DramatiqPublisher, once, send
 from tests.integration.frameworks.dramatiq_worker import actor_on
 from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
+from tests.state_query import DELIVERIES
 from tests.waiting import wait_until
 
 
@@ -60,7 +61,7 @@ def test_the_publisher_enqueues_due_messages_and_rejects_other_events(engine):
 
     def settled():
         with engine.connect() as connection:
-            rows = connection.execute(text("SELECT event_id, status FROM pillarbox_status")).all()
+            rows = connection.execute(text(f"SELECT event_id, status FROM {DELIVERIES}")).all()
         return {(message_id, "SENT"), (str(other_event.id), "DEAD")} <= set(rows)
 
     with relay_for(engine, DramatiqPublisher(reserve.broker)).started():
@@ -143,7 +144,7 @@ def test_a_middleware_runs_after_the_commit_and_its_refusal_delays_no_other_mess
 
     def statuses():
         with engine.connect() as connection:
-            return sorted(connection.scalars(text("SELECT status FROM pillarbox_status")))
+            return sorted(connection.scalars(text(f"SELECT status FROM {DELIVERIES}")))
 
     with relay_for(engine, DramatiqPublisher(reserve.broker)).started():
         wait_until(lambda: statuses() == ["RETRY"] * 2 + ["SENT"] * 4)

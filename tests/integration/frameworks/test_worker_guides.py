@@ -11,6 +11,7 @@ from pillarbox import relay_for
 from pillarbox.errors import MissingDependencyError
 from tests.docs.guides import write_files
 from tests.integration.frameworks.workers import ROOT, installed_engine, worker
+from tests.state_query import DELIVERIES
 from tests.waiting import wait_until
 
 COMMANDS = {
@@ -55,7 +56,7 @@ def test_a_relay_sends_through_the_publisher_in_a_guide(framework, postgres_url,
         for arguments in (["-c", "import shop; shop.place_order(7)"], relay.split()):
             with worker(tmp_path, *arguments, **variables) as run:
                 assert run.wait(60) == 0
-        assert connection.scalars(text("SELECT status FROM pillarbox_status")).all() == ["SENT"]
+        assert connection.scalars(text(f"SELECT status FROM {DELIVERIES}")).all() == ["SENT"]
 
 
 @pytest.mark.parametrize("framework", COMMANDS)

@@ -8,6 +8,7 @@ from pillarbox.brokers import Rejected
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.events.message import Message
 from tests.sql_outbox import SqlOutbox
+from tests.state_query import DELIVERIES
 
 TOMORROW = datetime.now(UTC) + timedelta(days=1)
 
@@ -41,4 +42,4 @@ def arrived(broker: MemoryPublisher, destination: str = "orders") -> list[str]:
 
 
 def statuses(outbox: SqlOutbox) -> list[object]:
-    return [status for (status,) in outbox.rows("SELECT status FROM pillarbox_status ORDER BY id, destination_no")]
+    return [status for (status,) in outbox.rows(f"SELECT status FROM {DELIVERIES} ORDER BY id, destination_no")]

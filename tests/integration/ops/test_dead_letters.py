@@ -20,6 +20,7 @@ from pillarbox_lab.conformance.store_harness import event, hold_on, park
 from tests.dead_letters import replay_matching
 from tests.pruning import run
 from tests.sql_outbox import SqlOutbox
+from tests.state_query import DELIVERIES
 
 
 def add_dead_letters(
@@ -55,7 +56,7 @@ def test_deliveries_are_counted_by_state_with_the_age_of_the_oldest_unconfirmed(
     counts = {"PENDING": 4, "PROCESSING": 3, "RETRY": 1, "DEAD": 1, "SENT": 1, "SCHEDULED": 1}
     with outbox.engine.begin() as connection:
         result = count_deliveries(connection)
-        shown = connection.exec_driver_sql("SELECT status, COUNT(*) FROM pillarbox_status GROUP BY status").all()
+        shown = connection.exec_driver_sql(f"SELECT status, COUNT(*) FROM {DELIVERIES} GROUP BY status").all()
     assert result.counts == dict(map(tuple, shown)) == counts
     outbox.advance_time(61)
     with outbox.engine.begin() as connection:

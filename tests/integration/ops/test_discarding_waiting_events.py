@@ -13,6 +13,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.ops.failures import actions
 from tests.acceptance.conftest import inline as inline
 from tests.acceptance.processes import Inline
+from tests.state_query import DELIVERIES
 from tests.waiting import wait_until
 
 
@@ -34,7 +35,7 @@ def column(engine: Engine, sql: str) -> list[Any]:
 
 
 def wait_for(engine: Engine, **states: int) -> None:
-    wait_until(lambda: Counter(column(engine, "SELECT status FROM pillarbox_status")) == states, interval=0.05)
+    wait_until(lambda: Counter(column(engine, f"SELECT status FROM {DELIVERIES}")) == states, interval=0.05)
 
 
 @pytest.fixture

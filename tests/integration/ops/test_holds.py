@@ -23,6 +23,7 @@ from pillarbox.relay.store import EVERY_KEY
 from pillarbox_lab.conformance.store_harness import event
 from tests.dead_letters import repair, replay_matching
 from tests.sql_outbox import SqlOutbox
+from tests.state_query import DELIVERIES
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
@@ -169,7 +170,7 @@ def test_discarded_dead_letter_is_kept_for_auditing_and_unblocks_its_key(outbox:
     assert audit(outbox) == [("discard", "ann", "obsolete", 1, "refused")]
     assert (result.counts["DISCARDED"], result.counts["HELD"], result.counts["DEAD"]) == (1, 2, 0)
     with outbox.engine.connect() as connection:
-        shown = connection.execute(text("SELECT status FROM pillarbox_status ORDER BY id")).scalars().all()
+        shown = connection.execute(text(f"SELECT status FROM {DELIVERIES} ORDER BY id")).scalars().all()
     assert shown == ["DISCARDED", "HELD", "HELD"]
 
 

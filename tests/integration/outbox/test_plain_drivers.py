@@ -36,6 +36,7 @@ from tests.own_pgbouncer import own_pgbouncer
 from tests.plain_drivers import Client, dsn_of, open_client
 from tests.servers import fresh_database
 from tests.services_fixtures import require_server
+from tests.state_query import DELIVERIES
 
 pytestmark = pytest.mark.services
 
@@ -170,7 +171,7 @@ def test_every_call_outside_a_transaction_is_refused(client: Client, database: E
     for call in (client.add, lambda: client.once("e"), cancel):
         with pytest.raises(errors.NoTransactionError, match=r"PB-020.*connection\.(begin|transaction)\(\)"):
             call()
-    assert query(database, "SELECT status FROM pillarbox_status") == ["SCHEDULED"]
+    assert query(database, f"SELECT status FROM {DELIVERIES}") == ["SCHEDULED"]
     assert query(database, "SELECT event_id FROM pillarbox_inbox_event") == []
 
 

@@ -71,9 +71,12 @@ def test_a_scheduled_event_is_parked_with_its_due_time(engine: Engine, count: in
     ] * count
     with engine.connect() as connection:
         statuses = connection.execute(
-            text("SELECT DISTINCT status, last_error FROM pillarbox_status WHERE aggregate_id = :name"), {"name": name}
+            text(
+                "SELECT DISTINCT state FROM pillarbox_parked JOIN pillarbox_event USING (id) WHERE aggregate_id = :name"
+            ),
+            {"name": name},
         ).all()
-    assert statuses == [("SCHEDULED", None)]
+    assert statuses == [("SCHEDULED",)]
     assert count_orders(engine, name) == 1
 
 

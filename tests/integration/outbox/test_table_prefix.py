@@ -105,7 +105,7 @@ def stored_ids(engine: Engine, prefix: str) -> list[str]:
 def test_every_outbox_object_has_the_prefix_and_inbox_objects_have_none(empty_engine: Engine) -> None:
     install(empty_engine, table_prefix="shop_")
     inspector = inspect(empty_engine)
-    tables = {*inspector.get_table_names(), *inspector.get_view_names()}
+    tables = set(inspector.get_table_names())
     expected_names = {name for name in NAMES if not name.startswith("pillarbox_archive")}
     assert {"pillarbox_inbox_event", "pillarbox_inbox_revision"} <= tables
     assert {name for name in tables if not name.startswith("pillarbox_inbox_")} <= {
@@ -121,7 +121,7 @@ def test_every_outbox_object_has_the_prefix_and_inbox_objects_have_none(empty_en
             assert all(
                 name.startswith(("pillarbox_shop_", "pillarbox_inbox_")) for name in connection.scalars(text(query))
             )
-    assert not any(include_object(None, name, "table", True, None) for name in tables - set(inspector.get_view_names()))
+    assert not any(include_object(None, name, "table", True, None) for name in tables)
 
 
 def test_install_creates_one_shared_inbox_and_is_idempotent(engine: Engine) -> None:
@@ -216,7 +216,7 @@ def test_each_outbox_is_claimed_counted_archived_and_pruned_separately(engine: E
     assert pruner.removed == 2  # the event with the highest ID is kept
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT COUNT(*) FROM pillarbox_shop_archive_delivery")) == 2
-        assert connection.scalars(text("SELECT status FROM pillarbox_billing_status")).all() == ["PENDING"]
+        assert connection.scalars(text("SELECT destination_no FROM pillarbox_billing_ready")).all() == [0]
     with shop_engine.connect() as connection:
         assert count_deliveries(connection).counts["SENT"] == 1
     assert not inspect(engine).has_table("pillarbox_archive")

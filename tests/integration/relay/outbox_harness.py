@@ -15,6 +15,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.db.naming import Naming
 from pillarbox.ops.status import Monitor
 from pillarbox.relay import Relay
+from tests.state_query import DELIVERIES
 
 FAST_SETTINGS: dict[str, Any] = {
     "poll_max": 0.05,
@@ -79,7 +80,7 @@ class OutboxHarness:
         return int(self.sql(f"SELECT COUNT(*) FROM {Naming(self.prefix).name(table)}")[0][0])
 
     def states(self) -> dict[str, int]:
-        return dict(Counter(row[0] for row in self.sql(f"SELECT status FROM pillarbox_{self.prefix}status")))
+        return dict(Counter(row[0] for row in self.sql(Naming(self.prefix)(f"SELECT status FROM {DELIVERIES}"))))
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from pillarbox_lab.proxy import FaultProxy
 from tests.crash.relay_harness import RelayHarness
 from tests.deadlines import FOREVER
 from tests.own_pgbouncer import own_pgbouncer
+from tests.state_query import DELIVERIES
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
@@ -80,13 +81,13 @@ def test_leases_are_revoked_only_after_the_connection_has_closed(harness: RelayH
     harness.execute("UPDATE pillarbox_ready SET partition_no = 0")
     b.check()
     assert not b.sees_free(0)
-    assert harness.rows("SELECT status FROM pillarbox_status") == [("PROCESSING",)]
+    assert harness.rows(f"SELECT status FROM {DELIVERIES}") == [("PROCESSING",)]
 
     a.session.close()
 
     wait_until(lambda: b.sees_free(0), 30)
     assert b.store.members().relays == ["b"]
-    assert harness.rows("SELECT status FROM pillarbox_status") == [("PENDING",)]
+    assert harness.rows(f"SELECT status FROM {DELIVERIES}") == [("PENDING",)]
     assert [partition.crashes for partition in b.store.acquire([0])] == [1]
 
 

@@ -37,6 +37,7 @@ from tests.integration.schemas.conftest import ON_APICURIO
 from tests.schemas import SCHEMA_V1, SCHEMA_V2, declare_avro, declare_protobuf, record, small_registry
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
+from tests.state_query import DELIVERIES
 from tests.unit.schemas.test_protobuf import encode
 from tests.waiting import wait_until
 
@@ -73,7 +74,7 @@ def test_confluents_classes_read_our_records_and_would_write_the_same_bytes(
     with engine.begin() as connection:
         Outbox().add_all(connection, [Event(payload, key="a") for payload in (created, refunded, paid)], topic)
     with relay_for(engine, kafka_url).started():
-        wait_until(lambda: shop.rows("SELECT status FROM pillarbox_status") == [("SENT",)] * 3, interval=0.05)
+        wait_until(lambda: shop.rows(f"SELECT status FROM {DELIVERIES}") == [("SENT",)] * 3, interval=0.05)
     engine.dispose()
     reader = confluent_kafka.Consumer({"bootstrap.servers": bootstrap_of(kafka_url), "group.id": topic})
     reader.assign([confluent_kafka.TopicPartition(topic, 0, 0)])

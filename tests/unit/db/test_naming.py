@@ -3,12 +3,10 @@
 import pytest
 from sqlalchemy import Table, UniqueConstraint
 
-from pillarbox.db.add_procedure import PROCEDURE
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.naming import MAX_PREFIX_LENGTH, NAMES, PLAIN, Naming, naming_of, strip_prefix, with_table_prefix
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
-from pillarbox.db.status_view import VIEW
 from pillarbox.errors import InvalidTablePrefixError
 from pillarbox.outbox.sql.insert import render_sql
 
@@ -23,7 +21,7 @@ def names_of(table: Table) -> set[str]:
 def test_every_table_index_and_constraint_of_an_outbox_is_known() -> None:
     tables = [*outbox_metadata.tables.values(), *archive_metadata.tables.values()]
     declared = set[str]().union(*map(names_of, tables))
-    assert {*declared, VIEW, PROCEDURE, "pillarbox_revision", "pillarbox_ready_partition"} == NAMES
+    assert {*declared, "pillarbox_revision", "pillarbox_ready_partition"} == NAMES
 
 
 @pytest.mark.parametrize("dialect", ["postgresql", "mysql", "sqlite"])

@@ -27,7 +27,7 @@ def _facts(*, row: bool, copies: int | None, effects: dict[str, int], outbox: st
         records=NOT_VISIBLE if copies is None else tuple(Record(EVENT, f"alarms[0]@{n}", {}) for n in range(copies)),
         outbox=outbox
         if outbox is None or isinstance(outbox, NotVisible)
-        else Row("pillarbox_status", {"status": outbox}),
+        else Row("pillarbox_event", {"status": outbox}),
         effects={name: _rows("lab_notification", times) for name, times in effects.items()},
     )
 
@@ -77,11 +77,11 @@ def test_event_still_in_the_outbox_is_not_lost_and_its_state_is_described(status
 
 
 def test_every_status_maps_to_an_outbox_state() -> None:
-    assert {outbox_state(Row("pillarbox_status", {"status": status})) for status in WAITING} == {OutboxState.WAITING}
-    assert {outbox_state(Row("pillarbox_status", {"status": status})) for status in DEAD_LETTERED} == {
+    assert {outbox_state(Row("pillarbox_event", {"status": status})) for status in WAITING} == {OutboxState.WAITING}
+    assert {outbox_state(Row("pillarbox_event", {"status": status})) for status in DEAD_LETTERED} == {
         OutboxState.DEAD_LETTERED
     }
-    assert {outbox_state(Row("pillarbox_status", {"status": status})) for status in FINISHED} == {OutboxState.NONE}
+    assert {outbox_state(Row("pillarbox_event", {"status": status})) for status in FINISHED} == {OutboxState.NONE}
     assert outbox_state(None) is OutboxState.NONE
     assert outbox_state(NOT_VISIBLE) is OutboxState.UNKNOWN
 

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, bindparam, text
 
+from pillarbox.db.dialects import dialect_of
 from pillarbox_lab.model import EventId, Facts, NotVisible, Record, Row
 
 _IDS_PER_QUERY: Final = 400  # old SQLite versions accept at most 999 parameters
@@ -23,11 +24,15 @@ _EFFECT_SQL: Final = "SELECT event_id, id, consumer, made_at FROM lab_notificati
 _INBOX_SQL: Final = (
     "SELECT event_id, consumer, applied_at FROM pillarbox_inbox_event WHERE event_id IN :ids ORDER BY applied_at"
 )
-# The status view is the authoritative source for an event's state, and operators use it too.
 _STATUS_SQL: Final = (
-    "SELECT event_id, status, event_type, event_key, destination, routing_key, retry_count, next_retry_at, locked_by,"
-    " locked_until, sent_at, sent_by, broker_partition, broker_offset, last_error, last_error_at, occurred_at,"
-    " recorded_at, id, destination_no FROM pillarbox_status WHERE event_id IN :ids ORDER BY id, destination_no"
+    "SELECT e.event_id, CASE WHEN r.id <= p.in_flight_max_id AND p.leased_until > {now} THEN 'PROCESSING'"
+    " WHEN r.id IS NOT NULL THEN 'PENDING' WHEN k.id IS NOT NULL THEN k.state WHEN s.id IS NOT NULL THEN 'SENT'"
+    " ELSE 'ORPHAN' END AS status, e.event_type, e.event_key, e.destination, e.routing_key,"
+    " COALESCE(r.attempts, k.attempts) AS retry_count, k.due_at AS next_retry_at, NULLIF(k.error, '') AS last_error,"
+    " s.sent_at, s.relay AS sent_by, s.broker_partition, s.broker_offset, e.occurred_at, e.recorded_at, e.id"
+    " FROM pillarbox_event e LEFT JOIN pillarbox_ready r ON r.id = e.id"
+    " LEFT JOIN pillarbox_partition p ON p.partition_no = r.partition_no LEFT JOIN pillarbox_parked k ON k.id = e.id"
+    " LEFT JOIN pillarbox_receipt s ON s.id = e.id WHERE e.event_id IN :ids ORDER BY e.id"
 )
 _RECEIPT_SQL: Final = (
     "SELECT e.event_id, r.destination_no, r.sent_at, r.relay, r.token, r.broker_partition, r.broker_offset"
@@ -52,7 +57,7 @@ class _Query(NamedTuple):
 
 
 _ALARM_QUERY: Final = _Query(_ALARM_SQL, "lab_alarm", "raised_at")
-_OUTBOX_QUERY: Final = _Query(_STATUS_SQL, "pillarbox_status", "recorded_at")
+_OUTBOX_QUERY: Final = _Query(_STATUS_SQL, "pillarbox_event", "recorded_at")
 _HISTORY_QUERIES: Final = (
     _Query(_FAILURE_SQL, "pillarbox_parked", "error_at"),
     _Query(_REPLAY_SQL, "pillarbox_repair", "acted_at"),
@@ -94,7 +99,7 @@ def read_facts(
 
 def _fetch_rows(connection: Connection, query: _Query, ids: Sequence[EventId]) -> Mapping[EventId, list[Row]]:
     grouped: dict[EventId, list[Row]] = defaultdict(list)
-    statement = text(query.sql).bindparams(bindparam("ids", expanding=True))
+    statement = text(query.sql.format(now=dialect_of(connection).now)).bindparams(bindparam("ids", expanding=True))
     for chunk in _chunks(ids):
         for values in connection.execute(statement, {"ids": chunk}).mappings():
             columns = {name: _to_text(value) for name, value in values.items()}

@@ -58,7 +58,7 @@ def doctor(
         str | None, option("--binlog-from FILE:POSITION", "MySQL: read the binary log from this position.")
     ] = None,
     role: Annotated[
-        RepeatedValues, option("--role ROLE=USER", "The database user of a role: writer, relay, consumer or reader.")
+        RepeatedValues, option("--role ROLE=USER", "A user of the role writer, relay, consumer, reader or operator.")
     ] = None,
     prometheus: Annotated[str | None, option("--prometheus URL", "Check this server for metrics and alerts.")] = None,
     lab_report: Annotated[Path | None, option("--lab-report DIR", "The directory of your last `lab run`.")] = None,

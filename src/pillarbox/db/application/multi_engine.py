@@ -41,7 +41,7 @@ _READS: Final = re.compile(  # Statements that do not write, judging by their fi
     r"|with(?!.*\b(?:insert|update|delete|merge)\b))\b",
     re.IGNORECASE | re.DOTALL,
 )
-_PILLARBOX_TABLES: Final = re.compile(r"pillarbox_(?:inbox_event|(?!inbox_)\w{0,30}(?:event|ready|parked|add)\b)")
+_PILLARBOX_TABLES: Final = re.compile(r"pillarbox_(?:inbox_event|(?!inbox_)\w{0,30}(?:event|ready|parked)\b)")
 _FUNCTION_CALL: Final = re.compile(r"(?<![\w$])([\w$]++)[`\"]?\s*+\(")
 
 

@@ -11,7 +11,7 @@ These rules apply to every script:
 * A statement is safe to repeat, because MySQL commits each one and ``pillarbox init`` can be killed between two.
   Use ``IF NOT EXISTS``. MySQL does not have it for columns and indexes, so `install` ignores those errors.
 * A statement does not scan or rewrite a table that can be large, because ``add`` may be waiting (see `table_locks`).
-* The view is changed with ``CREATE OR REPLACE``, which keeps its privileges.
+* It creates only tables and indexes. A view or a routine belongs to the user who created it, which breaks backups.
 * ``0001_archive.sql`` runs only when a pruner first needs the archive. A script that changes the archive must
   therefore create it first.
 """

@@ -1,6 +1,6 @@
 """Integration with an application's own SQLAlchemy ``MetaData`` and Alembic migrations.
 
-Table definitions alone are not enough, because an outbox also has initial rows, a view, storage settings and a
+Table definitions alone are not enough, because an outbox also has initial rows, storage settings and a
 migration history. So `tables` adds only *placeholder* tables to the metadata. Whenever SQLAlchemy or Alembic
 would create a placeholder, `install` creates the real tables instead.
 """
@@ -18,11 +18,9 @@ from alembic.operations.ops import MigrateOperation, UpgradeOps
 from sqlalchemy import BLANK_SCHEMA, Column, Connection, MetaData, Table, event
 
 from pillarbox.db.migrations.install import install, read_revision
-from pillarbox.db.migrations.private_alembic import exclude_from_comparison
 from pillarbox.db.migrations.scripts import PARTS, REVISION_TABLES, Part, latest_revision
 from pillarbox.db.naming import Naming, strip_prefix
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_meta, outbox_metadata, outbox_partition
-from pillarbox.db.status_view import VIEW
 
 _TABLE_NAMES: Final = frozenset(
     {*outbox_metadata.tables, *inbox_metadata.tables, *archive_metadata.tables, *REVISION_TABLES.values()}
@@ -123,12 +121,11 @@ class _Installation:
             install(connection, **self.arguments)
 
     def before_drop(self, metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
-        """Drop the view, and those of Pillarbox's tables that ``drop_all`` does not find in the metadata."""
+        """Drop those of Pillarbox's tables that ``drop_all`` does not find in the metadata."""
         if not self._has_placeholder_in(tables):
             return
         quote = connection.dialect.identifier_preparer.quote_identifier
         qualifier = f"{quote(self.naming.schema)}." if self.naming.schema else ""
-        connection.exec_driver_sql(f"DROP VIEW IF EXISTS {qualifier}{self.naming.name(VIEW)}")
         for name in sorted(self.table_names - {table.name for table in metadata.tables.values()}):
             connection.exec_driver_sql(f"DROP TABLE IF EXISTS {qualifier}{name}")
 
@@ -169,18 +166,10 @@ def _register_with_alembic() -> None:
     # priority. Older versions have no priorities and run the comparators in the order of registration.
     priority = getattr(alembic.util, "DispatchPriority", None)
     comparators.dispatch_for("schema", **{"priority": priority.LAST} if priority else {})(_replace_table_operations)
-    if priority:
-        comparators.dispatch_for("schema", priority=priority.FIRST)(_exclude_tables)
     renderers.dispatch_for(InstallOperation)(_render_install)
     renderers.dispatch_for(_KeepTablesOperation)(
         lambda *_: "pass  # Pillarbox's tables are kept, because they may hold unpublished events."
     )
-
-
-def _exclude_tables(context: AutogenContext, *_: object) -> Any:
-    """Exclude Pillarbox's tables from the comparison, so that Alembic does not log "Detected removed table"."""
-    excluded = {name for installation in _find_installations(context.metadata) for name in installation.table_names}
-    exclude_from_comparison(context, excluded)
 
 
 def _replace_table_operations(context: AutogenContext, upgrade: UpgradeOps, _schemas: object) -> Any:

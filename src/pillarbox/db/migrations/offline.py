@@ -78,7 +78,7 @@ def ddl(
         statements = _with_postgres_setting("search_path", f"quote_ident('{schema}')", statements)
     if not in_transaction:  # MySQL needs COMMIT too, because the client may have turned off autocommit.
         statements = ["BEGIN", *statements, "COMMIT"] if dialect.has_transactional_ddl else [*statements, "COMMIT"]
-    return naming("\n".join([title, *map(_terminate, statements)]))
+    return naming("\n".join([title, *(f"{statement};\n" for statement in statements)]))
 
 
 def check_supports_schema(dialect: Dialect, schema: str) -> None:
@@ -87,12 +87,6 @@ def check_supports_schema(dialect: Dialect, schema: str) -> None:
             f"Only PostgreSQL can install the tables in the schema {schema!r}.",
             fix="On MySQL and MariaDB a schema is a database, so pass its URL instead.",
         )
-
-
-def _terminate(statement: str) -> str:
-    if scripts.creates_procedure(statement):  # The mysql client would end the statement at its first semicolon.
-        return f"DELIMITER //\n{statement}//\nDELIMITER ;\n"
-    return f"{statement};\n"
 
 
 def _check_not_installed(parts: Sequence[Part], schema: str) -> str:

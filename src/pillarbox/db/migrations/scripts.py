@@ -63,26 +63,11 @@ def _record_revision(table: str, revision: int) -> str:
     return f"INSERT INTO {table} (revision) SELECT MAX(revision) + 1 FROM {table} WHERE revision = {revision - 1}"
 
 
-def find_definition(dialect: Dialect, name: str, revision: int) -> str:
-    """Return the CREATE statement that the outbox's view or procedure has at a revision."""
-    statements = reversed(list_statements(dialect, "outbox", 0, revision))
-    return next(statement for statement in statements if re.match(rf"CREATE [A-Z ]+ {name}\b", statement))
-
-
-def creates_procedure(statement: str) -> bool:
-    return statement.startswith("CREATE PROCEDURE")
-
-
-def find_created_tables(statements: Iterable[str]) -> dict[str, set[str]]:
-    """Return the column names of each table that the statements create. Each column starts a line, in lowercase."""
-    tables = {}
-    for statement in statements:
-        if match := re.match(r"CREATE TABLE IF NOT EXISTS (\w+)", statement):
-            tables[match[1]] = set(re.findall(r'(?m)^    [`"]?([a-z]\w*)', statement))
-    return tables
+def find_created_tables(statements: Iterable[str]) -> list[str]:
+    return re.findall(r"CREATE TABLE IF NOT EXISTS (\w+)", "\n".join(statements))
 
 
 def find_used_names(statements: Iterable[str]) -> list[str]:
-    """Return the sorted names of the tables, indexes and views in the statements, except for the revision tables."""
+    """Return the sorted names of the tables and indexes in the statements, except for the revision tables."""
     names = set(re.findall(r"\bpillarbox_\w+", "\n".join(statements)))
     return sorted(names - set(REVISION_TABLES.values()))

@@ -58,7 +58,7 @@ def read_deadline(connection: Connection) -> float | None:
 
 
 def lock_postgres_tables(connection: Connection, names: Sequence[str], timeout: float) -> None:
-    """Lock those of the named tables and views that exist, until the transaction ends.
+    """Lock those of the named tables that exist, until the transaction ends.
 
     Raises:
         MigrationLockedError: Other transactions used the tables for ``timeout`` seconds (PB-009).

@@ -9,9 +9,8 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.db import add_procedure, clock, modes
+from pillarbox.db import clock, modes
 from pillarbox.db.inspection import check_id_allocation, has_table, is_multi_primary, read_sequence
-from pillarbox.db.naming import naming_of
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.doctor.checks import built_in, check, failed, passed, unknown, warned
 from pillarbox.doctor.connection_estimate import estimate_for_consumers, estimate_for_relays
@@ -232,13 +231,12 @@ def privileges(context: CheckContext) -> Iterator[Evidence]:
             yield from _check_table_privileges(outbox, user, outbox_roles, [*outbox_metadata.tables])
         elif inbox.url == outbox.url and outbox.query(has_table, "pillarbox_event"):
             yield from _check_table_privileges(outbox, user, ["consumer"], ["pillarbox_event"])
-        if "consumer" in roles and inbox.dialect != "sqlite":
+        inbox_roles = [role for role in roles if role in ("consumer", "operator")]
+        if inbox_roles and inbox.dialect != "sqlite":
             inbox.query_tables(tables.newest_inbox_record_ages)  # Called only to raise if this database has no inbox.
-            yield from _check_table_privileges(inbox, user, ["consumer"], [*inbox_metadata.tables])
+            yield from _check_table_privileges(inbox, user, inbox_roles, [*inbox_metadata.tables])
         if "writer" in roles and outbox.dialect == "postgresql":
             yield from _check_sequence_privilege(outbox, user)
-        elif "writer" in roles:
-            yield from _check_procedure_privilege(outbox, user)
 
 
 def _check_table_privileges(
@@ -271,16 +269,6 @@ def _check_table_privileges(
         )
     elif not grants:
         yield passed(f"{label} has only the write privileges that it needs on the {database.part}")
-
-
-def _check_procedure_privilege(database: Database, user: str) -> Iterator[Evidence]:
-    if not database.query(add_procedure.is_visible):
-        return  # The procedure is optional, and the doctor's own user may be unable to see it.
-    name = database.query(naming_of).name(add_procedure.PROCEDURE)
-    if not database.query(server.can_call_procedure, user, name):
-        account = database.query(server.account_name, user)
-        grant = f"GRANT EXECUTE ON PROCEDURE {database.table_name(add_procedure.PROCEDURE)} TO {account};"
-        yield warned(f"{account} (writer) cannot call {name}, so each add() needs two round trips", grant)
 
 
 def _check_sequence_privilege(database: Database, user: str) -> Iterator[Evidence]:

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, bindparam, text
 
 from pillarbox.db.naming import naming_of
-from pillarbox.db.schema import outbox_metadata
+from pillarbox.db.schema import inbox_metadata, outbox_metadata
 
 # Settings
 
@@ -191,8 +191,9 @@ REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
         "pillarbox_broker_member": _WRITE,
     },
     "reader": dict.fromkeys(outbox_metadata.tables, READ),
+    "operator": dict.fromkeys((*outbox_metadata.tables, *inbox_metadata.tables), _WRITE),
 }
-"""The privileges that each role needs on each table. A writer adds events, and a reader only monitors the outbox."""
+"""The privileges that each role needs on each table. A writer adds events, and an operator repairs them."""
 
 _POSTGRES_PRIVILEGES: Final = _WRITE | {"TRUNCATE", "TRIGGER"}
 _MYSQL_PRIVILEGES: Final = _WRITE | {"DROP", "ALTER", "TRIGGER"}
@@ -238,18 +239,6 @@ def can_use_sequence(connection: Connection, user: str, sequence: str) -> bool:
     """Return whether a PostgreSQL user can call `nextval` on a sequence."""
     sql = "SELECT has_sequence_privilege(CAST(:user AS name), CAST(:sequence AS text), 'USAGE')"
     return bool(connection.scalar(text(sql), {"user": user, "sequence": sequence}))
-
-
-def can_call_procedure(connection: Connection, user: str, procedure: str) -> bool:
-    """Return whether a MySQL user's own grants, without those of its roles, allow calling a procedure."""
-    database = connection.scalar(text("SELECT DATABASE()"))
-    lines = connection.scalars(text(f"SHOW GRANTS FOR {account_name(connection, user)}".replace(":", r"\:")))
-    for match in filter(None, (_MYSQL_GRANT.match(line.replace(" ON PROCEDURE ", " ON ")) for line in lines)):
-        schema, name = match[2].strip('`"'), match[3].strip('`"')
-        covers_procedure = (schema == "*" or _matches_like_pattern(schema, database)) and name in ("*", procedure)
-        if covers_procedure and {"EXECUTE", "ALL PRIVILEGES"} & {*match[1].split(", ")}:
-            return True
-    return False
 
 
 def _read_postgres_privileges(connection: Connection, user: str | None, tables: Collection[str]) -> Privileges:

@@ -69,7 +69,6 @@ def run_script(url: str, script: str) -> None:
             ) as client,
             client.cursor() as cursor,
         ):
-            # DELIMITER is a command of the mysql client. The server finds the end of a procedure by itself.
-            cursor.execute(script.replace("DELIMITER //\n", "").replace("//\nDELIMITER ;", ";"))
+            cursor.execute(script)
             while cursor.nextset():
                 pass

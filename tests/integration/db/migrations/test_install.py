@@ -1,4 +1,4 @@
-"""``install`` (``pillarbox init``) and the printed DDL create the tables and the view on every database."""
+"""``install`` (``pillarbox init``) and the printed DDL create the tables on every database."""
 
 from __future__ import annotations
 
@@ -42,15 +42,13 @@ def engine(database_url: str) -> Iterator[Engine]:
 
 @pytest.mark.matrix("each_case_and_database")
 def test_install_says_what_it_created_and_is_idempotent(engine: Engine) -> None:
-    procedure = ", the procedure pillarbox_add" if engine.dialect.name == "mysql" else ""
     in_outbox = sum(not name.startswith("pillarbox_inbox_") for name in TABLES)
     assert install(engine) == [
-        f"Created the outbox (revision 1): {in_outbox} tables named pillarbox_*{procedure} and the view"
-        " pillarbox_status.",
+        f"Created the outbox (revision 1): {in_outbox} tables named pillarbox_*.",
         f"Created the inbox (revision 1): {len(TABLES) - in_outbox} tables named pillarbox_inbox_*.",
     ]
     assert set(inspect(engine).get_table_names()) == TABLES
-    assert inspect(engine).get_view_names() == ["pillarbox_status"]
+    assert inspect(engine).get_view_names() == []
     assert [line.split(" (")[0] for line in install(engine)] == ["The outbox is up to date", "The inbox is up to date"]
 
 
@@ -121,23 +119,12 @@ def test_install_times_out_while_another_install_holds_the_lock(engine: Engine, 
 def test_an_interrupted_install_is_completed_by_the_next_one(engine: Engine) -> None:
     install(engine)
     with engine.begin() as connection:
-        connection.execute(text("DROP VIEW pillarbox_status"))
         connection.execute(text("DROP TABLE pillarbox_meta"))
         connection.execute(text("DROP TABLE pillarbox_repair"))
         connection.execute(text("DELETE FROM pillarbox_revision"))
     assert install(engine)[0].startswith("Created the outbox")
     assert set(inspect(engine).get_table_names()) == TABLES
     assert len(inspect(engine).get_indexes("pillarbox_repair")) == 1
-
-
-@on_databases("sqlite", "postgres", "mysql")
-def test_an_unrelated_table_with_the_same_name_is_refused_before_anything_is_created(engine: Engine) -> None:
-    """Debezium's outbox router uses a table like this one."""
-    with engine.begin() as connection:
-        connection.execute(text("CREATE TABLE pillarbox_event (id INTEGER PRIMARY KEY, payload VARCHAR(100))"))
-    with pytest.raises(SchemaMismatchError, match=r"PB-007.*pillarbox_event already.*event_id.*table_prefix"):
-        install(engine)
-    assert inspect(engine).get_table_names() == ["pillarbox_event"]
 
 
 @on_databases("sqlite", "postgres")
@@ -184,7 +171,7 @@ def test_install_works_with_in_memory_sqlite_and_implicit_begin(tmp_path: Any) -
     for engine in (create_engine("sqlite://"), sqlite_engine("sqlite://"), create_engine(f"sqlite:///{tmp_path}/a.db")):
         assert len(install(engine)) == 2
         with engine.connect() as connection:
-            assert connection.execute(text("SELECT count(*) FROM pillarbox_status")).scalar() == 0
+            assert connection.execute(text("SELECT count(*) FROM pillarbox_event")).scalar() == 0
         engine.dispose()
 
 

@@ -14,11 +14,10 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.connections.engines import relay_engine
-from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.migrations.install import install
 from pillarbox.db.migrations.offline import ddl
-from pillarbox.db.migrations.scripts import PARTS, find_definition
+from pillarbox.db.migrations.scripts import PARTS
 from pillarbox.db.schema import SCHEMA_VERSION, outbox_metadata
 from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.events.event import Event
@@ -35,6 +34,7 @@ from tests.integration.db.migrations.revisions import (
     run_script,
 )
 from tests.integration.db.migrations.test_install import on_databases
+from tests.state_query import DELIVERIES
 
 pytestmark = pytest.mark.matrix("each_case_and_database")
 
@@ -121,7 +121,7 @@ UNFINISHED_STATES = {
 def states(engine: Engine) -> dict[str, set[str]]:
     by_event: dict[str, set[str]] = {}
     with engine.connect() as connection:
-        for name, state in connection.execute(text("SELECT event_id, status FROM pillarbox_status")):
+        for name, state in connection.execute(text(f"SELECT event_id, status FROM {DELIVERIES}")):
             by_event.setdefault(name, set()).add(state)
     return by_event
 
@@ -190,17 +190,6 @@ def test_a_printed_migration_that_skips_a_revision_is_not_recorded(
     with pytest.raises(Exception, match=r"(?i)null"):
         run_script(database_url, ddl(engine.dialect.name, ["inbox"], since=2))
     assert install(engine, ["inbox"]) == ["Migrated the inbox from revision 1 to 3."]
-
-
-@on_databases("postgres")
-def test_a_migration_keeps_the_privileges_on_the_view(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    install(engine, ["outbox"])
-    execute(engine, "GRANT SELECT ON pillarbox_status TO pg_monitor")
-    add_revisions(monkeypatch, tmp_path, {"outbox": [find_definition(POSTGRES, "pillarbox_status", 1)]})
-    install(engine, ["outbox"])
-    assert scalar(engine, "SELECT has_table_privilege('pg_monitor', 'pillarbox_status', 'SELECT')")
 
 
 @on_databases("postgres")
@@ -349,14 +338,6 @@ def killed_after(engine: Engine, statements: int) -> Iterator[None]:
         yield
     finally:
         event.remove(engine, "before_cursor_execute", count)
-
-
-@on_databases("mysql", "sqlite")
-def test_an_install_killed_before_creating_the_view_is_completed_by_the_next_one(engine: Engine) -> None:
-    install(engine, ["outbox"])
-    execute(engine, "DROP VIEW pillarbox_status")
-    install(engine, ["outbox"])
-    assert scalar(engine, "SELECT count(*) FROM pillarbox_status") == 0
 
 
 INSERT_READY_IN_PARTITION = (

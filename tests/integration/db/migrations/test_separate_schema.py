@@ -75,12 +75,11 @@ def test_each_part_is_migrated_in_its_own_schema(
     assert "inbox_addition" in names_in(engine, "Acme-1")
 
 
-def test_a_missing_part_and_a_missing_view_are_created_beside_the_existing_tables(url: str) -> None:
+def test_a_missing_part_is_created_beside_the_existing_tables(url: str) -> None:
     engine = connect(url, "public,events")
     install(engine, ["outbox"], schema="events")
-    run_script(url, "DROP VIEW events.pillarbox_status")
     install(engine)
-    assert {"pillarbox_inbox_event", "pillarbox_status"} <= names_in(engine, "events")
+    assert {"pillarbox_inbox_event", "pillarbox_event"} <= names_in(engine, "events")
     assert names_in(engine, "public") == set()
 
 

@@ -177,7 +177,10 @@ class InTestCase(CommonCases, TestCase):
                 due = datetime.now(UTC) + timedelta(hours=hours)
                 outbox.add(order_placed(), available_at=due)
                 outbox.add_all([order_placed(), order_placed()], available_at=due)
-        assert column("SELECT status FROM pillarbox_status ORDER BY id") == ["PENDING"] * 3 + ["SCHEDULED"] * 3
+        queued = (
+            "SELECT 'PENDING', id FROM pillarbox_ready UNION ALL SELECT state, id FROM pillarbox_parked ORDER BY id"
+        )
+        assert column(queued) == ["PENDING"] * 3 + ["SCHEDULED"] * 3
 
     def test_the_first_add_runs_no_extra_queries(self):
         outbox._get_table_info.cache_clear()

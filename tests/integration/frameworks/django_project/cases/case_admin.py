@@ -81,7 +81,7 @@ class Admin(TransactionTestCase):
             self.assertContains(self.client.post("/pillarbox/deadletter/", replay, follow=True), "Nothing was replayed")
         self.assertContains(self.client.post("/pillarbox/deadletter/", replay, follow=True), "1 of 1")
         relay_for(engines.standalone_engine("default"), "memory:").run(until_empty=True)
-        assert column("SELECT status FROM pillarbox_status") == ["SENT", "SENT"]
+        assert column("SELECT COUNT(*) FROM pillarbox_receipt") == column("SELECT COUNT(*) FROM pillarbox_event") == [2]
         assert column("SELECT acted_by FROM pillarbox_repair") == ["ada"]
 
     @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)

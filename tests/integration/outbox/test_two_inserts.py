@@ -1,4 +1,4 @@
-"""On MySQL and MariaDB, ``add`` is one call of a stored procedure, and works without the procedure too."""
+"""On MySQL and MariaDB, ``add`` runs two inserts, and never commits the first without the second."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from sqlalchemy import Engine, event, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from pillarbox import install
 from pillarbox.errors import TransactionAbortedError
 from pillarbox.events.partitions import hash_of
 from pillarbox.outbox import Outbox
@@ -21,12 +20,12 @@ MYSQL_DRIVERS = [name for name in SYNC if name.startswith(("mysql", "mariadb"))]
 pytestmark = on_drivers(*MYSQL_DRIVERS)
 
 
-def list_statements_of_add(engine: Engine, outbox: Outbox, name: str, to: str | list[str] = "orders") -> list[str]:
+def list_statements_of_add(engine: Engine, outbox: Outbox, name: str) -> list[str]:
     """Commit an order with its event, and return the first word of each statement that ``add`` ran."""
     statements: list[str] = []
     with Session(engine) as session, session.begin():
         event.listen(session.connection(), "before_cursor_execute", lambda *call: statements.append(call[2].split()[0]))
-        outbox.add(session, order_created(name), to=to)
+        outbox.add(session, order_created(name), to="orders")
         result = list(statements)
         session.add(Order(name=name))
     return result
@@ -43,27 +42,13 @@ def failing_inserts(engine: Engine, table: str) -> Iterator[None]:
             connection.execute(text(f"ALTER TABLE {table} DROP COLUMN required"))
 
 
-def test_add_is_one_statement_and_queues_every_destination(engine: Engine) -> None:
+def test_add_is_two_statements(engine: Engine) -> None:
     outbox, name = Outbox(engine), unique_order_name()
     list_statements_of_add(engine, outbox, unique_order_name())  # The first event also inspects the tables.
-    assert list_statements_of_add(engine, outbox, name, ["orders", "billing", "audit"]) == ["CALL"]
-    sql = "SELECT destination FROM pillarbox_status WHERE aggregate_id = :name AND status = 'PENDING' ORDER BY 1"
-    with engine.connect() as connection:
-        assert connection.scalars(text(sql), {"name": name}).all() == ["audit", "billing", "orders"]
+    assert list_statements_of_add(engine, outbox, name) == ["INSERT", "INSERT"]
 
 
-def test_add_works_without_the_procedure_and_install_restores_it(engine: Engine) -> None:
-    outbox, name = Outbox(engine), unique_order_name()
-    with engine.connect() as connection:
-        connection.execute(text("DROP PROCEDURE pillarbox_add"))
-    assert list_statements_of_add(engine, outbox, name)[-3:] == ["CALL", "INSERT", "INSERT"]
-    assert list_statements_of_add(engine, outbox, name + "-2") == ["INSERT", "INSERT"]
-    assert (count_orders(engine, name), count_events(engine, name)) == (1, 1)
-    install(engine)
-    assert list_statements_of_add(engine, Outbox(engine), unique_order_name())[-1] == "CALL"
-
-
-def test_the_commit_is_refused_if_the_procedure_failed_after_inserting_the_event(engine: Engine) -> None:
+def test_the_commit_is_refused_if_the_second_insert_failed(engine: Engine) -> None:
     outbox, name = Outbox(engine), unique_order_name()
     with failing_inserts(engine, "pillarbox_ready"), Session(engine) as session:
         session.add(Order(name=name))
@@ -74,7 +59,7 @@ def test_the_commit_is_refused_if_the_procedure_failed_after_inserting_the_event
     assert (count_orders(engine, name), count_events(engine, name)) == (0, 0)
 
 
-def test_the_transaction_stays_usable_if_the_procedure_inserted_nothing(engine: Engine) -> None:
+def test_the_transaction_stays_usable_if_the_first_insert_failed(engine: Engine) -> None:
     outbox, name = Outbox(engine), unique_order_name()
     with failing_inserts(engine, "pillarbox_event"), Session(engine) as session, session.begin():
         session.add(Order(name=name))

@@ -1,8 +1,7 @@
-"""The ``pillarbox_status`` view has one row per event and destination, with a readable status."""
+"""The reference's query has one row per event and destination, with a readable status."""
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import Any
 
 import pytest
@@ -17,6 +16,7 @@ from pillarbox.relay.sql.store import SqlStore
 from pillarbox.relay.store import Settlement
 from pillarbox_lab.conformance.store_harness import ManualRelay
 from tests.integration.shop import installed
+from tests.state_query import STATE_QUERY
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
@@ -27,10 +27,16 @@ IN_AN_HOUR = {
 }
 
 
-def rows(engine: Engine, where: str, order: str = "id, destination_no") -> list[dict[str, Any]]:
+def rows(engine: Engine) -> list[dict[str, Any]]:
+    """Run the query for each event, and add the event's type to its rows."""
+    sql = STATE_QUERY.replace("CURRENT_TIMESTAMP", "UTC_TIMESTAMP()") if engine.dialect.name == "mysql" else STATE_QUERY
     with engine.connect() as connection:
-        result = connection.execute(text(f"SELECT * FROM pillarbox_status WHERE {where} ORDER BY {order}"))
-        return [dict(row) for row in result.mappings()]
+        events = connection.execute(text("SELECT event_id, event_type FROM pillarbox_event ORDER BY id")).all()
+        return [
+            {**row, "event_type": event.event_type}
+            for event in events
+            for row in connection.execute(text(sql), {"event_id": event.event_id}).mappings()
+        ]
 
 
 def test_each_state_is_shown_with_its_details(database_url: str) -> None:
@@ -69,30 +75,21 @@ def test_each_state_is_shown_with_its_details(database_url: str) -> None:
             for name in (*parked, "sent", "orphan"):
                 change("DELETE FROM pillarbox_ready WHERE {where}", name)
 
-        by_state = {row["event_type"]: row for row in rows(engine, "aggregate_type = 'order'")}
+        by_state = {row["event_type"]: row for row in rows(engine)}
         assert {name: row["status"] for name, row in by_state.items()} == {name: name.upper() for name in by_state}
         assert len(by_state) == 9
-        assert (by_state["processing"]["locked_by"], by_state["processing"]["retry_count"]) == ("relay-1", 2)
-        assert by_state["processing"]["locked_until"] is not None
-        assert (by_state["pending"]["locked_by"], by_state["pending"]["locked_until"]) == (None, None)
-        assert (by_state["retry"]["retry_count"], by_state["retry"]["last_error"]) == (3, "refused")
-        assert by_state["retry"]["next_retry_at"] is not None
-        assert by_state["scheduled"]["next_retry_at"] is not None
-        assert [by_state[state]["next_retry_at"] for state in ("held", "dead", "discarded")] == [None] * 3
-        sent = by_state["sent"]
-        assert (sent["broker_partition"], sent["broker_offset"], sent["sent_by"]) == (4, 5_000_000_000, "relay-1")
-        if engine.dialect.name != "sqlite":
-            assert isinstance(sent["sent_at"], datetime)
-        assert {row["payload_text"] for row in by_state.values()} == {f'{{"é":"{name}"}}' for name in by_state}
+        assert by_state["processing"]["attempts"] == 2
+        assert (by_state["retry"]["attempts"], by_state["retry"]["error"]) == (3, "refused")
+        assert {name for name, row in by_state.items() if row["due_at"]} == {"retry", "scheduled"}
 
 
 def test_only_in_flight_events_under_a_valid_lease_are_processing(database_url: str) -> None:
-    """The view agrees with the counts that ``pillarbox status`` shows."""
+    """The query agrees with the counts that ``pillarbox status`` shows."""
     with installed(database_url) as engine:
 
         def statuses() -> list[str]:
             with engine.connect() as connection:
-                states = [str(row["status"]) for row in rows(engine, "1 = 1")]
+                states = [str(row["status"]) for row in rows(engine)]
                 counts = count_deliveries(connection).counts
             assert (states.count("PROCESSING"), states.count("PENDING")) == (counts["PROCESSING"], counts["PENDING"])
             return states
@@ -117,33 +114,5 @@ def test_each_destination_has_its_row(database_url: str) -> None:
         with engine.begin() as connection:
             to = ["orders", Exchange("shop", "a.b"), 'quo"ted']
             Outbox(engine).add(connection, Event({}, type="t"), to=to)
-        actual = [
-            (row["destination_no"], row["destination"], row["routing_key"], row["status"])
-            for row in rows(engine, "1 = 1")
-        ]
-        assert actual == [
-            (0, "orders", None, "PENDING"),
-            (1, "shop", "a.b", "PENDING"),
-            (2, 'quo"ted', None, "PENDING"),
-        ]
-
-
-def test_binary_payloads_do_not_break_the_view(database_url: str) -> None:
-    payloads = [b"\xff\x00", b"\x00", b"plain", "é🛒".encode(), b"\xed\xa0\x80", b"\xc0\x80", b"\xf4\x90\x80\x80", b""]
-    with installed(database_url) as engine:
-        with engine.begin() as connection:
-            for payload in payloads:
-                Outbox(engine).add(connection, Event(payload, type="t", content_type="application/x"), to="orders")
-        actual = [row["payload_text"] for row in rows(engine, "1 = 1")]
-    if engine.dialect.name == "postgresql":  # PostgreSQL shows any valid UTF-8, regardless of the content type
-        assert actual == [None, None, "plain", "é🛒", None, None, None, ""]
-    else:
-        assert actual == [None] * len(payloads)
-
-
-def test_a_delivery_whose_event_was_deleted_is_still_shown(database_url: str) -> None:
-    with installed(database_url) as engine:
-        with engine.begin() as connection:
-            Outbox(engine).add(connection, Event({}, type="t"), to="orders")
-            connection.execute(text("DELETE FROM pillarbox_event"))
-        assert [(row["event_id"], row["status"]) for row in rows(engine, "1 = 1")] == [(None, "PENDING")]
+        actual = sorted((row["destination_no"], row["status"]) for row in rows(engine))
+        assert actual == [(0, "PENDING"), (1, "PENDING"), (2, "PENDING")]
