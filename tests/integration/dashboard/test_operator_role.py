@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import ExitStack
 from datetime import UTC, datetime
 
@@ -43,5 +44,5 @@ def test_an_operator_can_use_the_dashboard_and_repair_events(database_url: str, 
         dashboard = DashboardHarness(operator, stack)
         for page in map(dashboard.open, set(SCREENS) - {"doctor"}):
             assert page.status == 200
-            assert "PB-008" not in page.text
+            assert not re.search("(permission|command) denied", page.text)
         dashboard.open("failures").click("Replay…").send().go("log").assert_text("it is fixed")

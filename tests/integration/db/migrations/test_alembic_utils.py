@@ -21,7 +21,7 @@ metadata = sa.MetaData()
 tables(metadata)
 register_entities([PGView("public", "one", "SELECT 1 AS n")], entity_types=[PGView, PGFunction])
 with sa.create_engine(sys.argv[1]).begin() as connection:
-    context = MigrationContext.configure(connection)
+    context = MigrationContext.configure(connection, opts={"include_schemas": False})
     op = Operations(context)
     exec("if True:\\n    " + render_python_code(produce_migrations(context, metadata).upgrade_ops))
     connection.exec_driver_sql("SELECT * FROM one, pillarbox_event")
