@@ -8,8 +8,9 @@ transaction is a savepoint.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from functools import cache
 from typing import Any, Final
 
@@ -151,10 +152,10 @@ def _unwrap_driver_errors() -> Iterator[None]:
 
 
 class _ParsedDateTime(DATETIME):
-    """A SQLite timestamp type that skips parsing, because Django's connections already return datetime objects."""
+    """A SQLite timestamp type for Django's connections, which already parse columns, but not expressions."""
 
-    def result_processor(self, *_: Any) -> None:
-        return None
+    def result_processor(self, *_: Any) -> Callable[[Any], Any]:
+        return lambda value: datetime.fromisoformat(value) if isinstance(value, str) else value
 
 
 @cache
