@@ -52,7 +52,8 @@ refused = add(Event({"status": 403}, type="order.created", key="1"))
 add(Event({"status": 200}, type="order.created", key="1"))
 add(Event({"status": 429}, type="order.created", key="2"))
 states = "SELECT state FROM pillarbox_inbox_parked WHERE consumer = 'billing'"
-states += " AND (attempts = 1 OR state = 'HELD') ORDER BY 1" with pillarbox.running():
+states += " AND (attempts = 1 OR state = 'HELD') ORDER BY 1"
+with pillarbox.running():
     wait_until(lambda: reports and query(states) == ["DEAD", "HELD", "RETRY"], what=lambda: str(query(states)))
 assert reports == [{"id": refused, "type": "order.created", "error": "PermissionError: The account is closed."}]
 """
