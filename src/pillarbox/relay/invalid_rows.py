@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from datetime import datetime
 from typing import Final
 
 import msgspec
@@ -26,7 +27,7 @@ def find_problem(message: Message) -> str | None:
     """Return what is wrong with an event's columns, or None."""
     if not (message.event_id and message.event_type):
         return "event_id or event_type is empty"
-    if not message.occurred_at:
+    if not isinstance(message.occurred_at, datetime):  # The store reads an invalid time as None.
         return "occurred_at is not a valid time"
     if message.schema_version < 1:
         return "schema_version is less than 1"
