@@ -16,7 +16,10 @@ from tests.integration.doctor.harness import DoctorHarness
 
 @pytest.mark.usefixtures("dashboard")  # It makes pages wait for their queries.
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
-def test_an_operator_can_use_the_dashboard_and_repair_events(database_url: str, inline: Inline) -> None:
+def test_an_operator_can_use_the_dashboard_and_repair_events(
+    database_url: str, inline: Inline, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.dashboard.actions.CANARY_TIMEOUT", 0)  # No relay is running.
     doctor, shop = DoctorHarness(database_url), Shop(database_url, "database")
     _, discarded, replayed = shop.add_events(3)
     shop.dead_letter_all()
