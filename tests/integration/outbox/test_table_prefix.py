@@ -10,12 +10,12 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from sqlalchemy import Engine, inspect, text
+from sqlalchemy import Engine, create_engine, inspect, text
 from sqlalchemy.exc import ProgrammingError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from pillarbox import AsyncOutbox, Event, Outbox, install, sqlite_engine
+from pillarbox import AsyncOutbox, Event, Outbox, install
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.lock import MigrationTarget, migration_lock
 from pillarbox.db.migrations.metadata import include_object
@@ -259,8 +259,8 @@ def test_the_longest_prefix_works_from_install_to_prune(empty_engine: Engine) ->
     assert pruner.removed == 1
 
 
-def test_a_wrong_number_of_partitions_is_explained_with_a_prefix_too(sqlite_url: str) -> None:
-    install(engine := sqlite_engine(sqlite_url), ["outbox"], table_prefix="shop_")
+def test_a_wrong_number_of_partitions_is_explained_with_a_prefix_too(postgres_url: str) -> None:
+    install(engine := create_engine(postgres_url), ["outbox"], table_prefix="shop_")
     with engine.begin() as connection:
         connection.execute(text("UPDATE pillarbox_shop_meta SET partitions = 1"))
     with pytest.raises(SchemaMismatchError, match="number of partitions"):
