@@ -97,7 +97,7 @@ def test_an_event_scheduled_in_the_past_is_ready_immediately(engine: Engine) -> 
     assert count_events(engine, name) == 1
 
 
-def test_scheduling_takes_an_extra_statement_only_for_a_batch_on_mysql(engine: Engine) -> None:
+def test_scheduling_takes_an_extra_statement_only_on_mysql(engine: Engine) -> None:
     outbox, statements = Outbox(engine), 0
 
     @listens_for(engine, "before_cursor_execute")
@@ -116,7 +116,7 @@ def test_scheduling_takes_an_extra_statement_only_for_a_batch_on_mysql(engine: E
             return statements
 
     mode_check = engine.dialect.name in ("mysql", "mariadb")  # A batch checks that Debezium is not the publisher.
-    assert count_statements(1, available_at=FUTURE) == count_statements(1)
+    assert count_statements(1, available_at=FUTURE) == count_statements(1) + mode_check
     assert count_statements(40, available_at=FUTURE) == count_statements(40) + mode_check
 
 
