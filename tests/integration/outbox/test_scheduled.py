@@ -115,7 +115,7 @@ def test_scheduling_takes_an_extra_statement_only_on_mysql(engine: Engine) -> No
             )
             return statements
 
-    mode_check = engine.dialect.name in ("mysql", "mariadb")  # A batch checks that Debezium is not the publisher.
+    mode_check = engine.dialect.name in ("mysql", "mariadb")  # add checks that Debezium is not the publisher.
     assert count_statements(1, available_at=FUTURE) == count_statements(1) + mode_check
     assert count_statements(40, available_at=FUTURE) == count_statements(40) + mode_check
 
