@@ -17,9 +17,10 @@ from pillarbox.frameworks.django.transactions import atomic_engine
 def sees_new_commits(transaction):
     before = transaction.exec_driver_sql("SELECT count(*) FROM pillarbox_inbox_event").scalar()
     other = connection.copy()
-    other.cursor().execute(f"INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at) VALUES ('c', '{before}',
-    now())") other.close() return transaction.exec_driver_sql("SELECT count(*) FROM pillarbox_inbox_event").scalar() >
-    before
+    columns = "consumer, event_id, applied_at"
+    other.cursor().execute(f"INSERT INTO pillarbox_inbox_event ({columns}) VALUES ('c', '{before}', now())")
+    other.close()
+    return transaction.exec_driver_sql("SELECT count(*) FROM pillarbox_inbox_event").scalar() > before
 
 inbox = DjangoInboxConnection(atomic_engine("default"))
 in_write = inbox.write(sees_new_commits)

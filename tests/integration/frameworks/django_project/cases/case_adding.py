@@ -184,7 +184,7 @@ class InTestCase(CommonCases, TestCase):
 
     def test_the_first_add_runs_no_extra_queries(self):
         outbox._get_table_info.cache_clear()
-        with atomic(), self.assertNumQueries(2 if connection.vendor == "sqlite" else 1):
+        with atomic(), self.assertNumQueries(1 if connection.vendor == "postgresql" else 2):
             outbox.add(order_placed())
 
     def test_error_messages_suggest_django_specific_fixes(self):
