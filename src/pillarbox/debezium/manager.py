@@ -271,11 +271,10 @@ def _in_autocommit(engine: Engine) -> Transactions:
 
 
 def _needs_relay(connection: Connection) -> bool:
-    """Return True if the outbox has retries, dead letters, scheduled events or events for a second destination."""
+    """Return True if the outbox has retries, dead letters, scheduled events or events with several destinations."""
     parked = "SELECT 1 FROM pillarbox_parked WHERE state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD') LIMIT 1"
-    ready = "SELECT 1 FROM pillarbox_ready WHERE destination_no > 0 LIMIT 1"
-    # A relay moves a row from pillarbox_parked to pillarbox_ready when it is due, and back if it fails. So use one
-    # snapshot.
+    ready = "SELECT 1 FROM pillarbox_ready JOIN pillarbox_event USING (id) WHERE more_destinations IS NOT NULL LIMIT 1"
+    # A relay moves a row between the two tables, so read both in one snapshot.
     return bool(fetch(connection, f"({parked}) UNION ALL ({ready})"))
 
 

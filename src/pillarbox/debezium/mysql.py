@@ -138,7 +138,7 @@ def _explain_missing_privileges(connection: Connection) -> Iterator[None]:
         if classify_error(error) is not ErrorKind.ACCESS_DENIED:
             raise
         user, _, host = fetch(connection, "SELECT CURRENT_USER()")[0][0].rpartition("@")
-        grant = f"GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO '{user}'@'{host}';"
+        grant = f"GRANT REPLICATION SLAVE, REPLICATION CLIENT, RELOAD ON *.* TO '{user}'@'{host}';"
         raise LogMisconfiguredError.from_problems({f"{user} may not read the binary log": grant}) from error
 
 

@@ -15,6 +15,7 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import outbox_event
+from pillarbox.debezium import manager
 from pillarbox.debezium.manager import locate_table
 from pillarbox.debezium.receipts import (
     SkippedEvents,
@@ -26,6 +27,9 @@ from pillarbox.debezium.receipts import (
 )
 from pillarbox.debezium.switching import use_connector, use_relays
 from pillarbox.errors import PublisherMismatchError, UnsupportedWithDebeziumError
+from pillarbox.ops.sql.deliveries import read_deliveries
+from pillarbox.ops.sql.events import get_by_row_ids
+from pillarbox.ops.sql.repair import requeue_deliveries
 from tests.acceptance.processes import Inline
 from tests.integration.relay.outbox_harness import findings, open_outbox_harness
 from tests.plain_drivers import open_client
@@ -81,6 +85,27 @@ def test_a_running_application_is_refused_unsupported_features_until_the_switch_
     Transactions(engine).write(use_relays)
     with engine.begin() as connection:
         assert [len(add(connection)) for add in calls] == [1, 1, 2, 2]
+
+
+def test_an_event_with_one_of_two_destinations_left_needs_a_relay(engine: Engine) -> None:
+    """The connector's snapshot leaves out every event that has a receipt."""
+    with engine.begin() as connection:
+        Outbox().add(connection, EVENT, ["a", "b"])
+        connection.exec_driver_sql("DELETE FROM pillarbox_ready WHERE destination_no = 1")
+        with pytest.raises(UnsupportedWithDebeziumError):
+            manager._check_relays_can_stop(connection)
+
+
+def test_requeue_is_refused_and_keeps_the_receipt(database_url: str) -> None:
+    with open_outbox_harness(database_url) as harness:
+        harness.add()
+        harness.drain()
+        switch_to_debezium(harness.engine)
+        with harness.engine.begin() as connection:
+            sent = read_deliveries(connection, get_by_row_ids(connection, [1]))
+            with pytest.raises(UnsupportedWithDebeziumError, match="debezium remove"):
+                requeue_deliveries(connection, sent, by="ada", reason="lost")
+            assert [delivery.state for delivery in read_deliveries(connection, [sent[0].event])] == ["SENT"]
 
 
 def test_a_running_relay_is_idle_until_the_switch_back(database_url: str, inline: Inline) -> None:

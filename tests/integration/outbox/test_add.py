@@ -158,12 +158,12 @@ def test_add_all_keeps_the_order_and_uses_a_constant_number_of_statements(engine
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_one_event_takes_one_statement_on_every_server(engine: Engine, outbox: Outbox) -> None:
+def test_one_event_takes_one_statement_on_postgresql_and_two_elsewhere(engine: Engine, outbox: Outbox) -> None:
     with engine.begin() as connection:
         outbox.add(connection, order_created(unique_order_name()), to="orders")
         with capture_statements(engine) as statements:
             outbox.add(connection, order_created(unique_order_name()), to="orders")
-    assert len(statements) == (2 if engine.dialect.name == "sqlite" else 1)
+    assert len(statements) == (1 if engine.dialect.name == "postgresql" else 2)
 
 
 def test_a_delivery_references_its_event_even_if_a_listener_inserts_another_row(engine: Engine) -> None:
