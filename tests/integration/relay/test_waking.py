@@ -92,9 +92,9 @@ def assert_events_wake(engine: Engine, relays: list[Relay], sleeper: Sleeper, ta
 
 
 def add_with_plain_sql(connection: Connection) -> None:
-    values = f"'{uuid.uuid4()}', 't', 1, 'orders', 'text/plain', 'x', CURRENT_TIMESTAMP, CURRENT_TIMESTAMP"
+    values = f"'{uuid.uuid4()}', 't', 1, 'orders', 'text/plain', :payload, CURRENT_TIMESTAMP, CURRENT_TIMESTAMP"
     columns = "event_id, event_type, schema_version, destination, content_type, payload, occurred_at, recorded_at"
-    connection.execute(text(f"INSERT INTO pillarbox_event ({columns}) VALUES ({values})"))
+    connection.execute(text(f"INSERT INTO pillarbox_event ({columns}) VALUES ({values})"), {"payload": b"x"})
     ready = "pillarbox_ready (partition_no, id, destination_no, key_hash)"
     connection.execute(text(f"INSERT INTO {ready} SELECT 0, MAX(id), 0, 0 FROM pillarbox_event"))
 

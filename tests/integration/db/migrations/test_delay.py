@@ -101,7 +101,7 @@ def check_case(engine: Engine, case: Case, monkeypatch: pytest.MonkeyPatch, tmp_
     revisions = []
     for number, tables in enumerate(case.revisions):
         statements = [f"ALTER TABLE {table} ADD COLUMN added_{number} INTEGER" for table in tables]
-        revisions.append({part: [sql for sql in statements if part in sql] for part in PARTS})
+        revisions.append({part: [sql for sql in statements if ("inbox" in sql) == (part == "inbox")] for part in PARTS})
     add_revisions(monkeypatch, tmp_path, *revisions)
     outbox, samples_left = Outbox(engine), dict(case.busy)
 
