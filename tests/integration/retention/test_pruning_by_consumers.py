@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from confluent_kafka import Producer
@@ -26,7 +27,7 @@ from pillarbox.db.queries.audit_log import Action
 from pillarbox.db.schema import inbox_effect, inbox_event, inbox_pruning, outbox_audit, outbox_event, outbox_incident
 from pillarbox.doctor.sql.server import REQUIRED_PRIVILEGES
 from pillarbox.errors import ConfigError
-from pillarbox.events.message import ID, OCCURRED_AT, TYPE
+from pillarbox.events.message import CONTENT_TYPE, ID, OCCURRED_AT, TYPE, VERSION
 from pillarbox.inbox import Effects, heartbeats, parking
 from pillarbox.ops.sql.retention import describe_unpruned_consumers
 from pillarbox.relay.sql.journal import prune_journal
@@ -198,7 +199,8 @@ def test_a_busy_queue_is_as_old_as_the_received_messages_that_have_a_reliable_ti
     request: pytest.FixtureRequest, sqlite: Engine, rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def prune_after_receiving(headers: dict[str, str]) -> set[str]:
-        message = IncomingMessage(queue, {ID: "e-1", TYPE: "order.placed"} | headers, b"{}", None, 0, redelivered=False)
+        headers = {ID: str(uuid4()), TYPE: "order.placed", VERSION: "1", CONTENT_TYPE: "application/json"} | headers
+        message = IncomingMessage(queue, headers, b"{}", None, 0, redelivered=False)
         state = LoopState(0.0, [], runtime.handlers.parser.parse_all([message]))
         monkeypatch.setattr(runtime, "loop_state", lambda: state)
         prune_if_due(runtime, RetentionConfig(), threading.Event())
