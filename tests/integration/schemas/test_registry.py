@@ -178,18 +178,19 @@ def test_an_outage_causes_ordinary_retries_in_order_while_other_keys_continue(
 
 
 @pytest.mark.parametrize(
-    ("error", "schema_ids"),
+    ("error", "schema_ids", "count"),
     [
-        pytest.param((403, 40301), 1, id="one is denied", marks=pytest.mark.long),
-        pytest.param((404, 40403), 1_000, id="many are unknown", marks=pytest.mark.long),
-        pytest.param(None, 1_000, id="many hang"),
+        pytest.param((403, 40301), 1, 1_000, id="one is denied", marks=pytest.mark.long),
+        pytest.param((404, 40403), 1_000, 1_000, id="many are unknown", marks=pytest.mark.long),
+        pytest.param(None, 1_000, 1_000, id="many hang", marks=pytest.mark.long),
+        pytest.param(None, 150, 150, id="more hang than the consumer can buffer"),
     ],
 )
-def test_a_thousand_records_without_a_schema_do_not_stop_other_keys(
-    shop: Shop, error: tuple[int, int] | None, schema_ids: int
+def test_many_records_without_a_schema_do_not_stop_other_keys(
+    shop: Shop, error: tuple[int, int] | None, schema_ids: int, count: int
 ) -> None:
     broker, received = MemoryBroker(), []
-    for number in range(1_000):
+    for number in range(count):
         body = b"\0" + (number % schema_ids).to_bytes(4, "big") + b"\2"
         broker.send(encode(body, type="order.created", key=str(number), content_type="application/avro"))
     broker.send(encode({}, type="json", key="other"))
@@ -201,9 +202,9 @@ def test_a_thousand_records_without_a_schema_do_not_stop_other_keys(
         consumer.on(declare_avro(SchemaRegistry(server.url)))(lambda event: received.append(event.key))
         consumer.on("json")(lambda event: received.append(event.key))
         with consumer.start():
-            wait_until(lambda: consumer.stats.acknowledged == 1_001 and received, what=lambda: str(consumer.stats))
+            wait_until(lambda: consumer.stats.acknowledged == count + 1 and received, what=lambda: str(consumer.stats))
     assert received == ["other"]
-    assert shop.rows("SELECT attempts, COUNT(*) FROM pillarbox_inbox_parked GROUP BY attempts") == [(1, 1_000)]
+    assert shop.rows("SELECT attempts, COUNT(*) FROM pillarbox_inbox_parked GROUP BY attempts") == [(1, count)]
     assert consumer.stats.dead == 0
 
 
