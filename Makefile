@@ -66,10 +66,10 @@ long: $(VENV)/.browser $(VENV)/.docs  ## Run the slow tests in parts, skipping p
 	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m services run -- $(PY) -m tests.long $(PARTS) --pytest $(ARGS)
 
 browser: $(VENV)/.browser $(VENV)/.docs  ## Test the dashboard, its accessibility and the site's search in Chromium
-	@$(PY) -m services run -- $(PY) -m pytest -m long tests/integration/dashboard tests/docs/test_search.py $(ARGS)
+	@$(PY) -m services run -- $(PY) -m pytest -m long tests/integration/ops/dashboard tests/docs/test_search.py $(ARGS)
 
 screenshots: $(VENV)/.browser  ## Take the dashboard screenshots in docs/images (about 5 minutes)
-	@$(PY) -m tests.integration.dashboard.screenshots
+	@$(PY) -m tests.integration.ops.dashboard.screenshots
 
 venv: $(VENV)/.dev  ## Create .venv with the development dependencies
 

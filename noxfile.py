@@ -40,7 +40,7 @@ def lowest(session: nox.Session) -> None:
         f"--deselect={doctests}[pillarbox_lab.clients.rocketmq]",
         "--ignore=tests/docs/test_public_api.py",
         "--ignore=tests/integration/frameworks/test_faststream.py",
-        "--ignore=tests/unit/consumer/test_lazy_annotations.py",
+        "--ignore=tests/unit/core/consumer/test_lazy_annotations.py",
     )
 
 

@@ -16,12 +16,12 @@ from pillarbox.brokers.publishing import (
     PublisherCapabilities,
 )
 from pillarbox.brokers.registry import make_publisher
+from pillarbox.core.relay import Relay, RelaySettings
+from pillarbox.core.relay.sql.store import SqlStore
+from pillarbox.core.relay.wakeup.watcher import CommitWatcher
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.process.memory_limit import tuned_memory_management
-from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.sql.store import SqlStore
-from pillarbox.relay.wakeup.watcher import CommitWatcher
+from pillarbox.support.process.memory_limit import tuned_memory_management
 
 RELAY_ID: Final = "bench"
 

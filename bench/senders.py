@@ -14,9 +14,9 @@ from bench.servers import Broker
 from bench.topic_rate import WARM_UP_TYPE
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.schema import outbox_event
-from pillarbox.debezium.connect import ConnectClient
-from pillarbox.debezium.manager import ConnectorManager
-from pillarbox.debezium.settings import NO_LOCK, ConnectorOptions
+from pillarbox.ops.debezium.connect import ConnectClient
+from pillarbox.ops.debezium.manager import ConnectorManager
+from pillarbox.ops.debezium.settings import NO_LOCK, ConnectorOptions
 from tests.kafka_connect import delete_topics_of
 
 WARM_UP_EVENTS: Final = 2

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from pillarbox.debezium import connect
+from pillarbox.ops.debezium import connect
 from pillarbox_lab.connect_worker import LocalWorker
 from services import apt, maven
 from services.apt import Package

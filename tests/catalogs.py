@@ -50,7 +50,7 @@ class CatalogFile:
 
 
 CATALOGS = [
-    CatalogFile(ROOT / "src/pillarbox/dashboard/locale/zh.po", ROOT / "src/pillarbox", "ops/runbooks/*.md"),
+    CatalogFile(ROOT / "src/pillarbox/ops/dashboard/locale/zh.po", ROOT / "src/pillarbox", "ops/runbooks/*.md"),
     CatalogFile(ROOT / "lab/src/pillarbox_lab/report/locale/zh.po", ROOT / "lab/src/pillarbox_lab"),
 ]
 

@@ -46,27 +46,31 @@ class NoxPart:
     session: str
 
 
-SERVER_SETUPS = [f"tests/integration/{name}.py" for name in ("debezium/test_prerequisites", "relay/test_clusters")]
+SERVER_SETUPS = [
+    f"tests/integration/{name}.py" for name in ("ops/debezium/test_prerequisites", "core/relay/test_clusters")
+]
 
 LAB_MATRIX = "integration/lab/test_real_servers.py::test_full_matrix"
 PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "other": Part([""]),
-    "models": Part(["unit/inbox/test_parking_model.py", "unit/relay/test_model.py"]),
+    "models": Part(["unit/core/inbox/test_parking_model.py", "unit/core/relay/test_model.py"]),
     "conformance": Part(["conformance/"]),
-    "storage": Part([f"integration/{name}/" for name in ("db", "inbox", "ops", "outbox", "retention")]),
-    "brokers": Part(["integration/brokers/", "integration/schemas/"]),
-    "relay": Part(["integration/relay/"]),
-    "consumer": Part(["integration/consumer/"]),
-    "long-handler": Part(["integration/consumer/test_very_long_handler.py"], workers=1),
+    "storage": Part(
+        [f"integration/{name}/" for name in ("db", "effects", "ops", "core/inbox", "core/outbox", "core/retention")]
+    ),
+    "brokers": Part(["integration/brokers/", "integration/events/schemas/"]),
+    "relay": Part(["integration/core/relay/"]),
+    "consumer": Part(["integration/core/consumer/"]),
+    "long-handler": Part(["integration/core/consumer/test_very_long_handler.py"], workers=1),
     "frameworks": Part(["integration/frameworks/", "integration/test_other_versions.py"]),
     "django-6": NoxPart("django"),
     "postgres-18": VersionPart("postgres=18"),
     "mysql-8.0": VersionPart("mysql=8.0"),
     "mysql-8.4": VersionPart("mysql=8.4"),
     "mariadb-11.8": VersionPart("mariadb=11.8"),
-    "monitoring": Part(["integration/telemetry/"], workers=4),
-    "dashboard": Part(["integration/dashboard/", "integration/doctor/"]),
-    "browser": Part(["integration/dashboard/test_browser.py", "docs/test_search.py"], workers=1),
+    "monitoring": Part(["integration/ops/telemetry/"], workers=4),
+    "dashboard": Part(["integration/ops/dashboard/", "integration/ops/doctor/"]),
+    "browser": Part(["integration/ops/dashboard/test_browser.py", "docs/test_search.py"], workers=1),
     "acceptance": Part(["acceptance/"]),
     "incidents": Part(["acceptance/test_incidents.py", "acceptance/test_consumer_incidents.py"], workers=4),
     "examples": Part(["acceptance/test_alarms_example.py", "acceptance/test_orders_example.py"], workers=1),
@@ -74,7 +78,7 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "crash": Part(["crash/"]),
     "ordering": Part(["property/"]),
     "ordering-500": Part(["property/test_order_under_faults.py::test_500_rounds_on_a_database"]),
-    "debezium": Part(["integration/debezium/"], workers=1),
+    "debezium": Part(["integration/ops/debezium/"], workers=1),
     "lab": Part(["integration/lab/"], workers=1),
     "lab-mysql-kafka": Part([f"{LAB_MATRIX}_on_mysql_and_kafka_with_debezium_and_rocketmq"], workers=1),
     "lab-postgres-rabbitmq": Part([f"{LAB_MATRIX}_on_postgresql_and_rabbitmq"], workers=1),

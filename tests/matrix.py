@@ -27,7 +27,7 @@ DATABASE_PARAMETER = re.compile(
 )
 DIALECT_PATHS = [
     Path(__file__).parent / "integration" / path
-    for path in ("db", "debezium", "doctor", "inbox", "ops", "outbox", "relay", "retention")
+    for path in ("core/inbox", "core/outbox", "core/relay", "core/retention", "db", "effects", "ops")
 ]
 """The tests of code whose SQL differs between databases."""
 

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 
-from pillarbox.retention.pruner import Pruner, StepResult
+from pillarbox.core.retention.pruner import Pruner, StepResult
 
 
 def run(pruner: Pruner, *, once: bool = False, pause: Callable[[float], object] = time.sleep) -> StepResult:

@@ -6,17 +6,17 @@ from datetime import UTC, datetime, timedelta
 
 from sqlalchemy import Connection, Engine, text
 
+from pillarbox.core.outbox.sql import insert
+from pillarbox.core.relay.sql.leases import Claim, acquire
+from pillarbox.core.relay.sql.statements import LeaseTerms
+from pillarbox.core.relay.sql.store import SqlStore, statements_for
+from pillarbox.core.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox.db.clock import after
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.outbox.sql import insert
-from pillarbox.relay.sql.leases import Claim, acquire
-from pillarbox.relay.sql.statements import LeaseTerms
-from pillarbox.relay.sql.store import SqlStore, statements_for
-from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox_lab.conformance.store_harness import ManualRelay, StoreCapabilities, StoredReceipt
 
 SUBTRACT_SECONDS = {

@@ -17,10 +17,11 @@ QUICK_PATHS = [
         "docs/test_chinese_pages.py",
         "docs/test_docstrings.py",
         "integration/frameworks/test_django_tasks.py",  # Only a newer Python has the real django.tasks.
-        "integration/outbox",
-        "integration/inbox",
+        "integration/core/outbox",
+        "integration/core/inbox",
         "integration/db/migrations",
-        "integration/retention/test_retention.py",
+        "integration/effects",
+        "integration/core/retention/test_retention.py",
     )
 ]
 

@@ -19,7 +19,7 @@ from bench.counters import per_event
 from bench.job import Stopwatch
 from bench.product import NullPublisher, make_relay
 from bench.servers import DATABASES, find_server, fresh_database, install_tables, log_progress
-from pillarbox.relay import RelaySettings
+from pillarbox.core.relay import RelaySettings
 
 
 def add_parser(commands: Any) -> None:

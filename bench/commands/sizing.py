@@ -24,7 +24,7 @@ from bench.counters import difference
 from bench.network_delay import delayed
 from bench.runs import Summary
 from pillarbox import Event, Outbox, Pillarbox, Received, install, relay_for
-from pillarbox.inbox.deduplication_sql import insert_records
+from pillarbox.core.inbox.deduplication_sql import insert_records
 from tests import servers
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres

@@ -27,9 +27,9 @@ from bench.job import SIDES, Job, Side
 from bench.processes import drain
 from bench.raw.consumer import Subscription
 from bench.servers import DATABASES, find_server, fresh_database, log_progress, wait_for_arrival
+from pillarbox.core.relay import RelaySettings
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.relay import RelaySettings
 
 PAYLOAD_BYTES = 300
 PARTS = ("relay", "consumer")

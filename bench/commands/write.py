@@ -36,11 +36,11 @@ from sqlalchemy.orm import Session
 from bench import machine
 from bench.network_delay import delayed
 from bench.servers import DATABASES, find_server, fresh_database, install_tables
+from pillarbox.core.outbox import Outbox
+from pillarbox.core.outbox.sql.insert import COLUMNS, PLACEHOLDERS
 from pillarbox.db.connections.engines import sqlite_engine
 from pillarbox.db.raw_sql import with_paramstyle
 from pillarbox.events.event import Event
-from pillarbox.outbox import Outbox
-from pillarbox.outbox.sql.insert import COLUMNS, PLACEHOLDERS
 
 Durations = dict[str, list[float]]
 """The seconds that each transaction took, by its kind."""

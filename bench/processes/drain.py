@@ -54,7 +54,7 @@ def _enable_tracing() -> None:
     from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
     from opentelemetry.trace import set_tracer_provider
 
-    from pillarbox.tracing import spans
+    from pillarbox.core.tracing import spans
 
     provider, exporter = TracerProvider(), ConsoleSpanExporter(out=io.StringIO(), formatter=lambda s: s.to_json(None))
     provider.add_span_processor(BatchSpanProcessor(exporter, schedule_delay_millis=100))

@@ -21,10 +21,10 @@ from bench.product import RELAY_ID, make_relay, open_publisher, watched
 from bench.raw import open_broker, open_database
 from bench.raw.loop import Position, RawBroker, Row, drain, poll_until_stopped
 from pillarbox.brokers.publishing import Confirmed, Outcome
+from pillarbox.core.relay import RelaySettings
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.process.memory_limit import tuned_memory_management
-from pillarbox.relay import RelaySettings
+from pillarbox.support.process.memory_limit import tuned_memory_management
 
 ConfirmationTimes = list[tuple[str, int]]
 """Pairs of event ID and confirmation time (wall clock, in nanoseconds)."""

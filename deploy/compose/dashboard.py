@@ -15,7 +15,7 @@ from starlette.responses import PlainTextResponse
 from starlette.routing import Mount, Route
 from starlette.types import Receive, Scope, Send
 
-from pillarbox.dashboard import Dashboard, User
+from pillarbox.ops.dashboard import Dashboard, User
 
 AUTHORIZATION = b"Basic " + base64.b64encode(f"admin:{os.environ['DASHBOARD_PASSWORD']}".encode())
 

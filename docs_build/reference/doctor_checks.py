@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 from docs_build.reference.descriptions import member_description, require
 from docs_build.reference.markdown import prose, table
-from pillarbox.doctor import Verdict
-from pillarbox.doctor.runner import CHECKS
+from pillarbox.ops.doctor import Verdict
+from pillarbox.ops.doctor.runner import CHECKS
 
 
 def generate() -> Iterator[str]:

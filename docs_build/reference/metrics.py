@@ -12,9 +12,9 @@ from docs_build.reference.descriptions import require
 from docs_build.reference.markdown import code_list, prose, table
 from pillarbox.ops.diagnose import runbooks
 from pillarbox.ops.facts import Backlog
-from pillarbox.process.health import Health
-from pillarbox.telemetry import metrics
-from pillarbox.telemetry.backlog import BacklogReading
+from pillarbox.ops.telemetry import metrics
+from pillarbox.ops.telemetry.backlog import BacklogReading
+from pillarbox.support.process.health import Health
 
 SECTIONS = {
     "relay": "Relay metrics",

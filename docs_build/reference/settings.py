@@ -8,8 +8,8 @@ from pydantic import BaseModel
 
 from docs_build.reference.descriptions import docstring, field_descriptions, require
 from docs_build.reference.markdown import code_list, prose
-from pillarbox.config import FLAGS, Config, environment_variable
-from pillarbox.config.models import OutboxConfig
+from pillarbox.support.config import FLAGS, Config, environment_variable
+from pillarbox.support.config.models import OutboxConfig
 
 LIMITS = {"minimum": "at least", "exclusiveMinimum": "more than", "maximum": "at most"}
 

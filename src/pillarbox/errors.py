@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from pillarbox.text.masking import mask_text
+from pillarbox.support.text.masking import mask_text
 
 __all__ = [
     "AccessDeniedError",

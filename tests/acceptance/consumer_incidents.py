@@ -18,7 +18,7 @@ from confluent_kafka.admin import NewTopic
 from sqlalchemy import NullPool, create_engine, make_url
 
 from pillarbox import ConsumerSettings, Event, Outbox
-from pillarbox.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER, required_uptime
+from pillarbox.core.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER, required_uptime
 from tests.acceptance.incidents import Deployment, Incident, until
 from tests.acceptance.processes import Started
 from tests.acceptance.shop import Shop

@@ -11,10 +11,10 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
+from pillarbox.core.outbox.sql import insert
 from pillarbox.db import clock
+from pillarbox.effects import Effects
 from pillarbox.events.ids import EventIdGenerator
-from pillarbox.inbox import Effects
-from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_harness import event
 from tests.acceptance.processes import Finished, Inline
 from tests.acceptance.shop import Shop

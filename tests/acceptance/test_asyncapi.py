@@ -11,13 +11,13 @@ import pytest
 from jsonschema import Draft7Validator
 
 from pillarbox import event_type
-from pillarbox.asyncapi import build_document
 from pillarbox.errors import DuplicateEventTypeError, SerializationError
+from pillarbox.ops.asyncapi import build_document
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from services.cache import kept
 from services.layout import Layout
 from tests.acceptance.processes import Cli, Finished, Inline, environment
-from tests.integration.consumer.test_untrusted_headers import broker as broker
+from tests.integration.core.consumer.test_untrusted_headers import broker as broker
 from tests.integration.frameworks.test_django import Project
 
 PARSER = "@asyncapi/parser@3.6.6"

@@ -11,11 +11,11 @@ import pytest
 from rich.console import ConsoleDimensions
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, install, relay_for
-from pillarbox.config import Config
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.ops.failures import Failures, Owner
 from pillarbox.ops.repair_plan import make_plan
 from pillarbox.ops.sql.relay_failures import FailureFilter
+from pillarbox.support.config import Config
 from pillarbox.wiring.databases import open_tables
 from tests.acceptance.incidents import until
 from tests.acceptance.processes import Finished, Inline

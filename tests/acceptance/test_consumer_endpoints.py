@@ -4,8 +4,8 @@ import re
 import signal
 import socket
 
-from pillarbox.consumer.stats import ConsumerStats
-from pillarbox.telemetry.metrics import CONSUMER_COUNTERS, metric_names
+from pillarbox.core.consumer.stats import ConsumerStats
+from pillarbox.ops.telemetry.metrics import CONSUMER_COUNTERS, metric_names
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
 from tests.acceptance.test_consume_process import write_consumer_module

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import Connection, NullPool, create_engine
 
 from pillarbox import Consumer, Received
-from pillarbox.inbox import heartbeats
+from pillarbox.core.inbox import heartbeats
 from pillarbox.ops import consumer_health, missed_events, subscriptions
 from pillarbox.ops.diagnose import consumers
 from tests.acceptance.pipeline import KAFKA, PAIRS, RABBITMQ, Pipeline

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from pillarbox.doctor.checks.operations import BACKLOG_ALERT, DEAD_LETTER_ALERT
-from pillarbox.doctor.runner import CHECKS
-from pillarbox.telemetry.metrics import metric_names
+from pillarbox.ops.doctor.checks.operations import BACKLOG_ALERT, DEAD_LETTER_ALERT
+from pillarbox.ops.doctor.runner import CHECKS
+from pillarbox.ops.telemetry.metrics import metric_names
 from pillarbox_lab.results import save_run
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
@@ -23,7 +23,7 @@ def verdicts(report: dict) -> dict[str, str]:
 
 
 def test_every_declared_check_is_run() -> None:
-    sources = "".join(path.read_text() for path in (ROOT / "src/pillarbox/doctor/checks").glob("*.py"))
+    sources = "".join(path.read_text() for path in (ROOT / "src/pillarbox/ops/doctor/checks").glob("*.py"))
     assert len(re.findall(r"^@check\(", sources, re.MULTILINE)) == len(set(CHECKS))
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from pillarbox.db.connections.engines import relay_engine
-from pillarbox.inbox import Effects
-from pillarbox.inbox.effect_calls import idempotency_key
+from pillarbox.effects import Effects
+from pillarbox.effects.calls import idempotency_key
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
 

@@ -14,8 +14,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from pillarbox.config import Config
-from pillarbox.wiring.monitoring import open_monitor
+from pillarbox.ops.wiring.monitoring import open_monitor
+from pillarbox.support.config import Config
 from tests.acceptance.pipeline import KAFKA, RABBITMQ, Pipeline
 from tests.acceptance.processes import Cli, Started
 from tests.rabbitmq_management import with_api

@@ -1,9 +1,9 @@
 """`pillarbox prune --part inbox` removes old inbox records."""
 
+from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.deduplication_sql import insert_records
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.inbox import heartbeats
-from pillarbox.inbox.deduplication_sql import insert_records
 from pillarbox.ops.audit import read_inbox_entries
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop

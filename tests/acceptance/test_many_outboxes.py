@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.errors import ConfigError
-from pillarbox.process.concurrency import MAX_THREADS, map_concurrently
+from pillarbox.support.process.concurrency import MAX_THREADS, map_concurrently
 from tests.acceptance.processes import Finished, Inline
 from tests.acceptance.shop import Shop
 from tests.acceptance.test_relay_outboxes import write_settings

@@ -11,11 +11,11 @@ from pillarbox import Consumer, Event, FailurePolicy, Outbox, Received, RetryPol
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.url import parse_broker_url
-from pillarbox.config import load
-from pillarbox.dashboard import DashboardOptions
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import InvalidUrlError
+from pillarbox.ops.dashboard import DashboardOptions
+from pillarbox.support.config import load
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
 from tests.waiting import wait_until

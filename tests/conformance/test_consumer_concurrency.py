@@ -13,10 +13,10 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.consumer.handling.failure_handling import MAX_DEADLOCKS
-from pillarbox.consumer.parking.lease_renewal import LeaseRenewer
+from pillarbox.core.consumer.handling.failure_handling import MAX_DEADLOCKS
+from pillarbox.core.consumer.parking.lease_renewal import LeaseRenewer
+from pillarbox.effects import MANUAL, Effects
 from pillarbox.events.message import PACKED
-from pillarbox.inbox import MANUAL, Effects
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, unique_names, write_effect
 from pillarbox_lab.conformance.consumer_parking import AN_HOUR, failing_consumer
 from tests.conformance.shared_database import shared_database
@@ -167,7 +167,7 @@ def test_event_added_as_unordered_does_not_wait_for_its_key(harness: ConsumerHar
     consumer = failing_consumer(harness, {1}, retry=AN_HOUR)
     span = TracerProvider(shutdown_on_exit=False).get_tracer("shop").start_as_current_span("request")
     with (
-        patch("pillarbox.tracing.is_enabled", lambda: variant == "traced"),
+        patch("pillarbox.core.tracing.is_enabled", lambda: variant == "traced"),
         span,
         Session(harness.database) as session,
         session.begin(),

@@ -6,15 +6,15 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import Connection
 
-from pillarbox.consumer.parking.early_retries import schedule_similar
+from pillarbox.core.consumer.parking.early_retries import schedule_similar
+from pillarbox.core.inbox import operator_actions, parking
+from pillarbox.core.inbox.claims import PAGE_SIZE, Claimant, Release
+from pillarbox.core.inbox.deduplication_sql import insert_records_nowait
+from pillarbox.core.inbox.operator_actions import Operator
+from pillarbox.core.inbox.parking import Failure, NewEvent
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import inbox_metadata
-from pillarbox.inbox import operator_actions, parking
-from pillarbox.inbox.claims import PAGE_SIZE, Claimant, Release
-from pillarbox.inbox.deduplication_sql import insert_records_nowait
-from pillarbox.inbox.operator_actions import Operator
-from pillarbox.inbox.parking import Failure, NewEvent
 from tests.conformance.shared_database import shared_database
 
 EVENTS = 10_000

@@ -12,10 +12,10 @@ from sqlalchemy import Engine, select, update
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy, install
-from pillarbox.consumer.consumer import runtime_of
+from pillarbox.core.consumer.consumer import runtime_of
+from pillarbox.core.inbox.parking import hash_key
 from pillarbox.db.schema import inbox_hold, inbox_parked
 from pillarbox.errors import RetryLaterError
-from pillarbox.inbox.parking import hash_key
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing, write_effect
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_parallel import InMemoryBroker, KafkaBroker, RabbitBroker

@@ -10,7 +10,7 @@ from sqlalchemy import Engine
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.database.topics import NewRecord, Topics
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.consumer import acknowledging
+from pillarbox.core.consumer import acknowledging
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination, Topic

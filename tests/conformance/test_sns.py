@@ -16,7 +16,7 @@ from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.conformance.source_harness import fetch
 from services.moto import Moto
 from tests.conformance.test_sqs import Sqs, SqsBroker
-from tests.integration.doctor.harness import DoctorHarness
+from tests.integration.ops.doctor.harness import DoctorHarness
 from tests.sqs_server import aws_client, own_server
 
 pytestmark = [pytest.mark.long, pytest.mark.services, pytest.mark.usefixtures("aws_credentials")]

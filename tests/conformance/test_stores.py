@@ -6,11 +6,11 @@ from datetime import timedelta
 
 import pytest
 
+from pillarbox.core.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.process.clock import FakeClock
-from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
+from pillarbox.support.process.clock import FakeClock
 from pillarbox_lab.conformance.store import StoreConformance
 from pillarbox_lab.conformance.store_harness import StoreCapabilities, StoredReceipt
 from pillarbox_lab.memory_store.outbox import MemoryOutbox, MemoryTransaction, ReadyRow

@@ -19,7 +19,8 @@ _SCRIPT = """
     from sqlalchemy import text
     from sqlalchemy.orm import Session
     from sqlalchemy.ext.asyncio import AsyncSession
-    from pillarbox import Consumer, ConsumerSettings, Received, faultpoints
+    from pillarbox import Consumer, ConsumerSettings, Received
+    from pillarbox.support import faultpoints
 
     point, times = sys.argv[1], int(sys.argv[2])
     passages = 0

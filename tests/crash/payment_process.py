@@ -15,10 +15,11 @@ from dataclasses import asdict, dataclass
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from pillarbox import faultpoints
+from pillarbox import Inbox
 from pillarbox.db.connections.engines import relay_engine
+from pillarbox.effects import MANUAL, SAME_KEY, Effects, InDoubt, Lookup
 from pillarbox.errors import EffectInDoubtError
-from pillarbox.inbox import MANUAL, SAME_KEY, Effects, Inbox, InDoubt, Lookup
+from pillarbox.support import faultpoints
 from tests.payment_server import Bank
 
 EXIT_IN_DOUBT = 3

@@ -14,11 +14,11 @@ from collections.abc import Collection, Sequence
 
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.publishing import Outcome, Rejected, Withheld
-from pillarbox.config.retry import RetryPolicy
+from pillarbox.core.relay import Relay, RelaySettings, crash_recovery
+from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.relay import Relay, RelaySettings, crash_recovery
-from pillarbox.relay.sql.store import SqlStore
+from pillarbox.support.config.retry import RetryPolicy
 
 
 class CrashingPublisher(DatabasePublisher):

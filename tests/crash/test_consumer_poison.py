@@ -15,7 +15,7 @@ from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine
 
 from pillarbox import install
-from pillarbox.consumer.parking.poison_detection import RESTARTS_BEFORE_DETECTION, is_crash_loop
+from pillarbox.core.consumer.parking.poison_detection import RESTARTS_BEFORE_DETECTION, is_crash_loop
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Crash, crash_at
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
+from pillarbox.core.inbox import heartbeats
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.inbox import heartbeats
 from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerHarness
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_nats import Nats

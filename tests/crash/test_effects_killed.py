@@ -21,7 +21,7 @@ from sqlalchemy import Engine, text
 
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.inbox.effect_calls import idempotency_key
+from pillarbox.effects.calls import idempotency_key
 from pillarbox.ops.effects import Decision, in_doubt, resolve
 from tests.crash.payment_process import EXIT_IN_DOUBT, Delivery
 from tests.paths import ROOT

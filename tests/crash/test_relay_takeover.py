@@ -14,7 +14,7 @@ from pillarbox.events.partitions import PARTITIONS
 from tests.acceptance.processes import Started
 from tests.crash.relay_harness import KEYS, RelayHarness
 from tests.deadlines import FOREVER
-from tests.integration.relay.helpers import find_delivery_problems, running, settings
+from tests.integration.core.relay.helpers import find_delivery_problems, running, settings
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
 from tests.servers import fresh_database, wait_for_removals

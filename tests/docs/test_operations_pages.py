@@ -7,7 +7,7 @@ import pytest
 import typer.main
 
 from pillarbox.cli.app import make_app
-from pillarbox.doctor.runner import CHECKS
+from pillarbox.ops.doctor.runner import CHECKS
 from pillarbox.ops.reconcile.discrepancies import DiscrepancyKind
 from tests.paths import ROOT
 

@@ -18,15 +18,15 @@ from tests.paths import ROOT
 PUBLIC_MODULES = [
     "pillarbox",
     "pillarbox.brokers",
-    "pillarbox.dashboard",
+    "pillarbox.effects",
     "pillarbox.errors",
     "pillarbox.frameworks.celery",
     "pillarbox.frameworks.django",
     "pillarbox.frameworks.django.celery",
     "pillarbox.frameworks.dramatiq",
     "pillarbox.frameworks.faststream",
-    "pillarbox.inbox",
     "pillarbox.ops",
+    "pillarbox.ops.dashboard",
     "pillarbox.testing",
 ]
 EXPORTS = {name: sorted(import_module(name).__all__) for name in PUBLIC_MODULES}

@@ -11,11 +11,11 @@ from docs_build.docstrings import fence_examples, link_references
 from docs_build.reference import GENERATORS, settings
 from docs_build.reference.descriptions import MissingDescriptionError
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.config import FLAGS, environment_variable, setting_keys
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
-from pillarbox.doctor.runner import CHECKS
 from pillarbox.ops.diagnose import runbooks
-from pillarbox.telemetry.metrics import metric_names
+from pillarbox.ops.doctor.runner import CHECKS
+from pillarbox.ops.telemetry.metrics import metric_names
+from pillarbox.support.config import FLAGS, environment_variable, setting_keys
 from tests.docs.test_cli_help import COMMANDS
 from tests.docs.test_error_classes import CLASSES
 from tests.paths import ROOT

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from docs_build.paths import SITE
-from tests.integration.dashboard.chromium import DESKTOP, chromium
+from tests.integration.ops.dashboard.chromium import DESKTOP, chromium
 from tests.paths import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]

@@ -34,7 +34,7 @@ def test_the_examples_fit_the_page_without_scrolling() -> None:
 
 def test_the_site_and_the_dashboard_have_the_same_logo() -> None:
     theme = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["theme"]
-    logo = (ROOT / "src" / "pillarbox" / "dashboard" / "static" / "pillarbox.svg").read_bytes()
+    logo = (ROOT / "src" / "pillarbox" / "ops" / "dashboard" / "static" / "pillarbox.svg").read_bytes()
     assert (DOCS / theme["logo"]).read_bytes() == (DOCS / theme["favicon"]).read_bytes() == logo
 
 

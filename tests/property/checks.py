@@ -6,7 +6,7 @@ from random import Random
 
 from sqlalchemy import Engine
 
-from pillarbox.inbox import Inbox
+from pillarbox import Inbox
 from tests.property.broker import Arrival, Broker
 from tests.property.harnesses import UNORDERED, Rows
 

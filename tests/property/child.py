@@ -9,13 +9,13 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from pillarbox import faultpoints
-from pillarbox.config.relay import RelaySettings
+from pillarbox.core.relay import Relay, housekeeping, leases, watermark
+from pillarbox.core.relay.sql import crash_detector
+from pillarbox.core.relay.sql.store import SqlStore
+from pillarbox.core.relay.wakeup.watcher import CommitWatcher
 from pillarbox.db.connections.engines import relay_engine
-from pillarbox.relay import Relay, housekeeping, leases, watermark
-from pillarbox.relay.sql import crash_detector
-from pillarbox.relay.sql.store import SqlStore
-from pillarbox.relay.wakeup.watcher import CommitWatcher
+from pillarbox.support import faultpoints
+from pillarbox.support.config.relay import RelaySettings
 from pillarbox_lab.processes.child import LabConnection, Task
 from tests.property.broker import FaultyPublisher, random_fault_rates
 from tests.property.faults import FaultInjector

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from random import Random
 from typing import cast
 
-from pillarbox.config.relay import RelaySettings
+from pillarbox.support.config.relay import RelaySettings
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.processes.launcher import Launcher, modules_to_preload
 from tests.property import child

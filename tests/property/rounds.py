@@ -10,8 +10,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Literal, NamedTuple, Protocol
 
-from pillarbox.config.relay import RelaySettings
-from pillarbox.config.retry import RetryPolicy
+from pillarbox.support.config.relay import RelaySettings
+from pillarbox.support.config.retry import RetryPolicy
 from tests.property.broker import Broker
 from tests.property.checks import check_inbox_effects, find_unfinished, find_violations
 from tests.property.harnesses import Harness, SqlHarness

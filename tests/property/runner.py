@@ -16,8 +16,8 @@ from queue import SimpleQueue
 from tempfile import TemporaryDirectory
 from typing import cast
 
-from pillarbox.relay import housekeeping, leases, watermark
-from pillarbox.relay.sql import crash_detector
+from pillarbox.core.relay import housekeeping, leases, watermark
+from pillarbox.core.relay.sql import crash_detector
 from tests.property.broker import Broker
 from tests.property.file_broker import FileBroker
 from tests.property.harnesses import Harness, MemoryHarness, SqlHarness

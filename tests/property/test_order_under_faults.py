@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.relay import housekeeping, leases, watermark
-from pillarbox.relay.sql import crash_detector
+from pillarbox.core.relay import housekeeping, leases, watermark
+from pillarbox.core.relay.sql import crash_detector
 from tests.matrix import in_rounds
 from tests.property.harnesses import MemoryHarness, SqlHarness
 from tests.property.rounds import RoundResult

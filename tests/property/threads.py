@@ -6,10 +6,10 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from pillarbox.config.relay import RelaySettings
-from pillarbox.relay import Relay
-from pillarbox.relay.store import CrashDetector
-from pillarbox.relay.wakeup.watcher import CommitWatcher
+from pillarbox.core.relay import Relay
+from pillarbox.core.relay.store import CrashDetector
+from pillarbox.core.relay.wakeup.watcher import CommitWatcher
+from pillarbox.support.config.relay import RelaySettings
 from tests.property.broker import Broker, FaultyPublisher, random_fault_rates
 from tests.property.faults import FaultInjector, FaultyStore, SuspendedClock
 from tests.property.harnesses import Harness

@@ -11,7 +11,7 @@ import yaml
 from pillarbox import RelaySettings
 from pillarbox.cli.app import make_app
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.telemetry.server import ListenAddress, relay_routes
+from pillarbox.ops.telemetry.server import ListenAddress, relay_routes
 from tests.paths import ROOT
 
 FOLDER = ROOT / "deploy"

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from pillarbox.config import Config
-from pillarbox.consumer import Consumer
-from pillarbox.consumer.runtime import ConsumerRuntime
+from pillarbox.core.consumer import Consumer
+from pillarbox.core.consumer.runtime import ConsumerRuntime
+from pillarbox.support.config import Config
 
 
 class _IsolatedRuntime(ConsumerRuntime):

@@ -23,7 +23,7 @@ from typing import Any, Final, Literal, NewType
 
 from msgspec import Struct
 
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 
 EventId = NewType("EventId", str)
 

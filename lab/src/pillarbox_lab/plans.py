@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab import windows
 from pillarbox_lab.model import Fail, Fault, Impossible, LoseResponse, NotRun, Outcome, Plan, Planned
 

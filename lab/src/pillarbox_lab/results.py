@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from pillarbox.errors import ConfigError
-from pillarbox.text.i18n import TranslatableText, gettext, ngettext
+from pillarbox.support.text.i18n import TranslatableText, gettext, ngettext
 from pillarbox_lab.model import CellResult, NotVisible, Run, RunFacts
 
 FORMAT_VERSION: Final = 1

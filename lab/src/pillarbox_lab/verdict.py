@@ -24,7 +24,7 @@ from enum import Enum
 from functools import reduce
 from typing import Final
 
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.model import Facts, NotVisible, Outcome, Row, Verdict
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.model import Window
 
 WINDOWS: Final = (

@@ -14,7 +14,7 @@ from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.destination import Destination
 from pillarbox.events.ids import read_event_id
 from pillarbox.events.message import TYPE
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 

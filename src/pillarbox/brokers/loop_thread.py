@@ -16,12 +16,12 @@ from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar
 
 from pillarbox.brokers.consuming import FetchLeases, IncomingMessage
 from pillarbox.brokers.publishing import BrokerIdentity, Publisher, check_not_forked
-from pillarbox.config import retry
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import BrokerUnavailableError, PillarboxError
 from pillarbox.events.queue_traits import QueueTraits
-from pillarbox.process.background_work import create_thread
-from pillarbox.text.logs import get_logger
+from pillarbox.support.config import retry
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers")
 

@@ -28,7 +28,7 @@ def main(
     from pillarbox.cli.logs import restore_logging
     from pillarbox.cli.output import discard_stdout, is_disk_full_on_stdout, prepare_streams
     from pillarbox.errors import PillarboxError
-    from pillarbox.text.wording import OPTIONS, PROGRAM
+    from pillarbox.support.text.wording import OPTIONS, PROGRAM
 
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()
@@ -59,7 +59,7 @@ def main(
     except KeyboardInterrupt:
         sys.exit(ExitCode.INTERRUPTED)
     except Exception as error:  # noqa: BLE001 - Python's traceback would print passwords and control characters
-        from pillarbox.text.logs import safe_traceback
+        from pillarbox.support.text.logs import safe_traceback
 
         print(f"error: unexpected {type(error).__name__}\n{safe_traceback(error)}", file=sys.stderr)
         sys.exit(ExitCode.FAILED)

@@ -11,7 +11,7 @@ import typer
 
 from pillarbox.cli.command import Application, CommandGroup
 from pillarbox.errors import MissingDependencyError, ObjectImportError
-from pillarbox.text.wording import PROGRAM
+from pillarbox.support.text.wording import PROGRAM
 
 SECTIONS: Final = {
     "Common commands": {
@@ -163,7 +163,7 @@ def _global_options(
 def _load_application(path: str) -> Application:
     """Import the `Pillarbox` object at `module:attribute` and return its settings and consumers."""
     from pillarbox.application import Pillarbox
-    from pillarbox.config.import_path import import_object
+    from pillarbox.support.config.import_path import import_object
 
     pillarbox = import_object(path)
     if not isinstance(pillarbox, Pillarbox):

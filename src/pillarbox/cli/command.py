@@ -16,16 +16,16 @@ from typer.core import TyperGroup
 from pillarbox.cli import options
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.output import print_json, print_lines
-from pillarbox.text.masking import mask_whole_url
-from pillarbox.text.wording import OPTIONS
+from pillarbox.support.text.masking import mask_whole_url
+from pillarbox.support.text.wording import OPTIONS
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
 
-    from pillarbox.config.loading import LoadedConfig
-    from pillarbox.config.models import Config
-    from pillarbox.consumer import Consumer
-    from pillarbox.outbox.drafts import Routes
+    from pillarbox.core.consumer import Consumer
+    from pillarbox.core.outbox.drafts import Routes
+    from pillarbox.support.config.loading import LoadedConfig
+    from pillarbox.support.config.models import Config
 
 P = ParamSpec("P")
 
@@ -118,7 +118,7 @@ class CommandContext:
     def load(self) -> LoadedConfig:
         """Merge the configuration file, environment and options. Also configure logging and log any warnings."""
         from pillarbox.cli.logs import configure_logging
-        from pillarbox.config.loading import load, warn_once
+        from pillarbox.support.config.loading import load, warn_once
 
         if self.outbox is not None and (self.database, self.values["table_prefix"]) != (None, None):
             raise typer.BadParameter("cannot be used with --database or --table-prefix", param_hint="--outbox")
@@ -146,7 +146,7 @@ class CommandContext:
         Raises:
             ConfigError: Several outboxes are configured and the options do not select one (PB-001).
         """
-        from pillarbox.config.models import config_for_outbox, config_for_single_outbox
+        from pillarbox.support.config.models import config_for_outbox, config_for_single_outbox
 
         config = self.load().config
         if self.outbox is not None:
@@ -155,7 +155,7 @@ class CommandContext:
 
     def settings_by_outbox(self) -> dict[str, Config]:
         """Return the settings of every configured outbox by name. If the options select one, return only that one."""
-        from pillarbox.config.models import DEFAULT_OUTBOX, config_by_outbox
+        from pillarbox.support.config.models import DEFAULT_OUTBOX, config_by_outbox
 
         if self.outbox is None and self.database is None:
             return config_by_outbox(self.load().config)

@@ -8,9 +8,9 @@ from typing import Final
 
 from pillarbox import errors
 from pillarbox.cli.output import print_json
-from pillarbox.text.logs import get_logger
-from pillarbox.text.masking import printable
-from pillarbox.text.wording import adapt_commands
+from pillarbox.support.text.logs import get_logger
+from pillarbox.support.text.masking import printable
+from pillarbox.support.text.wording import adapt_commands
 
 
 class ExitCode(IntEnum):

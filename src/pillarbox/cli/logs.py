@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, TextIO
 
-from pillarbox.text.logs import COMMAND_HANDLER_NAME, sanitize
-from pillarbox.text.masking import mask_text, printable_json
+from pillarbox.support.text.logs import COMMAND_HANDLER_NAME, sanitize
+from pillarbox.support.text.masking import mask_text, printable_json
 
 if TYPE_CHECKING:
-    from pillarbox.config.models import LogConfig
+    from pillarbox.support.config.models import LogConfig
 
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 _EXPORTING_PACKAGES: Final = ("opentelemetry.", "sentry_sdk.", "django.")  # Django's only handler sends mail.
@@ -28,7 +28,7 @@ def configure_logging(settings: LogConfig) -> None:
 
     Only the level of the logger ``pillarbox`` is set. The default level does not replace one that the application set.
     """
-    from pillarbox.config.loading import warn_once
+    from pillarbox.support.config.loading import warn_once
 
     if "level" in settings.model_fields_set or _package_log.level == logging.NOTSET:
         _package_log.setLevel(settings.level.upper())

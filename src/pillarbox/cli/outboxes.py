@@ -13,12 +13,12 @@ from pillarbox.cli.command import CommandContext, Result, confirm
 from pillarbox.cli.exit_codes import ExitCode, error_to_json, exit_code
 from pillarbox.cli.output import print_lines
 from pillarbox.errors import FailureNotFoundError, PillarboxError
-from pillarbox.process.concurrency import map_concurrently
-from pillarbox.text.wording import adapt_commands
+from pillarbox.support.process.concurrency import map_concurrently
+from pillarbox.support.text.wording import adapt_commands
 
 if TYPE_CHECKING:
-    from pillarbox.config import Config
-    from pillarbox.wiring.failures import FailureDatabases
+    from pillarbox.ops.wiring.failures import FailureDatabases
+    from pillarbox.support.config import Config
 
 P = TypeVar("P")
 T = TypeVar("T")
@@ -32,9 +32,9 @@ _CODES_WORST_FIRST: Final = (
 
 def select_failures(context: CommandContext, consumer: str | None) -> dict[str, FailureDatabases]:
     """Return the selected outboxes, with the inboxes from `--inbox` and those of the application's consumers."""
-    from pillarbox.config import Config
-    from pillarbox.config.models import DEFAULT_OUTBOX
-    from pillarbox.wiring.failures import assign_inboxes
+    from pillarbox.ops.wiring.failures import assign_inboxes
+    from pillarbox.support.config import Config
+    from pillarbox.support.config.models import DEFAULT_OUTBOX
 
     outboxes, inboxes = context.settings_by_outbox(), [*(context.values["inbox"] or ())]
     if context.application and (context.database, context.outbox) == (None, None):

@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, TextIO
 
-from pillarbox.text.masking import MAX_TEXT, printable, printable_json
+from pillarbox.support.text.masking import MAX_TEXT, printable, printable_json
 
 if TYPE_CHECKING:
     from rich.console import Console

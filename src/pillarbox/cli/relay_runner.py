@@ -10,8 +10,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from pillarbox.config.locations import describe_location
-from pillarbox.config.models import DEFAULT_OUTBOX, Config
+from pillarbox.core.relay.health import RelayStats
 from pillarbox.db.connections.credentials import url_of
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.inspection import is_inbox_only
@@ -21,20 +20,21 @@ from pillarbox.db.queries.event_rows import DEAD_STATES
 from pillarbox.db.queries.outbox_state import record_scheduled_run
 from pillarbox.errors import ConfigError
 from pillarbox.ops.sql.facts import read_backlog
-from pillarbox.process.background_work import create_thread
-from pillarbox.process.health import Health
-from pillarbox.relay.health import RelayStats
-from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
-from pillarbox.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
-from pillarbox.text.logs import get_logger
+from pillarbox.ops.telemetry.backlog import BacklogCache, BacklogReading
+from pillarbox.ops.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
+from pillarbox.ops.wiring.monitoring import collect_backlog
+from pillarbox.support.config.locations import describe_location
+from pillarbox.support.config.models import DEFAULT_OUTBOX, Config
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.health import Health
+from pillarbox.support.text.logs import get_logger
 from pillarbox.wiring.brokers import require_broker, resolve_database_broker
 from pillarbox.wiring.databases import dialect_name, open_installation, open_tables, resolve_database
-from pillarbox.wiring.monitoring import collect_backlog
 from pillarbox.wiring.pruning import create_pruner
 from pillarbox.wiring.relays import build_relay, new_relay_id
 
 if TYPE_CHECKING:
-    from pillarbox.relay import Relay
+    from pillarbox.core.relay import Relay
 
 log = get_logger("pillarbox.relay")
 

@@ -13,9 +13,9 @@ from types import FrameType
 from typing import Final, NamedTuple
 
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.process.background_work import create_thread
-from pillarbox.process.signals import StopSignals
-from pillarbox.text.logs import get_logger
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.signals import StopSignals
+from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.cli")
 

@@ -13,12 +13,12 @@ import typer
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option, positive_seconds
 from pillarbox.errors import BrokerError, DatabaseError
-from pillarbox.text.logs import get_logger
-from pillarbox.text.wording import counted
+from pillarbox.support.text.logs import get_logger
+from pillarbox.support.text.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.cli.relay_runner import RelayGroup
-    from pillarbox.consumer.runtime import ConsumerRuntime
+    from pillarbox.core.consumer.runtime import ConsumerRuntime
 
 log = get_logger("pillarbox.cli")
 
@@ -131,7 +131,7 @@ class Drain:
 
     def _prune(self) -> None:
         """Delete old rows. If the timeout interrupts this, the run has still succeeded, and the next one continues."""
-        from pillarbox.consumer.pruning import prune_if_due
+        from pillarbox.core.consumer.pruning import prune_if_due
 
         if self._relays:
             self._relays.prune()

@@ -26,7 +26,7 @@ from pillarbox.errors import (
     StatementRejectedError,
     TablesMissingError,
 )
-from pillarbox.text.masking import MASK, mask_text, mask_whole_url
+from pillarbox.support.text.masking import MASK, mask_text, mask_whole_url
 
 
 class ErrorKind(Enum):

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from pillarbox.errors import AccessDeniedError, BrokerError, DatabaseError, PillarboxError
-from pillarbox.text.masking import mask_text
+from pillarbox.support.text.masking import mask_text
 
 REMINDER_INTERVAL: Final = 300.0
 """The time between log messages during a long outage, in seconds."""

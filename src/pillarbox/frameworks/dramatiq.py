@@ -14,7 +14,10 @@ from uuid import UUID
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, Publisher, PublisherCapabilities, Rejected
 from pillarbox.brokers.registry import importing
-from pillarbox.consumer.handling.once import Function, OnceHandler, SessionFactory, check_function
+from pillarbox.core.consumer.handling.once import Function, OnceHandler, SessionFactory, check_function
+from pillarbox.core.inbox.deduplication import Inbox
+from pillarbox.core.outbox import Outbox
+from pillarbox.core.outbox.outbox import OutgoingEvent, run_in_session
 from pillarbox.db.application.sessions import AsyncTarget, Target
 from pillarbox.errors import InvalidConsumerError, InvalidEventError, SerializationError
 from pillarbox.events.codec import JSON
@@ -22,9 +25,6 @@ from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.events.ids import storable_id
 from pillarbox.events.message import AmqpProperties, Message
-from pillarbox.inbox import Inbox
-from pillarbox.outbox import Outbox
-from pillarbox.outbox.outbox import OutgoingEvent, run_in_session
 
 with importing("dramatiq"):
     import dramatiq

@@ -20,7 +20,16 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.registry import importing
-from pillarbox.consumer.handling.once import SESSION_PARAMETER, Function, OnceHandler, SessionFactory, check_function
+from pillarbox.core.consumer.handling.once import (
+    SESSION_PARAMETER,
+    Function,
+    OnceHandler,
+    SessionFactory,
+    check_function,
+)
+from pillarbox.core.inbox.deduplication import Inbox
+from pillarbox.core.outbox import Outbox, Queued
+from pillarbox.core.outbox.outbox import run_in_session
 from pillarbox.db.application.sessions import AsyncTarget, Target
 from pillarbox.errors import DeserializationError, InvalidConsumerError, InvalidHandlerError, UndeclaredEventTypeError
 from pillarbox.events.cloudevents import SOURCE
@@ -31,10 +40,7 @@ from pillarbox.events.foreign import AMQP_TYPE, assign_event_id, is_native, read
 from pillarbox.events.ids import decode_header, escape_key, read_event_id
 from pillarbox.events.message import CORRELATION_ID, ID, KEY
 from pillarbox.events.types import declared_type
-from pillarbox.inbox import Inbox
-from pillarbox.introspection import signature_of
-from pillarbox.outbox import Outbox, Queued
-from pillarbox.outbox.outbox import run_in_session
+from pillarbox.support.introspection import signature_of
 
 with importing("faststream"):
     from faststream import AckPolicy, StreamMessage

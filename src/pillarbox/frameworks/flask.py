@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from pillarbox.consumer import HandlerCall
+from pillarbox.core.consumer import HandlerCall
 
 
 class FlaskMiddleware:

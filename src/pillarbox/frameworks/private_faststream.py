@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from pillarbox.process.dependencies import private_api
+from pillarbox.support.process.dependencies import private_api
 
 _GUARANTEE: Final = "acknowledge a message only after its commit"
 

@@ -3,7 +3,7 @@
 The CLI, the dashboard and the metrics all use this package, so they always report the same facts.
 """
 
+from pillarbox.core.retention.archive import ArchivedEvent
 from pillarbox.ops.dead_letters import AuditRecord, DeadLetter, DeadLetterDetails, DeadLetters
-from pillarbox.retention.archive import ArchivedEvent
 
 __all__ = ["ArchivedEvent", "AuditRecord", "DeadLetter", "DeadLetterDetails", "DeadLetters"]

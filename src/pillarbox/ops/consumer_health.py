@@ -13,8 +13,8 @@ from itertools import takewhile
 from typing import Final, Literal, NamedTuple
 
 from pillarbox.brokers.subscriptions import Subscription
+from pillarbox.core.inbox.heartbeats import INTERVAL_SECONDS, Heartbeat
 from pillarbox.events.queue_traits import QueueTraits
-from pillarbox.inbox.heartbeats import INTERVAL_SECONDS, Heartbeat
 
 GRACE_SECONDS: Final = 20.0
 """How long a consumer may be absent, blocked or behind before that is a finding. Restarts and bursts are shorter."""

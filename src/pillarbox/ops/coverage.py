@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from pillarbox.ops.facts import Facts
-from pillarbox.text.i18n import gettext, ngettext
+from pillarbox.support.text.i18n import gettext, ngettext
 
 
 def list_checked(facts: Facts) -> Iterator[str]:

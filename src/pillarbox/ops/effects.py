@@ -9,9 +9,9 @@ from typing import Literal
 
 from sqlalchemy import Connection
 
+from pillarbox.effects import sql as effects_sql
+from pillarbox.effects.sql import IN_DOUBT, Effect, EffectDetails, Resolution, in_doubt
 from pillarbox.errors import ConfigError, EffectNotFoundError, InvalidEventError
-from pillarbox.inbox import effects_sql
-from pillarbox.inbox.effects_sql import IN_DOUBT, Effect, EffectDetails, Resolution, in_doubt
 
 __all__ = ["Decision", "Effect", "EffectDetails", "Resolution", "in_doubt", "read_details", "resolve"]
 

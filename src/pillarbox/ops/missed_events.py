@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
+from pillarbox.core.retention.inbox_pruner import REDELIVERY_WINDOW
 from pillarbox.db.queries.event_rows import read_highest_id
 from pillarbox.events.destination import Destination
 from pillarbox.ops.consumer_health import GRACE_SECONDS, ConsumerFacts
@@ -22,7 +23,6 @@ from pillarbox.ops.facts import Facts, MissedEvents
 from pillarbox.ops.sql import inbox
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import EventRow, get_by_row_ids
-from pillarbox.retention.inbox_pruner import REDELIVERY_WINDOW
 
 # The newest 128 events, and fewer and fewer of the 160,000 before them.
 _SAMPLE_DISTANCES: Final = {distance for step in range(128) for distance in (step, 10 * step * step)}

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, bindparam, literal, null, or_, select, text, update
 
+from pillarbox.core.relay.store import EVERY_KEY
 from pillarbox.db import clock, modes
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of, with_index
@@ -26,7 +27,6 @@ from pillarbox.events.partitions import hash_of
 from pillarbox.ops.sql.facts import read_mode
 from pillarbox.ops.sql.repair import check_operator_name, write_audit_records
 from pillarbox.ops.sql.unsent import revoke_leases, update_parked
-from pillarbox.relay.store import EVERY_KEY
 
 BATCH_SIZE: Final = 1_000
 """The most deliveries that one transaction changes. The transaction makes the partition's relay wait."""

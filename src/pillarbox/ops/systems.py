@@ -11,8 +11,8 @@ from typing import Final
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import InvalidFileError, PillarboxError
-from pillarbox.text.i18n import gettext
-from pillarbox.text.masking import MASK
+from pillarbox.support.text.i18n import gettext
+from pillarbox.support.text.masking import MASK
 
 BROKER: Final = gettext("broker")
 

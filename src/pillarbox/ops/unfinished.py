@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, delete, func, select, update
 
+from pillarbox.core.inbox import heartbeats, operator_actions
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.inspection import has_table, is_inbox_only
@@ -19,7 +20,6 @@ from pillarbox.db.queries.event_rows import read_partition_count
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import inbox_parked, outbox_broker_message, outbox_broker_offset, outbox_broker_partition
 from pillarbox.errors import ConfigError
-from pillarbox.inbox import heartbeats, operator_actions
 from pillarbox.ops.consumer_health import is_running
 from pillarbox.ops.sql import events, repair, unsent
 from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries

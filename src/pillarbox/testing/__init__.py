@@ -10,15 +10,15 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from pillarbox.faultpoints import FAULT_POINTS, reach
-    from pillarbox.test_mode import enable_test_mode
+    from pillarbox.support.faultpoints import FAULT_POINTS, reach
+    from pillarbox.support.test_mode import enable_test_mode
     from pillarbox.testing.exactly_once import assert_exactly_once_effect
     from pillarbox.testing.faults import fail_at, stall_at
     from pillarbox.testing.recorder import CommittedEvent, CommittedEvents, OutboxRecorder
 
 _NAMES_BY_MODULE = {
-    "pillarbox.faultpoints": ["FAULT_POINTS", "reach"],
-    "pillarbox.test_mode": ["enable_test_mode"],
+    "pillarbox.support.faultpoints": ["FAULT_POINTS", "reach"],
+    "pillarbox.support.test_mode": ["enable_test_mode"],
     "pillarbox.testing.exactly_once": ["assert_exactly_once_effect"],
     "pillarbox.testing.faults": ["fail_at", "stall_at"],
     "pillarbox.testing.recorder": ["CommittedEvent", "CommittedEvents", "OutboxRecorder"],

@@ -24,8 +24,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from pillarbox import faultpoints
 from pillarbox.errors import FaultPointNotReachedError
+from pillarbox.support import faultpoints
 
 SIGKILL: Final = 9
 """A plain number, because Windows does not have ``signal.SIGKILL``. Sending 9 still ends the process there."""
@@ -34,7 +34,7 @@ _MAX_STALL = 60.0  # Seconds after which a stalled thread resumes by itself, so 
 
 
 class PointFault:
-    """A hook for `pillarbox.faultpoints.attach` that runs an action once, after a point is reached `times` times."""
+    """A hook for `faultpoints.attach` that runs an action once, after a point is reached `times` times."""
 
     def __init__(self, point: str, action: Callable[[], object], times: int = 1) -> None:
         self.point = point

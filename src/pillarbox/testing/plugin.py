@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from pillarbox import test_mode
+from pillarbox.support import test_mode
 
 if TYPE_CHECKING:
     from pillarbox.testing.recorder import OutboxRecorder
@@ -36,7 +36,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
     """Make ``after_commit`` callbacks run even if a fixture wraps the test in a transaction that never commits."""
-    if "pillarbox.outbox.after_commit" in sys.modules:
+    if "pillarbox.core.outbox.after_commit" in sys.modules:
         from pillarbox.testing.recorder import treat_commits_as_final
 
         treat_commits_as_final(getattr(item, "funcargs", {}).values())

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Any, cast
 
 from pillarbox.brokers.database.connection import SCHEME, bind, has_separate_database, is_database_broker, locate
 from pillarbox.brokers.publishing import Publisher
-from pillarbox.config.import_path import is_import_path
-from pillarbox.config.locations import BrokerWithOptions
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import ConfigError
-from pillarbox.introspection import signature_of
-from pillarbox.text.masking import mask_whole_url
+from pillarbox.support.config.import_path import is_import_path
+from pillarbox.support.config.locations import BrokerWithOptions
+from pillarbox.support.introspection import signature_of
+from pillarbox.support.text.masking import mask_whole_url
 from pillarbox.wiring.databases import open_installation, open_tables, resolve_database
 from pillarbox.wiring.settings import import_setting, require_setting
 
 if TYPE_CHECKING:
-    from pillarbox.config import Config
+    from pillarbox.support.config import Config
 
 
 def create_publisher(config: Config) -> Publisher:
@@ -103,7 +103,7 @@ def list_database_brokers(config: Config) -> list[str]:
     Raises:
         ConfigError: No broker is configured, but the outbox may publish to a separate database (PB-001).
     """
-    from pillarbox.relay.sql.broker_registry import read_broker
+    from pillarbox.core.relay.sql.broker_registry import read_broker
 
     with open_installation(config) as transactions:
         has_outbox = not transactions.read(is_inbox_only)

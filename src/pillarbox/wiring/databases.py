@@ -10,14 +10,14 @@ from typing import cast
 from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
 
-from pillarbox.config import Config
-from pillarbox.config.import_path import is_import_path
-from pillarbox.config.locations import is_database
 from pillarbox.db.connections.credentials import Database, url_of
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.errors import parse_url, require_sqlite_file, translate_error
 from pillarbox.db.inspection import check_installation, check_schema
+from pillarbox.support.config import Config
+from pillarbox.support.config.import_path import is_import_path
+from pillarbox.support.config.locations import is_database
 from pillarbox.wiring.settings import import_setting, require_setting
 
 

@@ -13,9 +13,9 @@ from pillarbox.errors import ObjectImportError
 from pillarbox.wiring.databases import open_checked_engine, resolve_database
 
 if TYPE_CHECKING:
-    from pillarbox.config import Config
-    from pillarbox.retention.background import BackgroundPruner
-    from pillarbox.retention.pruner import ArchiveFunction, PruneSettings
+    from pillarbox.core.retention.background import BackgroundPruner
+    from pillarbox.core.retention.pruner import ArchiveFunction, PruneSettings
+    from pillarbox.support.config import Config
 
 
 def open_pruning_engine(config: Config) -> AbstractContextManager[Engine]:
@@ -29,7 +29,7 @@ def load_archive_function(path: str | None) -> ArchiveFunction | None:
     Raises:
         ObjectImportError: The object cannot be imported or is not callable (PB-051).
     """
-    from pillarbox.config.import_path import import_object
+    from pillarbox.support.config.import_path import import_object
 
     if path is None or ":" not in path:
         return None
@@ -41,8 +41,8 @@ def load_archive_function(path: str | None) -> ArchiveFunction | None:
 
 def prune_settings(config: Config, archive_function: ArchiveFunction | None = None) -> PruneSettings:
     """Build the pruner's settings. If ``retention.archive`` names a function, pass it as ``archive_function``."""
-    from pillarbox.retention.policy import RetentionPeriods
-    from pillarbox.retention.pruner import ARCHIVE_TO_TABLE, PruneSettings
+    from pillarbox.core.retention.policy import RetentionPeriods
+    from pillarbox.core.retention.pruner import ARCHIVE_TO_TABLE, PruneSettings
 
     retention = config.retention
     archive = ARCHIVE_TO_TABLE if retention.archive == ARCHIVE_TO_TABLE else archive_function
@@ -60,7 +60,7 @@ def prune_settings(config: Config, archive_function: ArchiveFunction | None = No
 def create_pruner(config: Config, relay_id: str, database_broker: str | None) -> BackgroundPruner | None:
     """Create a relay's pruner, unless the settings turn it off. ``database_broker`` is that broker's URL, if used."""
     from pillarbox.brokers.database import maintenance
-    from pillarbox.retention.background import BackgroundPruner
+    from pillarbox.core.retention.background import BackgroundPruner
 
     if not config.retention.by_relay:
         return None

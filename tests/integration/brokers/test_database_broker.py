@@ -23,7 +23,7 @@ from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected
 from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
 from pillarbox.errors import BrokerMisconfiguredError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
-from pillarbox.text.masking import mask_text, mask_whole_url
+from pillarbox.support.text.masking import mask_text, mask_whole_url
 from pillarbox_lab.conformance.publisher_harness import message
 from pillarbox_lab.conformance.source_harness import fetch, ids
 from tests.deadlines import FOREVER

@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Engine, create_engine, event
 
 from pillarbox import Event, Pillarbox, Received
 from pillarbox.brokers.database.topics import Topics
-from pillarbox.consumer import acknowledging
+from pillarbox.core.consumer import acknowledging
 from tests.deadlines import FOREVER
 from tests.waiting import wait_until
 

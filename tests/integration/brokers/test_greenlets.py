@@ -52,7 +52,7 @@ IDLE_APPLICATION = """
     from pillarbox import install, relay_for
     from pillarbox.brokers.memory.publisher import MemoryPublisher
     from pillarbox.db.connections.engines import relay_engine
-    from pillarbox.relay.wakeup import watcher
+    from pillarbox.core.relay.wakeup import watcher
 
     install(relay_engine(sys.argv[1]), ["outbox"])
     with relay_for(sys.argv[1], MemoryPublisher()).started():

@@ -21,8 +21,6 @@ from pillarbox.brokers.sqs.client import Client, RequestError
 from pillarbox.brokers.sqs.queues import HeldMessages, Queue, owner_queue_name
 from pillarbox.brokers.sqs.subscriptions import read_subscriptions
 from pillarbox.brokers.subscriptions import Subscription
-from pillarbox.config import Config
-from pillarbox.doctor import Options, examine
 from pillarbox.errors import (
     AccessDeniedError,
     BrokerUnavailableError,
@@ -30,11 +28,13 @@ from pillarbox.errors import (
     InvalidConsumerError,
 )
 from pillarbox.events.destination import Topic
+from pillarbox.ops.doctor import Options, examine
+from pillarbox.support.config import Config
 from pillarbox_lab.conformance.publisher_harness import count_outcomes, message, messages
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 from tests.conformance.test_sqs import Sqs
 from tests.integration.brokers.test_publishers_after_fork import assert_refused_after_fork
-from tests.integration.doctor.harness import DoctorHarness, evidence_text
+from tests.integration.ops.doctor.harness import DoctorHarness, evidence_text
 from tests.sqs_server import behind_proxy
 from tests.waiting import wait_until
 

@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.exc import DBAPIError, OperationalError
 
+from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import Timeouts, relay_engine, sqlite_engine, use_explicit_begin
 from pillarbox.db.errors import translate_error
 from pillarbox.db.inspection import check_schema
@@ -21,7 +22,6 @@ from pillarbox.errors import (
     TablesMissingError,
     UsedAfterForkError,
 )
-from pillarbox.relay.sql.store import SqlStore
 from pillarbox_lab.conformance.store_harness import event, park
 from tests.deadlines import FOREVER
 from tests.sql_outbox import SqlOutbox

@@ -9,10 +9,10 @@ import pytest
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 
+from pillarbox.core.relay.sql.store import SqlStore
+from pillarbox.core.relay.store import Delivery, PendingWork, Settlement, SettleResult, Span
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.errors import DatabaseBusyError
-from pillarbox.relay.sql.store import SqlStore
-from pillarbox.relay.store import Delivery, PendingWork, Settlement, SettleResult, Span
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, park
 from pillarbox_lab.conformance.store_harness import event as message
 from tests.servers import DATABASES

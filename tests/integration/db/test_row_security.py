@@ -9,10 +9,10 @@ import pytest
 from sqlalchemy import Engine, make_url, text
 
 from pillarbox import Event, Outbox, install
+from pillarbox.core.relay.sql.leases import add_missing_partitions
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.inspection import check_schema
 from pillarbox.errors import AccessDeniedError
-from pillarbox.relay.sql.leases import add_missing_partitions
 
 
 @pytest.fixture

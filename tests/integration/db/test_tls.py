@@ -21,9 +21,9 @@ from pillarbox import install
 from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.network_timeouts import copy_engine_with_timeouts
-from pillarbox.debezium.manager import identify_connector
-from pillarbox.debezium.settings import ConnectorOptions, connector_settings
 from pillarbox.errors import ConfigError
+from pillarbox.ops.debezium.manager import identify_connector
+from pillarbox.ops.debezium.settings import ConnectorOptions, connector_settings
 from services.layout import user_for
 from tests.certificates import Authority
 from tests.own_mysql import own_mysql

@@ -12,11 +12,9 @@ from sqlalchemy import Engine, create_engine, event, make_url, text
 
 from pillarbox import Event, Outbox, install
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.config import Config
 from pillarbox.db.connections import persistent_connection as relay_connection
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.doctor import Options, Verdict, examine
 from pillarbox.errors import (
     AccessDeniedError,
     DatabaseUnavailableError,
@@ -24,7 +22,9 @@ from pillarbox.errors import (
     StatementRejectedError,
     UnorderedIdsError,
 )
-from tests.integration.relay.outbox_harness import open_outbox_harness
+from pillarbox.ops.doctor import Options, Verdict, examine
+from pillarbox.support.config import Config
+from tests.integration.core.relay.outbox_harness import open_outbox_harness
 from tests.waiting import wait_until
 
 

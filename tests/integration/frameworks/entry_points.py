@@ -18,8 +18,8 @@ from django.core.management import call_command
 
 from pillarbox import Consumer, Pillarbox, Relay, RelaySettings, RetryPolicy, relay_for, sqlite_engine
 from pillarbox.cli import main
-from pillarbox.config import Config
-from pillarbox.consumer.runtime import ConsumerRuntime
+from pillarbox.core.consumer.runtime import ConsumerRuntime
+from pillarbox.support.config import Config
 from pillarbox.wiring import relays
 
 URL = "sqlite:///shop.db"

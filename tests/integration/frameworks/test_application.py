@@ -17,10 +17,11 @@ from sqlmodel.ext.asyncio.session import AsyncSession
 from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
-from pillarbox import Event, Outbox, Pillarbox, PillarboxError, Received, install, relay_for, sqlite_engine, test_mode
+from pillarbox import Event, Outbox, Pillarbox, PillarboxError, Received, install, relay_for, sqlite_engine
 from pillarbox.brokers.registry import make_publisher
+from pillarbox.core.relay import RelaySettings
 from pillarbox.errors import BrokerUnavailableError
-from pillarbox.relay import RelaySettings
+from pillarbox.support import test_mode
 from tests.deadlines import FOREVER
 from tests.integration.frameworks.serving import count
 from tests.waiting import wait_until

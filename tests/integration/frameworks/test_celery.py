@@ -16,11 +16,11 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox import Event, Exchange, Outbox, PillarboxWarning, errors, relay_for
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown
-from pillarbox.config.models import Config
 from pillarbox.events.event import to_message
 from pillarbox.frameworks.celery import CeleryPublisher, configure, delay, once
 from pillarbox.frameworks.celery.publisher import capture_events
 from pillarbox.frameworks.celery.tasks import make_signature
+from pillarbox.support.config.models import Config
 from pillarbox.wiring.brokers import list_database_brokers
 from pillarbox_lab.proxy import FaultProxy
 from tests.integration.frameworks.celery_worker import application

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from sqlalchemy import Column, Engine, Insert, MetaData, String, Table, create_engine
 
-from pillarbox import faultpoints, install
+from pillarbox import install
+from pillarbox.support import faultpoints
 from tests.paths import ROOT
 
 work_log = Table("work_log", MetaData(), Column("label", String(200)))

@@ -6,6 +6,7 @@ from pillarbox import install
 from pillarbox.brokers import Rejected
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import BrokerIdentity
+from pillarbox.core.relay.sql.broker_registry import read_broker, switch_broker
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.queries.audit_log import Action
 from pillarbox.ops import audit
@@ -15,7 +16,6 @@ from pillarbox.ops.sql.events import get_by_event_ids
 from pillarbox.ops.sql.relay_failures import iter_failed_rows
 from pillarbox.ops.sql.retention import has_forced_prune
 from pillarbox.ops.status import Monitor
-from pillarbox.relay.sql.broker_registry import read_broker, switch_broker
 from tests.integration.ops.events import add, relay
 from tests.sql_outbox import SqlOutbox
 

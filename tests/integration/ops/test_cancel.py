@@ -8,10 +8,10 @@ from sqlalchemy import create_engine
 
 from pillarbox import CancelResult, Outbox
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.core.retention.policy import RetentionPeriods
+from pillarbox.core.retention.pruner import Pruner, PruneSettings
 from pillarbox.errors import InvalidEventIdError, UnsupportedWithDebeziumError
 from pillarbox.ops.status import Monitor
-from pillarbox.retention.policy import RetentionPeriods
-from pillarbox.retention.pruner import Pruner, PruneSettings
 from tests.integration.ops.events import TOMORROW, add, arrived, relay, statuses
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until

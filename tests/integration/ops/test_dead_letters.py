@@ -5,6 +5,9 @@ import threading
 import pytest
 from sqlalchemy import event as sqlalchemy_event
 
+from pillarbox.core.relay.store import Delivery, Settlement
+from pillarbox.core.retention.policy import RetentionPeriods
+from pillarbox.core.retention.pruner import Pruner, PruneSettings
 from pillarbox.errors import ConfigError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
@@ -13,9 +16,6 @@ from pillarbox.ops.failures.reading import read_details, read_page
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.ops.sql.relay_failures import FailureFilter
 from pillarbox.ops.sql.repair import discard, replay
-from pillarbox.relay.store import Delivery, Settlement
-from pillarbox.retention.policy import RetentionPeriods
-from pillarbox.retention.pruner import Pruner, PruneSettings
 from pillarbox_lab.conformance.store_harness import event, hold_on, park
 from tests.dead_letters import replay_matching
 from tests.pruning import run

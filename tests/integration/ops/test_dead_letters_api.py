@@ -22,7 +22,7 @@ from pillarbox.brokers import Rejected
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.cli.app import make_app
 from pillarbox.errors import ConfigError, DatabaseError, OperationError
-from tests.integration.consumer.deployments import make_engine
+from tests.integration.core.consumer.deployments import make_engine
 from tests.integration.shop import open_engine
 
 pytestmark = pytest.mark.matrix("each_case")

@@ -9,7 +9,11 @@ import pytest
 from sqlalchemy import NullPool, create_engine, exc, text
 
 from pillarbox.brokers.publishing import Rejected
-from pillarbox.config.retry import RetryPolicy
+from pillarbox.core.relay.batch import Batch
+from pillarbox.core.relay.journal import RelayState
+from pillarbox.core.relay.retries import FailureRules, decide
+from pillarbox.core.relay.sql import journal
+from pillarbox.core.relay.store import Attempt, DeliveryKey
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
@@ -20,11 +24,7 @@ from pillarbox.errors import ConfigError, DatabaseUnavailableError
 from pillarbox.ops.facts import Finding
 from pillarbox.ops.sql import locks
 from pillarbox.ops.status import MONITOR_TIMEOUTS, Monitor, acknowledge
-from pillarbox.relay.batch import Batch
-from pillarbox.relay.journal import RelayState
-from pillarbox.relay.retries import FailureRules, decide
-from pillarbox.relay.sql import journal
-from pillarbox.relay.store import Attempt, DeliveryKey
+from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.conformance.store_harness import event, park
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until

@@ -9,20 +9,20 @@ from sqlalchemy import inspect
 from pillarbox import install
 from pillarbox.brokers import Rejected
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.core.relay.sql.store import statements_for
+from pillarbox.core.retention.policy import RetentionPeriods
+from pillarbox.core.retention.pruner import Pruner, PruneSettings
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.queries.audit_log import Action
+from pillarbox.effects import Effects
 from pillarbox.errors import UnsentEventsError
 from pillarbox.events.message import Message
-from pillarbox.inbox import Effects
 from pillarbox.ops import audit, effects, requeue
 from pillarbox.ops.erase import Erasure
 from pillarbox.ops.sql import repair
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import get_by_event_ids
 from pillarbox.ops.status import Monitor
-from pillarbox.relay.sql.store import statements_for
-from pillarbox.retention.policy import RetentionPeriods
-from pillarbox.retention.pruner import Pruner, PruneSettings
 from tests.integration.ops.events import TOMORROW, add, arrived, relay, statuses
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until

@@ -7,8 +7,8 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Received, install
+from pillarbox.core.inbox import heartbeats
 from pillarbox.db.connections.engines import relay_engine
-from pillarbox.inbox import heartbeats
 from pillarbox.ops.diagnose import database
 from pillarbox.ops.facts import Finding
 from pillarbox.ops.status import Monitor

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 from sqlalchemy import text
 
+from pillarbox.core.relay.store import EVERY_KEY
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import ConfigError
 from pillarbox.events.destination import Destination
@@ -19,7 +20,6 @@ from pillarbox.ops.audit import read_outbox_entries
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.ops.sql.relay_failures import FailureFilter
 from pillarbox.ops.sql.repair import discard, replay
-from pillarbox.relay.store import EVERY_KEY
 from pillarbox_lab.conformance.store_harness import event
 from tests.dead_letters import repair, replay_matching
 from tests.sql_outbox import SqlOutbox

@@ -7,10 +7,10 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.core.outbox.sql import insert
+from pillarbox.core.relay import Relay, RelaySettings
+from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import Timeouts, relay_engine
-from pillarbox.outbox.sql import insert
-from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.sql.store import SqlStore
 from pillarbox_lab.conformance.store_harness import ManualRelay, event, hold_on, park
 from tests.deadlines import FOREVER
 from tests.servers import DATABASES

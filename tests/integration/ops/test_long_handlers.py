@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Connection, create_engine
 
 from pillarbox import ConsumerSettings, Event, Pillarbox, Received, relay_for
-from pillarbox.inbox import heartbeats
+from pillarbox.core.inbox import heartbeats
 from pillarbox.ops import subscriptions
 from pillarbox.ops.diagnose import consumers
 from pillarbox.ops.facts import Finding

@@ -7,15 +7,17 @@ import pytest
 
 from pillarbox import install
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.dashboard.options import DashboardOptions
-from pillarbox.dashboard.overview import build_consumer_rows, build_history
-from pillarbox.dashboard.redaction import redact_for
+from pillarbox.core.inbox import heartbeats, operator_actions, parking
+from pillarbox.core.inbox.operator_actions import Operator
+from pillarbox.core.inbox.parking import Failure, NewEvent, Schedule
+from pillarbox.core.retention.inbox_pruner import InboxPruner, InboxPruneSettings
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.schema import inbox_metadata
+from pillarbox.effects import Effects
 from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, TYPE
-from pillarbox.inbox import Effects, heartbeats, operator_actions, parking
-from pillarbox.inbox.operator_actions import Operator
-from pillarbox.inbox.parking import Failure, NewEvent, Schedule
+from pillarbox.ops.dashboard.options import DashboardOptions
+from pillarbox.ops.dashboard.overview import build_consumer_rows, build_history
+from pillarbox.ops.dashboard.redaction import redact_for
 from pillarbox.ops.erase import Erasure
 from pillarbox.ops.facts import Finding
 from pillarbox.ops.reconcile import Scope, reconcile
@@ -23,7 +25,6 @@ from pillarbox.ops.sql.inbox import find_received
 from pillarbox.ops.status import Monitor, discard_parked
 from pillarbox.ops.systems import InboxAccess, OutboxAccess, Systems
 from pillarbox.ops.trace import trace
-from pillarbox.retention.inbox_pruner import InboxPruner, InboxPruneSettings
 from tests.integration.ops.events import add, relay
 from tests.integration.ops.test_erase import SECRET, tables_with
 from tests.sql_outbox import SqlOutbox

@@ -8,6 +8,7 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import install
+from pillarbox.core.relay.store import FailureCause
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.destination import Destination
@@ -24,7 +25,6 @@ from pillarbox.ops.sql.relay_failures import FailureFilter, iter_failed_rows
 from pillarbox.ops.sql.repair import replay_rows
 from pillarbox.ops.systems import InboxAccess, OutboxAccess, Systems
 from pillarbox.ops.trace import trace
-from pillarbox.relay.store import FailureCause
 from pillarbox_lab.conformance.store_harness import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pillarbox.relay.store import SettleResult
+from pillarbox.core.relay.store import SettleResult
 from pillarbox_lab.conformance.store_harness import event, hold_on, ordering_key_of, park
 from tests.dead_letters import repair
 from tests.sql_outbox import SqlOutbox

@@ -11,10 +11,10 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.brokers.sqs.client import parse_aws_url
 from pillarbox.brokers.sqs.encoding import decode, encode
 from pillarbox.brokers.sqs.queues import owner_queue_name
+from pillarbox.core.relay.sql.broker_registry import BrokerRecord, check_broker
 from pillarbox.errors import BrokerMismatchError, InvalidUrlError
 from pillarbox.events.message import RESERVED_HEADERS
-from pillarbox.relay.sql.broker_registry import BrokerRecord, check_broker
-from pillarbox.text.masking import mask_whole_url
+from pillarbox.support.text.masking import mask_whole_url
 
 
 @pytest.mark.parametrize(

@@ -6,9 +6,9 @@ import pytest
 
 from pillarbox import RelaySettings
 from pillarbox.cli.relay_runner import PlannedRelay, plan_relays
-from pillarbox.config import Config, OutboxConfig
-from pillarbox.config.models import config_by_outbox
 from pillarbox.errors import ConfigError, InvalidUrlError
+from pillarbox.support.config import Config, OutboxConfig
+from pillarbox.support.config.models import config_by_outbox
 
 POSTGRES, MYSQL = "postgresql://app@db/shop", "mysql://app@db/shop"
 

@@ -3,12 +3,12 @@
 import pytest
 from sqlalchemy import Table, UniqueConstraint
 
+from pillarbox.core.outbox.sql.insert import render_sql
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.naming import MAX_PREFIX_LENGTH, NAMES, PLAIN, Naming, naming_of, strip_prefix, with_table_prefix
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
 from pillarbox.errors import InvalidTablePrefixError
-from pillarbox.outbox.sql.insert import render_sql
 
 SHOP = Naming("shop_")
 

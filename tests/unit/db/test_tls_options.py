@@ -12,8 +12,8 @@ from pillarbox.brokers.kafka.client import parse_consumer_url
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
-from pillarbox.debezium.connect import ConnectClient
 from pillarbox.errors import InvalidUrlError, KafkaConnectUnavailableError
+from pillarbox.ops.debezium.connect import ConnectClient
 from tests.certificates import Authority
 
 

@@ -4,11 +4,11 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
+from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine, sqlite_engine
 from pillarbox.db.inspection import capabilities_for
 from pillarbox.errors import ConfigError, InvalidUrlError
-from pillarbox.process.clock import FakeClock
-from pillarbox.relay.sql.store import SqlStore
+from pillarbox.support.process.clock import FakeClock
 
 
 @pytest.mark.parametrize(

@@ -5,12 +5,7 @@ from typing import Literal
 
 import pytest
 
-from pillarbox.errors import DatabaseUnavailableError
-from pillarbox.events.destination import Destination
-from pillarbox.events.message import Message
-from pillarbox.events.partitions import hash_of
-from pillarbox.process.clock import FakeClock
-from pillarbox.relay.store import (
+from pillarbox.core.relay.store import (
     EVERY_KEY,
     Delivery,
     Hold,
@@ -25,6 +20,11 @@ from pillarbox.relay.store import (
     Span,
     Store,
 )
+from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
+from pillarbox.events.partitions import hash_of
+from pillarbox.support.process.clock import FakeClock
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 

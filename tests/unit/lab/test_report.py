@@ -305,7 +305,7 @@ def test_writing_the_reports_again_produces_the_same_files(tmp_path: Path) -> No
     assert {path.name: path.read_text() for path in write_reports(tmp_path)} == first
 
 
-# Translations. tests/unit/text/test_translations.py checks that the catalog matches the marked texts. --------------
+# Translations. tests/unit/support/text/test_translations.py checks that the catalog matches the marked texts. ---------
 
 
 def test_every_outcome_and_actor_has_a_name() -> None:

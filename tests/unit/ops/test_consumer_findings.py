@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from pillarbox.brokers import Subscription
-from pillarbox.dashboard.pipeline import build_pipeline
-from pillarbox.inbox.heartbeats import Heartbeat, Minute, Report, RunningHandler
+from pillarbox.core.inbox.heartbeats import Heartbeat, Minute, Report, RunningHandler
 from pillarbox.ops.consumer_health import combine
+from pillarbox.ops.dashboard.pipeline import build_pipeline
 from pillarbox.ops.diagnose.consumers import check_consumer_health
 from pillarbox.ops.facts import Facts
 from pillarbox.ops.status import Status

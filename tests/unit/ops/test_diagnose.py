@@ -10,7 +10,7 @@ from pillarbox.db.queries.backlog import MinuteStats
 from pillarbox.errors import DatabaseBusyError
 from pillarbox.ops.diagnose import diagnose
 from pillarbox.ops.facts import Backlog, BlockingSession, Facts, HoldFacts, PartitionFacts, RelayFacts
-from pillarbox.text.masking import printable
+from pillarbox.support.text.masking import printable
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 

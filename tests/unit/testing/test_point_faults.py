@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox import faultpoints
 from pillarbox.errors import FaultPointNotReachedError
-from pillarbox.faultpoints import reach
+from pillarbox.support import faultpoints
+from pillarbox.support.faultpoints import reach
 from pillarbox.testing.faults import fail_at, stall_at
 
 WITH_FAULT = [sys.executable, "-m", "pillarbox.testing.faults"]
 PROGRAM = """
 import sys
-from pillarbox.faultpoints import reach
+from pillarbox.support.faultpoints import reach
 for number in range(3):
     print(number, *sys.argv[1:], flush=True)
     reach("shop.paid")

@@ -192,7 +192,7 @@ def _validate_database_url(database: str | None) -> str | None:
 
 def _validate_broker_url(broker: str | None) -> str | None:
     from pillarbox.errors import InvalidUrlError
-    from pillarbox.text.masking import mask_whole_url
+    from pillarbox.support.text.masking import mask_whole_url
     from pillarbox_lab.sandboxes import BROKER_BY_SCHEME
 
     scheme = "" if broker is None else broker.partition(":")[0].lower()

@@ -19,7 +19,7 @@ from pillarbox.cli.command import CommandContext, Result, command
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option
 from pillarbox.cli.output import console
-from pillarbox.text.masking import mask_text, mask_whole_url
+from pillarbox.support.text.masking import mask_text, mask_whole_url
 from pillarbox_lab.cli.options import KafkaVia, LabDatabase
 from pillarbox_lab.signals import TERMINATION_SIGNALS
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from pillarbox.brokers.database.topics import NewRecord, Topics
 from pillarbox.events.destination import Destination
-from pillarbox.faultpoints import reach
+from pillarbox.support.faultpoints import reach
 
 
 class DatabaseSender:

@@ -13,7 +13,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, libv
 from pillarbox.brokers.kafka.client import FetchSettings, create_consumer
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.events.destination import Destination
-from pillarbox.faultpoints import reach
+from pillarbox.support.faultpoints import reach
 
 DELIVERY_TIMEOUT: Final = 1.5
 """Seconds for which the client retries a message. It is short because a test may wait this long for each event."""

@@ -12,7 +12,7 @@ from pika.exceptions import AMQPError
 
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.events.destination import Destination
-from pillarbox.faultpoints import reach
+from pillarbox.support.faultpoints import reach
 
 
 class RabbitSender:

@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from pillarbox.consumer import Received
+from pillarbox.core.consumer import Received
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing, write_effect
 
 
@@ -25,7 +25,7 @@ class HandlerClock:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._state: tuple[float, float | None] = (0.0, None)  # the elapsed seconds, and when the block was entered
-        monkeypatch.setattr("pillarbox.consumer.handling.handler_timeout.time", self)
+        monkeypatch.setattr("pillarbox.core.consumer.handling.handler_timeout.time", self)
 
     def monotonic(self) -> float:
         elapsed, entered_at = self._state

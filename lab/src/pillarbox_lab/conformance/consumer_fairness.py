@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox import faultpoints
-from pillarbox.consumer import Received
+from pillarbox.core.consumer import Received
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import execute
+from pillarbox.support import faultpoints
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing
 from pillarbox_lab.conformance.consumer_without_transaction import BlockingHandler
 

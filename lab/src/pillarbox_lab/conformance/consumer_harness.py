@@ -15,15 +15,15 @@ import pytest
 from sqlalchemy import Column, Engine, Integer, MetaData, Row, String, Table, delete, func, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox import faultpoints
-from pillarbox.config.retry import RetryPolicy
-from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy, Received
-from pillarbox.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.consumer.lifecycle import RunningConsumer
+from pillarbox.core.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy, Received
+from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.lifecycle import RunningConsumer
+from pillarbox.core.inbox.operator_actions import Action, Operator, act
 from pillarbox.db.schema import inbox_event, inbox_hold, inbox_parked
 from pillarbox.events.codec import JSON
 from pillarbox.events.message import Message
-from pillarbox.inbox.operator_actions import Action, Operator, act
+from pillarbox.support import faultpoints
+from pillarbox.support.config.retry import RetryPolicy
 
 
 class ConsumerCapabilities(NamedTuple):

@@ -14,11 +14,11 @@ import pytest
 from sqlalchemy import Engine, text, update
 from sqlalchemy.orm import Session
 
-from pillarbox.config.retry import RetryPolicy
-from pillarbox.consumer import Consumer, Received
+from pillarbox.core.consumer import Consumer, Received
 from pillarbox.db.clock import after
 from pillarbox.db.schema import inbox_hold
 from pillarbox.errors import EffectRefusedError
+from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.conformance.consumer_harness import (
     WAIT,
     BrokerUnderTest,

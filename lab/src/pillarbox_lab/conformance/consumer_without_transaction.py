@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from pillarbox.consumer import Consumer, Received
+from pillarbox.core.consumer import Consumer, Received
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Crash, Thing, crash_at
 
 

@@ -8,7 +8,7 @@ Subclass `StoreConformance` in a test module and define one fixture:
         @pytest.fixture
         def under_test(self) -> StoreUnderTest: ...
 
-`pillarbox.relay.store` documents the protocol and its terms.
+`pillarbox.core.relay.store` documents the protocol and its terms.
 """
 
 from __future__ import annotations

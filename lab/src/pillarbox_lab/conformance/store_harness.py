@@ -11,11 +11,7 @@ from uuid import uuid4
 
 import pytest
 
-from pillarbox.events.codec import JSON
-from pillarbox.events.destination import Destination
-from pillarbox.events.message import Message
-from pillarbox.events.partitions import hash_of
-from pillarbox.relay.store import (
+from pillarbox.core.relay.store import (
     Delivery,
     DeliveryKey,
     Hold,
@@ -31,6 +27,10 @@ from pillarbox.relay.store import (
     Span,
     Store,
 )
+from pillarbox.events.codec import JSON
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
+from pillarbox.events.partitions import hash_of
 
 PARTITIONS = 16
 
@@ -131,7 +131,7 @@ class StoreUnderTest(Protocol):
     def edit_partition(self, number: int, **columns: int) -> None:
         """Set a partition's `low_watermark`, `in_flight_max_id`, `recovery_max_id` or `crashes` directly.
 
-        `pillarbox.relay.store.Progress` and `Partition` describe these columns.
+        `pillarbox.core.relay.store.Progress` and `Partition` describe these columns.
         """
         ...
 

@@ -8,7 +8,7 @@ the keys whose holds could not be removed. In the tests, `head` is the event who
 
 from __future__ import annotations
 
-from pillarbox.relay.store import EVERY_KEY, SettleResult
+from pillarbox.core.relay.store import EVERY_KEY, SettleResult
 from pillarbox_lab.conformance.store_harness import (
     MAX_BYTES,
     PARTITIONS,

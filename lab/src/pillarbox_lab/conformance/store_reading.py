@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from pillarbox.core.relay.store import EVERY_KEY, PendingWork, Span
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox.relay.store import EVERY_KEY, PendingWork, Span
 from pillarbox_lab.conformance.store_harness import (
     LONGER_THAN_A_LEASE,
     MAX_BYTES,

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import pytest
 
+from pillarbox.core.relay.store import Sent, Settlement, SettleResult
 from pillarbox.errors import PillarboxError
-from pillarbox.relay.store import Sent, Settlement, SettleResult
 from pillarbox_lab.conformance.store_harness import (
     LONGER_THAN_A_LEASE,
     MAX_BYTES,

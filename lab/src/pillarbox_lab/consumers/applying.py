@@ -19,9 +19,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.registry import make_source
-from pillarbox.consumer import Received
-from pillarbox.faultpoints import reach
-from pillarbox.text.i18n import gettext
+from pillarbox.core.consumer import Received
+from pillarbox.support.faultpoints import reach
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.alarms import AlarmRaised, create_plain_engine, lab_notification
 from pillarbox_lab.consumers.strategy import ConsumerConfig, ConsumerStrategy
 from pillarbox_lab.model import Freeze, Impossible, Kill, Outcome

@@ -13,12 +13,12 @@ from typing import Final
 from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
-from pillarbox.consumer import Received
+from pillarbox.core.consumer import Received
+from pillarbox.core.outbox import Outbox
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event
-from pillarbox.faultpoints import reach
-from pillarbox.outbox import Outbox
-from pillarbox.text.i18n import gettext
+from pillarbox.support.faultpoints import reach
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.alarms import CLIENT_TIMEOUT, AlarmRaised, create_plain_engine, lab_notification
 from pillarbox_lab.consumers.applying import insert_notification
 from pillarbox_lab.consumers.strategy import ConsumerConfig, ConsumerStrategy

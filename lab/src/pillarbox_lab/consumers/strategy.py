@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from pillarbox.brokers.registry import Broker
-from pillarbox.consumer import Consumer, ConsumerSettings
+from pillarbox.core.consumer import Consumer, ConsumerSettings
 from pillarbox_lab.isolated_consumer import IsolatedConsumer
 from pillarbox_lab.plans import MatrixColumn
 from pillarbox_lab.processes.child import LabConnection

@@ -14,19 +14,19 @@ from typing import Any, Final
 from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox.config import Config
-from pillarbox.config.retry import RetryPolicy
-from pillarbox.consumer import Consumer, FailurePolicy, Received
-from pillarbox.dashboard import DashboardOptions, User
-from pillarbox.dashboard.standalone import serving
+from pillarbox.core.consumer import Consumer, FailurePolicy, Received
+from pillarbox.core.outbox import Outbox
+from pillarbox.core.outbox.drafts import Routes
 from pillarbox.db.migrations.install import install
+from pillarbox.effects import Effects
 from pillarbox.events.event import Event
-from pillarbox.inbox import Effects
+from pillarbox.ops.dashboard import DashboardOptions, User
+from pillarbox.ops.dashboard.standalone import serving
 from pillarbox.ops.status import acknowledge
-from pillarbox.outbox import Outbox
-from pillarbox.outbox.drafts import Routes
-from pillarbox.telemetry.server import ListenAddress
-from pillarbox.text.logs import get_logger
+from pillarbox.ops.telemetry.server import ListenAddress
+from pillarbox.support.config import Config
+from pillarbox.support.config.retry import RetryPolicy
+from pillarbox.support.text.logs import get_logger
 from pillarbox_lab.demo.comparison import Environment, demo_environment
 from pillarbox_lab.demo.options import DemoOptions
 from pillarbox_lab.demo.servers import create_demo_engine

@@ -16,18 +16,18 @@ from decimal import Decimal
 from sqlalchemy import Engine, String, insert
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from pillarbox import faultpoints
 from pillarbox.brokers.publishing import Confirmed, Publisher
 from pillarbox.brokers.registry import make_source, open_publisher
-from pillarbox.config import Config
-from pillarbox.config.locations import BrokerWithOptions
-from pillarbox.consumer import ConsumerSettings, Received
+from pillarbox.core.consumer import ConsumerSettings, Received
+from pillarbox.core.outbox import Outbox
+from pillarbox.core.relay import RelaySettings
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event, to_message
 from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.types import event_type
-from pillarbox.outbox import Outbox
-from pillarbox.relay import RelaySettings
+from pillarbox.support import faultpoints
+from pillarbox.support.config import Config
+from pillarbox.support.config.locations import BrokerWithOptions
 from pillarbox.wiring.relays import create_embedded_relay
 from pillarbox_lab.demo.options import Strategy
 from pillarbox_lab.demo.servers import create_demo_engine

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from dataclasses import asdict
 from typing import Final, assert_never
 
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.links import Link
 from pillarbox_lab.matrix.running_cell import RunningCell

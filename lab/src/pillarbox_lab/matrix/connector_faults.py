@@ -20,11 +20,11 @@ from sqlalchemy import Engine
 from pillarbox.brokers.registry import load_topic_reader_factory
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.debezium.connect import PLUGIN_CLASS, ConnectClient, Connector
-from pillarbox.debezium.manager import ConnectorManager
-from pillarbox.debezium.receipts import write_receipts
-from pillarbox.debezium.settings import NO_LOCK, NO_LOSS, ConnectorOptions, bootstrap_servers
-from pillarbox.text.i18n import gettext
+from pillarbox.ops.debezium.connect import PLUGIN_CLASS, ConnectClient, Connector
+from pillarbox.ops.debezium.manager import ConnectorManager
+from pillarbox.ops.debezium.receipts import write_receipts
+from pillarbox.ops.debezium.settings import NO_LOCK, NO_LOSS, ConnectorOptions, bootstrap_servers
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.connect_worker import LocalWorker
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.links import Link

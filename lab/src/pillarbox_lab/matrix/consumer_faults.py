@@ -12,7 +12,7 @@ from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from typing import Final
 
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.matrix.application_faults import send_alarms

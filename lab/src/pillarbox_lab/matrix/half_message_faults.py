@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from typing import Final
 
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.matrix.application_faults import READY_POINT, inject_application_faults, stop_application
 from pillarbox_lab.matrix.running_cell import RECOVERY_TIMEOUT, RunningCell

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Final, assert_never
 
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.matrix.application_faults import RESPONSE_TIMEOUT, send_alarms
 from pillarbox_lab.matrix.running_cell import RECOVERY_TIMEOUT, RunningCell

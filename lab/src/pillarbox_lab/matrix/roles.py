@@ -17,15 +17,15 @@ from typing import Any, Final
 from pillarbox import __version__
 from pillarbox.brokers.publishing import Outcome, Publisher, Unknown
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.config.retry import RetryPolicy
+from pillarbox.core.outbox import Outbox
+from pillarbox.core.relay import Relay, RelaySettings
+from pillarbox.core.relay.sql.store import SqlStore
+from pillarbox.core.relay.wakeup.watcher import CommitWatcher
 from pillarbox.db.connections.engines import relay_engine, sqlite_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.faultpoints import reach
-from pillarbox.outbox import Outbox
-from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.sql.store import SqlStore
-from pillarbox.relay.wakeup.watcher import CommitWatcher
+from pillarbox.support.config.retry import RetryPolicy
+from pillarbox.support.faultpoints import reach
 from pillarbox.wiring.relays import new_relay_id
 from pillarbox_lab.alarms import Alarm, create_plain_engine
 from pillarbox_lab.clients import open_sender

@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.model import ACTOR_NAMES, Actor, EventId, Exit, Facts, NotVisible, Row, TimelineEntry
 from pillarbox_lab.points import POINT_DESCRIPTIONS
 from pillarbox_lab.processes import Process

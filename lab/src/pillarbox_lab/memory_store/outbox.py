@@ -1,7 +1,7 @@
 """In-memory versions of the outbox tables, and of the transactions that write to them.
 
 `MemoryStore` operates on these tables. Together they are the executable specification of
-`pillarbox.relay.store.Store`, and tests check that the SQL stores behave in the same way.
+`pillarbox.core.relay.store.Store`, and tests check that the SQL stores behave in the same way.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, NamedTuple
 
+from pillarbox.core.relay.store import EVERY_KEY, DeliveryKey, OrderingKey, OutageCause
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
-from pillarbox.process.clock import Clock, SystemClock
-from pillarbox.relay.store import EVERY_KEY, DeliveryKey, OrderingKey, OutageCause
+from pillarbox.support.process.clock import Clock, SystemClock
 
 NEVER: Final = datetime(1970, 1, 1, tzinfo=UTC)
 

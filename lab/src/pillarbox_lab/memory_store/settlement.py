@@ -1,4 +1,4 @@
-"""Apply a `pillarbox.relay.store.Settlement` to the in-memory tables.
+"""Apply a `pillarbox.core.relay.store.Settlement` to the in-memory tables.
 
 A *settlement* is everything that a relay records after it has published a batch of deliveries (one per event and
 destination). A published delivery gets a *receipt*. A failed or blocked one is *parked*: moved from the `ready` table
@@ -11,8 +11,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
+from pillarbox.core.relay.store import (
+    DeliveryKey,
+    Hold,
+    OrderingKey,
+    Parked,
+    Sent,
+    SentParked,
+    Settlement,
+    SettleResult,
+)
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_error
-from pillarbox.relay.store import DeliveryKey, Hold, OrderingKey, Parked, Sent, SentParked, Settlement, SettleResult
 from pillarbox_lab.memory_store.outbox import HoldRow, MemoryReceipt, ParkedRow, ReadyRow, Tables
 
 

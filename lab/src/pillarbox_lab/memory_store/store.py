@@ -1,4 +1,4 @@
-"""An in-memory `pillarbox.relay.store.Store`. That protocol documents the public methods.
+"""An in-memory `pillarbox.core.relay.store.Store`. That protocol documents the public methods.
 
 Each method runs under the tables' lock, so it acts as one transaction.
 """
@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from datetime import timedelta
 from typing import Literal, TypeVar
 
-from pillarbox.relay.store import (
+from pillarbox.core.relay.store import (
     ISOLATION_THRESHOLD,
     DanglingDelivery,
     Delivery,

@@ -11,12 +11,12 @@ from uuid import uuid4
 from sqlalchemy import Engine, Table, func, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox.config import Config
-from pillarbox.config.retry import RetryPolicy
-from pillarbox.consumer import FailurePolicy, Received
+from pillarbox.core.consumer import FailurePolicy, Received
+from pillarbox.core.relay import RelaySettings
 from pillarbox.db.connections.engines import sqlite_engine
 from pillarbox.db.schema import inbox_parked
-from pillarbox.relay import RelaySettings
+from pillarbox.support.config import Config
+from pillarbox.support.config.retry import RetryPolicy
 from pillarbox.wiring.relays import create_embedded_relay
 from pillarbox_lab.alarms import Alarm, AlarmRaised, create_plain_engine, lab_alarm, lab_notification
 from pillarbox_lab.errors import LabError

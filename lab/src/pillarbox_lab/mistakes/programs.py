@@ -14,10 +14,10 @@ from sqlalchemy import insert, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
-from pillarbox.consumer import Received
+from pillarbox.core.consumer import Received
+from pillarbox.core.outbox import Outbox
 from pillarbox.errors import TransactionTooLargeError
 from pillarbox.events.event import Event
-from pillarbox.outbox import Outbox
 from pillarbox_lab.alarms import Alarm, AlarmRaised, lab_alarm, lab_notification
 from pillarbox_lab.clients import open_sender
 from pillarbox_lab.mistakes.harness import Harness, Measurements

@@ -25,7 +25,7 @@ from multiprocessing.connection import Client
 from queue import SimpleQueue
 from typing import Any, Final
 
-from pillarbox import faultpoints
+from pillarbox.support import faultpoints
 from pillarbox.testing.faults import SIGKILL, PointFault, signal_at
 
 Task = Mapping[str, Any]

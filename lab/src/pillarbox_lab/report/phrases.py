@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, Literal, NamedTuple
 
-from pillarbox.text.i18n import gettext, ngettext
+from pillarbox.support.text.i18n import gettext, ngettext
 from pillarbox_lab.consumers import CONSUMER_STRATEGIES
 from pillarbox_lab.model import CellResult, NotRun, NotVisible, Outcome, Run, RunFacts
 from pillarbox_lab.report.analysis import (

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
-from pillarbox.text.i18n import TranslatableText, gettext, load_catalog, ngettext, translate
+from pillarbox.support.text.i18n import TranslatableText, gettext, load_catalog, ngettext, translate
 from pillarbox_lab.model import ACTOR_NAMES, NotVisible, Outcome, Run
 from pillarbox_lab.report import analysis, phrases
 from pillarbox_lab.report.timeline import build_diagram

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from pillarbox.brokers.database.connection import is_database_broker
 from pillarbox.errors import InvalidUrlError
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.sandboxes.broker import BrokerSandbox
 from pillarbox_lab.sandboxes.database import (

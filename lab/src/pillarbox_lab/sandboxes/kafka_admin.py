@@ -23,7 +23,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.errors import BrokerError, BrokerUnavailableError
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 from pillarbox_lab.sandboxes.reservations import (
     abandoned_reservations,
     belongs_to,

@@ -31,7 +31,7 @@ from typing import Final
 from filelock import FileLock, Timeout
 
 from pillarbox.errors import PillarboxError
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 from pillarbox_lab.errors import LabError
 
 log = get_logger("pillarbox_lab")

@@ -11,10 +11,10 @@ from typing import Final
 from sqlalchemy import Column, Connection, Double, Engine, Integer, MetaData, String, Table, exists, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox.config.retry import RetryPolicy
-from pillarbox.consumer import Received
+from pillarbox.core.consumer import Received
 from pillarbox.db.schema import inbox_repair
 from pillarbox.events.types import event_type
+from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.alarms import lab_notification
 
 HANDLER_RETRY: Final = RetryPolicy(base=0.2, cap=1.0, max_attempts=4)

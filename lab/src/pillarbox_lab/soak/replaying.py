@@ -10,12 +10,12 @@ from typing import Final
 
 from sqlalchemy import Connection, select
 
+from pillarbox.core.inbox import operator_actions
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.schema import inbox_parked
 from pillarbox.errors import PillarboxError
-from pillarbox.inbox import operator_actions
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox_lab")
 

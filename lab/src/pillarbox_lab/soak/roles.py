@@ -16,17 +16,17 @@ from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String,
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from pillarbox.config import Config
-from pillarbox.config.retry import RetryPolicy
-from pillarbox.consumer import ConsumerSettings, FailurePolicy
+from pillarbox.core.consumer import ConsumerSettings, FailurePolicy
+from pillarbox.core.outbox import Outbox
+from pillarbox.core.relay import RelaySettings
 from pillarbox.db.connections.engines import Timeouts, relay_engine, sqlite_engine
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event
 from pillarbox.events.ids import EventIdGenerator
-from pillarbox.outbox import Outbox
-from pillarbox.relay import RelaySettings
-from pillarbox.text.logs import get_logger
+from pillarbox.support.config import Config
+from pillarbox.support.config.retry import RetryPolicy
+from pillarbox.support.text.logs import get_logger
 from pillarbox.wiring.relays import create_embedded_relay
 from pillarbox_lab.alarms import lab_alarm
 from pillarbox_lab.isolated_consumer import IsolatedConsumer

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from pillarbox.db.connections.engines import relay_engine
-from pillarbox.text.masking import mask_whole_url
+from pillarbox.support.text.masking import mask_whole_url
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.model import EventId, Model, NotVisible, Record
 from pillarbox_lab.processes import Launcher, modules_to_preload

@@ -13,8 +13,8 @@ from typing import Any, Final
 from sqlalchemy import event, insert
 from sqlalchemy.orm import Session
 
-from pillarbox.faultpoints import reach
-from pillarbox.text.i18n import gettext
+from pillarbox.support.faultpoints import reach
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.alarms import Alarm, lab_alarm
 from pillarbox_lab.model import CommitFails, Fail, Impossible, Kill, LoseResponse, Outcome, Plan
 from pillarbox_lab.plans import planned

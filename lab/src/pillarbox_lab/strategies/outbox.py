@@ -12,8 +12,8 @@ from typing import Final
 from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
-from pillarbox.faultpoints import reach
-from pillarbox.text.i18n import gettext
+from pillarbox.support.faultpoints import reach
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.alarms import Alarm, lab_alarm
 from pillarbox_lab.model import Fail, Freeze, Kill, LoseResponse, Outcome
 from pillarbox_lab.plans import planned

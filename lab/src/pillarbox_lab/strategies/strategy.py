@@ -9,11 +9,11 @@ from typing import Any, Final
 
 from sqlalchemy import Engine
 
+from pillarbox.core.outbox import Outbox
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import to_message
 from pillarbox.events.message import to_headers
-from pillarbox.outbox import Outbox
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.alarms import Alarm
 from pillarbox_lab.clients import ClientSender
 from pillarbox_lab.model import Impossible

@@ -35,7 +35,7 @@ from pillarbox.brokers.database.topics import (
 from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.expiry_watch import ExpiryWatch
 from pillarbox.errors import BrokerError
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.database")
 

@@ -16,8 +16,8 @@ from pillarbox.brokers.database.connection import BrokerDatabase
 from pillarbox.db.queries import incidents
 from pillarbox.db.queries.outbox_state import read_state, write_state
 from pillarbox.errors import BrokerError
-from pillarbox.text.logs import get_logger
-from pillarbox.text.wording import counted
+from pillarbox.support.text.logs import get_logger
+from pillarbox.support.text.wording import counted
 
 _log = get_logger("pillarbox.brokers.database")
 

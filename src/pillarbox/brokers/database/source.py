@@ -17,8 +17,8 @@ from pillarbox.db.errors import mask_database_url
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.raw_sql import decode_json
 from pillarbox.errors import BrokerError, BrokerMisconfiguredError, InvalidConsumerError, TablesMissingError
-from pillarbox.text.logs import get_logger
-from pillarbox.text.wording import counted
+from pillarbox.support.text.logs import get_logger
+from pillarbox.support.text.wording import counted
 
 _log = get_logger("pillarbox.brokers.database")
 

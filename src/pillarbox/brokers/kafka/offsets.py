@@ -15,7 +15,7 @@ import msgspec
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka.cimpl import Consumer
 
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.kafka")
 

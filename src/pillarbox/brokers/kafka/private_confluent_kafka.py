@@ -6,7 +6,7 @@ from typing import cast
 
 from confluent_kafka import Message
 
-from pillarbox.process.dependencies import private_api
+from pillarbox.support.process.dependencies import private_api
 
 Headers = list[tuple[str, str | bytes | None]]
 

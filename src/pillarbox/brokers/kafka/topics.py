@@ -17,8 +17,8 @@ from pillarbox.brokers.kafka.errors import CAUSES_BY_CODE
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Cause, FailureScope, Rejected
 from pillarbox.errors import BrokerUnavailableError
-from pillarbox.process.background_work import create_thread
-from pillarbox.text.logs import get_logger
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.kafka")
 

@@ -15,7 +15,7 @@ from pillarbox.brokers.loop_thread import connect_to_any
 from pillarbox.brokers.nats.errors import CLIENT_ERRORS, translate_connect_error
 from pillarbox.brokers.nats.private_nats import PatchedClient
 from pillarbox.brokers.nats.url import NatsUrl
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")
 

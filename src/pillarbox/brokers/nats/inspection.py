@@ -9,7 +9,7 @@ from nats.js.api import DiscardPolicy, RetentionPolicy, StorageType, StreamConfi
 
 from pillarbox.brokers.nats.jetstream import BlockingApi, JetStreamApi
 from pillarbox.brokers.subscriptions import Destinations
-from pillarbox.text.wording import age
+from pillarbox.support.text.wording import age
 
 
 def inspect_streams(url: str, destinations: Destinations, *, timeout: float) -> dict[str, list[str]]:

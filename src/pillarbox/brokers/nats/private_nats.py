@@ -13,8 +13,8 @@ from nats.aio.client import Client
 from nats.aio.transport import TcpTransport
 
 from pillarbox.brokers.nats.headers import parse_header_block
-from pillarbox.process.dependencies import private_api
-from pillarbox.text.logs import get_logger
+from pillarbox.support.process.dependencies import private_api
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")
 

@@ -40,7 +40,7 @@ from pillarbox.brokers.publishing import (
 from pillarbox.brokers.url import format_addresses
 from pillarbox.errors import PillarboxError
 from pillarbox.events.message import Message
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")
 

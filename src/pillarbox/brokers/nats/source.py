@@ -42,7 +42,7 @@ from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, Pilla
 from pillarbox.events.foreign import is_native
 from pillarbox.events.message import KEY
 from pillarbox.events.queue_traits import COMPETING, QueueTraits
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")
 

@@ -28,7 +28,7 @@ from pillarbox.brokers.rabbitmq.errors import (
     unroutable,
 )
 from pillarbox.brokers.rabbitmq.inspection import SINGLE_ACTIVE_ARGUMENT, with_unlimited_deliveries
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.rabbitmq")
 

@@ -22,7 +22,7 @@ from pillarbox.brokers.url import format_host, open_url
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, DeliveryLimitError, PillarboxError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import KEY
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.rabbitmq")
 

@@ -18,7 +18,7 @@ from pika.adapters.asyncio_connection import AsyncioConnection
 from pika.exceptions import AMQPError, FrameTooLargeError
 
 from pillarbox.brokers.rabbitmq.encoding import DECODE_ERROR, RAW_PROPERTIES
-from pillarbox.process.dependencies import private_api
+from pillarbox.support.process.dependencies import private_api
 
 _HEADER_FRAME: Final = struct.Struct(">xHI4xQ")  # the channel, the frame's size and the body's size
 _PAUSE_CHECK_SECONDS: Final = 0.01

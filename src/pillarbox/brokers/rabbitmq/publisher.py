@@ -20,8 +20,8 @@ from pillarbox.brokers.rabbitmq.errors import describe_error, translate_connect_
 from pillarbox.brokers.rabbitmq.private_pika import abort_connection
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.events.message import Message
-from pillarbox.process.background_work import create_thread
-from pillarbox.text.logs import get_logger
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.rabbitmq")
 

@@ -36,8 +36,8 @@ from pillarbox.errors import (
 from pillarbox.events.foreign import is_native
 from pillarbox.events.message import KEY
 from pillarbox.events.queue_traits import COMPETING, QueueTraits
-from pillarbox.process.memory_limit import cap_to_memory_limit
-from pillarbox.text.logs import LogRateLimiter, get_logger
+from pillarbox.support.process.memory_limit import cap_to_memory_limit
+from pillarbox.support.text.logs import LogRateLimiter, get_logger
 
 _log = get_logger("pillarbox.consumer")
 

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from pillarbox.brokers.redis.client import Command, RedisClient, RedisUrl, parse_info, to_dict
 from pillarbox.errors import BrokerUnavailableError
-from pillarbox.text.wording import counted
+from pillarbox.support.text.wording import counted
 
 _ACCEPT_LOSS: Final = "To accept that a crash of the server loses events, add durable=no to the URL."
 _SYNC_ALWAYS: Final = "CONFIG SET appendonly yes appendfsync always no-appendfsync-on-rewrite no"

@@ -19,7 +19,7 @@ from pillarbox.brokers.redis.entries import decode_entry, group_changes_key, gro
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import BrokerError, InvalidConsumerError
 from pillarbox.events.message import KEY
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.redis")
 

@@ -18,7 +18,7 @@ from botocore.session import get_session
 
 from pillarbox.brokers.url import parse_broker_url, refuse_unknown_options
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, InvalidUrlError, SourceMissingError
-from pillarbox.process.background_work import create_thread
+from pillarbox.support.process.background_work import create_thread
 
 K = TypeVar("K")
 T = TypeVar("T")

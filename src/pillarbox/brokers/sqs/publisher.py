@@ -39,7 +39,7 @@ from pillarbox.brokers.sqs.client import (
 )
 from pillarbox.brokers.sqs.encoding import encode, group_id
 from pillarbox.events.message import KEY, Message, to_headers
-from pillarbox.text.masking import mask_text
+from pillarbox.support.text.masking import mask_text
 
 CONCURRENT_REQUESTS: Final = 8
 SUBSCRIPTION_CHECK_SECONDS: Final = 10.0

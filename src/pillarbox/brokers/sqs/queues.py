@@ -18,8 +18,8 @@ from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 from pillarbox.brokers.sqs.client import MAX_ENTRIES, Client, RequestError, call_all
-from pillarbox.process.background_work import create_thread
-from pillarbox.text.logs import get_logger
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.sqs")
 

@@ -24,12 +24,12 @@ from pillarbox.brokers.sqs.queues import (
     ensure_owner_queue,
     wait_for_consumer_name,
 )
-from pillarbox.config import retry
 from pillarbox.errors import DeliveryLimitError, InvalidConsumerError
 from pillarbox.events.message import ID, KEY
 from pillarbox.events.queue_traits import QueueTraits
-from pillarbox.process.background_work import create_thread
-from pillarbox.text.logs import get_logger
+from pillarbox.support.config import retry
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.sqs")
 

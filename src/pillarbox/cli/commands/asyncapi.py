@@ -21,8 +21,8 @@ def asyncapi(
     Use it with --app or manage.py. The document has the event types, versions, destinations and payload schemas from
     your routes, handlers and @event_type classes. The command connects to no server.
     """
-    from pillarbox.asyncapi import build_document
     from pillarbox.events.types import list_declared_classes
+    from pillarbox.ops.asyncapi import build_document
 
     if (application := context.application) is None:
         raise ObjectImportError(

@@ -15,14 +15,14 @@ from pillarbox.cli.options import option, positive_seconds
 from pillarbox.cli.outboxes import combine, map_outboxes, without_errors
 from pillarbox.cli.output import console
 from pillarbox.errors import PillarboxError
-from pillarbox.text.masking import printable
-from pillarbox.text.wording import adapt_commands
+from pillarbox.support.text.masking import printable
+from pillarbox.support.text.wording import adapt_commands
 
 if TYPE_CHECKING:
     from rich.text import Text
 
-    from pillarbox.doctor import Evidence, Report
-    from pillarbox.doctor import Result as CheckResult
+    from pillarbox.ops.doctor import Evidence, Report
+    from pillarbox.ops.doctor import Result as CheckResult
 
 RepeatedValues = list[str] | None  # The values of an option that can be given several times.
 
@@ -75,7 +75,7 @@ def doctor(
     The checks only read from the servers, and each problem is shown with its fix. The exit code is 1 if a check fails;
     otherwise 4, 5 or 6 if a server could not be read; otherwise 7 if there is a warning.
     """
-    from pillarbox.doctor import Options, examine
+    from pillarbox.ops.doctor import Options, examine
 
     options = Options(
         only=only or (),
@@ -134,7 +134,7 @@ def _render_report(report: Report, show_all: bool) -> Iterator[Text]:
     """Render the worst results last, so that they are still on the screen when the command ends."""
     from rich.text import Text
 
-    from pillarbox.doctor import Verdict
+    from pillarbox.ops.doctor import Verdict
 
     if show_all:
         yield from _render_scope(report)

@@ -14,7 +14,7 @@ import typer
 from pillarbox.cli.command import CommandContext, Result, command, group
 from pillarbox.cli.options import By, Limit, Reason, option
 from pillarbox.cli.output import table
-from pillarbox.text.wording import adapt_commands
+from pillarbox.support.text.wording import adapt_commands
 
 if TYPE_CHECKING:
     from pillarbox.ops.effects import EffectDetails

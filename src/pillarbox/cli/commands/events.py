@@ -14,11 +14,11 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, DryRun, Inboxes, Reason, Yes, option
 from pillarbox.cli.outboxes import apply_plans, confirm_once, map_outboxes, run_on_outboxes, without_errors
 from pillarbox.errors import PillarboxError
-from pillarbox.text.wording import counted
+from pillarbox.support.text.wording import counted
 
 if TYPE_CHECKING:
-    from pillarbox.config import Config
     from pillarbox.ops.erase import AggregateEvents
+    from pillarbox.support.config import Config
 
 _CANCEL_MESSAGES: Final = {
     "canceled": "Canceled. The event will never be published.",
@@ -91,9 +91,9 @@ def cancel(
 
     The exit code is 0 only if the event will never be published. All configured outboxes are searched.
     """
+    from pillarbox.core.outbox import CancelResult
     from pillarbox.ops.find import parse_event_id
     from pillarbox.ops.sql import repair
-    from pillarbox.outbox import CancelResult
     from pillarbox.wiring.databases import open_tables
 
     event_id = parse_event_id(event_id)
@@ -128,11 +128,11 @@ def erase(
     any other broker. Consumers' parked events, including dead letters, are deleted without being handled.
     """
     from pillarbox.brokers.database import maintenance
-    from pillarbox.config import Config
     from pillarbox.db.connections.transactions import Transactions
     from pillarbox.db.errors import require_sqlite_file
     from pillarbox.db.inspection import check_schema
     from pillarbox.ops.erase import Erasure
+    from pillarbox.support.config import Config
     from pillarbox.wiring.brokers import list_database_brokers
     from pillarbox.wiring.databases import open_engine, open_tables
 

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, command
 from pillarbox.cli.options import LOG_OPTIONS, By, Inboxes, option, positive_seconds
 from pillarbox.errors import PillarboxError
-from pillarbox.process.concurrency import map_concurrently
-from pillarbox.text.logs import get_logger
+from pillarbox.support.process.concurrency import map_concurrently
+from pillarbox.support.text.logs import get_logger
 
 if TYPE_CHECKING:
-    from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
-    from pillarbox.telemetry.metrics import RelaySnapshot
+    from pillarbox.ops.telemetry.backlog import BacklogCache, BacklogReading
+    from pillarbox.ops.telemetry.metrics import RelaySnapshot
 
 log = get_logger("pillarbox.telemetry")
 
@@ -46,9 +46,9 @@ def dashboard(
     The command prints a login URL that can be used once.
     """
     from pillarbox.cli.signals import run_until_signaled
-    from pillarbox.dashboard import DashboardOptions, User
-    from pillarbox.dashboard.standalone import serving
-    from pillarbox.telemetry.server import ListenAddress
+    from pillarbox.ops.dashboard import DashboardOptions, User
+    from pillarbox.ops.dashboard.standalone import serving
+    from pillarbox.ops.telemetry.server import ListenAddress
 
     def print_login_url(url: str) -> None:
         print(json.dumps({"url": url}) if context.json else f"Open this one-time login URL: {url}", flush=True)
@@ -76,9 +76,9 @@ def metrics(
     relay is running. The command only reads from the database and the broker.
     """
     from pillarbox.cli.signals import run_until_signaled
-    from pillarbox.telemetry.backlog import BacklogCache
-    from pillarbox.telemetry.server import ListenAddress, relay_routes, serve
-    from pillarbox.wiring.monitoring import collect_backlog
+    from pillarbox.ops.telemetry.backlog import BacklogCache
+    from pillarbox.ops.telemetry.server import ListenAddress, relay_routes, serve
+    from pillarbox.ops.wiring.monitoring import collect_backlog
 
     outboxes = context.settings_by_outbox()
     queries = {name: partial(collect_backlog, settings, inbox or ()) for name, settings in outboxes.items()}

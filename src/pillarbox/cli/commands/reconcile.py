@@ -28,13 +28,13 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, DryRun, Inboxes, Reason, ReconcileFile, Since, option, parse_time
 from pillarbox.cli.outboxes import apply_plans, map_outboxes, run_on_outboxes, without_errors
 from pillarbox.cli.output import print_lines, progress
-from pillarbox.text.wording import adapt_commands, counted
+from pillarbox.support.text.wording import adapt_commands, counted
 
 if TYPE_CHECKING:
-    from pillarbox.config import Config
     from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.reconcile import Report
     from pillarbox.ops.requeue import RequeueResult
+    from pillarbox.support.config import Config
 
 # The meaning of each kind of discrepancy, and the suggested next step.
 _DISCREPANCIES: Final = {
@@ -118,9 +118,9 @@ def reconcile(
         raise typer.BadParameter("expected a consumer's name, `=`, and a query", param_hint="--applied")
     if resume and out is None:
         raise typer.BadParameter("requires the --out file of the interrupted run", param_hint="--resume")
-    from pillarbox.config.models import config_by_outbox
     from pillarbox.ops import reconcile as ops
-    from pillarbox.wiring.systems import open_systems
+    from pillarbox.ops.wiring.systems import open_systems
+    from pillarbox.support.config.models import config_by_outbox
 
     scope = ops.Scope(parse_time(since, "--since"), business, queries, tuple(topic or ()), grace)
     selected = context.settings_by_outbox()

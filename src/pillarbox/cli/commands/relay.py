@@ -10,7 +10,7 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import LOG_OPTIONS, RELAY_OPTIONS, option
 from pillarbox.cli.until_empty import OUTAGE_TIMEOUT, Interval, Timeout, check_options, stop_after
-from pillarbox.text.wording import counted
+from pillarbox.support.text.wording import counted
 
 
 @command(*OUTBOX_OPTIONS, "broker", *RELAY_OPTIONS, *LOG_OPTIONS)
@@ -33,9 +33,9 @@ def relay(
     config = next(iter(outboxes.values()))  # The [relay] settings are the same for all outboxes.
     from pillarbox.cli.relay_runner import RelayGroup, plan_relays
     from pillarbox.cli.signals import run_until_signaled
-    from pillarbox.config.loading import imports_user_code
-    from pillarbox.process.memory_limit import tuned_memory_management
-    from pillarbox.telemetry.server import ListenAddress, relay_routes, serve
+    from pillarbox.ops.telemetry.server import ListenAddress, relay_routes, serve
+    from pillarbox.support.config.loading import imports_user_code
+    from pillarbox.support.process.memory_limit import tuned_memory_management
 
     address = ListenAddress.parse(config.relay.http) if config.relay.http else None
     relays = RelayGroup(plan_relays(outboxes))

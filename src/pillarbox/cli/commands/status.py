@@ -18,16 +18,16 @@ from pillarbox.cli.options import By, Inboxes, Reason, Yes, option
 from pillarbox.cli.outboxes import combine
 from pillarbox.cli.output import Styled, print_json, print_lines
 from pillarbox.errors import ConfigError, DatabaseError, PillarboxError
-from pillarbox.process.concurrency import map_concurrently
-from pillarbox.text.masking import printable
-from pillarbox.text.wording import PROGRAM, adapt_commands, age, counted
+from pillarbox.support.process.concurrency import map_concurrently
+from pillarbox.support.text.masking import printable
+from pillarbox.support.text.wording import PROGRAM, adapt_commands, age, counted
 
 if TYPE_CHECKING:
-    from pillarbox.config import Config
     from pillarbox.ops.consumer_health import ConsumerFacts, ParkedGroup
     from pillarbox.ops.facts import Facts, Finding
     from pillarbox.ops.outboxes import OutboxHealth
     from pillarbox.ops.status import Status
+    from pillarbox.support.config import Config
 
 _SEVERITY_COLORS: Final = {"critical": "red", "warning": "yellow", "notice": "cyan"}
 _CLEAR_SCREEN: Final = "\x1b[H\x1b[2J"
@@ -46,7 +46,7 @@ def status(
     Each problem is shown with its start time, its cause and the suggested fix. The output also lists what could not
     be checked. The exit code is 1 if a problem is critical. Several outboxes are listed in a table, worst first.
     """
-    from pillarbox.wiring.monitoring import open_monitor
+    from pillarbox.ops.wiring.monitoring import open_monitor
 
     outboxes = context.settings_by_outbox()
     if len(outboxes) > 1:
@@ -66,7 +66,7 @@ def _to_result(outbox_status: Status) -> Result:
 
 def _read_outboxes(outboxes: Mapping[str, Config], inboxes: Sequence[str]) -> Result:
     from pillarbox.ops.outboxes import OutboxHealth, sort_worst_first
-    from pillarbox.wiring.monitoring import open_monitor
+    from pillarbox.ops.wiring.monitoring import open_monitor
 
     def read(config: Config) -> Status:
         with open_monitor(config, inboxes) as monitor:
@@ -148,13 +148,13 @@ def retire(
     """
     from pillarbox.brokers.database import maintenance
     from pillarbox.brokers.database.connection import location_key
+    from pillarbox.core.inbox import heartbeats
+    from pillarbox.core.inbox.operator_actions import Operator
     from pillarbox.db.queries.audit_log import Action, choose_table, record_retirement
-    from pillarbox.inbox import heartbeats
-    from pillarbox.inbox.operator_actions import Operator
     from pillarbox.ops.status import discard_parked
+    from pillarbox.ops.wiring.monitoring import open_monitor
+    from pillarbox.ops.wiring.systems import open_systems
     from pillarbox.wiring.brokers import list_database_brokers
-    from pillarbox.wiring.monitoring import open_monitor
-    from pillarbox.wiring.systems import open_systems
 
     outboxes, names, running = context.settings_by_outbox(), set[str](), set[str]()
     parked: dict[str, Sequence[ParkedGroup]] = {}  # By database, because outboxes can share an inbox.

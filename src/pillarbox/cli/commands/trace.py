@@ -26,7 +26,7 @@ from pillarbox.cli.options import (
 from pillarbox.cli.outboxes import map_failures, select_failures
 from pillarbox.cli.output import table
 from pillarbox.errors import DatabaseError, PillarboxError
-from pillarbox.text.wording import adapt_commands
+from pillarbox.support.text.wording import adapt_commands
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from pillarbox.ops.sql.deliveries import DeliveryState
     from pillarbox.ops.systems import Gap
     from pillarbox.ops.trace import Trace
-    from pillarbox.wiring.failures import FailureDatabases
+    from pillarbox.ops.wiring.failures import FailureDatabases
 
 Consumers = Annotated[
     list[str] | None,
@@ -71,7 +71,7 @@ def find(
     """
     from pillarbox.ops import find as ops
     from pillarbox.ops.sql.events import EventFilter
-    from pillarbox.wiring.failures import open_failures
+    from pillarbox.ops.wiring.failures import open_failures
 
     times = [
         None if text is None else parse_time(text, name) for text, name in ((since, "--since"), (until, "--until"))
@@ -155,7 +155,7 @@ def trace(
     was applied or is scheduled, 7 if it was published but no consumer is known to have applied it, and otherwise 1.
     """
     from pillarbox.ops.trace import trace as trace_event
-    from pillarbox.wiring.systems import open_systems
+    from pillarbox.ops.wiring.systems import open_systems
 
     with open_systems(context.settings_by_outbox(), inbox or (), parse_consumers(consumer), timeout=timeout) as systems:
         result = trace_event(systems, event_id)

@@ -20,7 +20,7 @@ from sqlalchemy.util import await_only
 from pillarbox.db.application.plain_connection import PlainConnection, Result, subclass_dialect
 from pillarbox.db.drivers.private_asyncpg import get_real_connection
 from pillarbox.errors import NoTransactionError, SessionClosedError
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.db")
 

@@ -21,8 +21,8 @@ from pillarbox.db.connections.sharing import Registry, database_key
 from pillarbox.db.errors import translate_error
 from pillarbox.db.notify import IS_ENABLED_SQL
 from pillarbox.db.outages import OutageTracker
-from pillarbox.process.background_work import create_thread
-from pillarbox.text.logs import get_logger
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.db")
 

@@ -19,7 +19,7 @@ from pillarbox.db.connections.pooler import leads_to_pooler
 from pillarbox.db.connections.tls import MysqlConnector
 from pillarbox.db.drivers import private_async_mysql, private_asyncpg, private_pymysql
 from pillarbox.db.drivers.private_sqlalchemy import copy_engine_without_pool, customize_connecting
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.db")
 

@@ -18,7 +18,7 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.raw_sql import fetch
 from pillarbox.errors import DatabaseBusyError, DatabaseError
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.db")
 

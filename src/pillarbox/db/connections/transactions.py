@@ -14,7 +14,7 @@ from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error, translate_error
 from pillarbox.errors import UsedAfterForkError
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.db")
 T = TypeVar("T")

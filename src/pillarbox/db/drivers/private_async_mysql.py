@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pillarbox.process.dependencies import private_api
+from pillarbox.support.process.dependencies import private_api
 
 
 def get_file_descriptor(connection: Any) -> int:

@@ -17,7 +17,7 @@ import psycopg
 from sqlalchemy import Connection
 
 from pillarbox.errors import ConfigError
-from pillarbox.process.dependencies import private_api
+from pillarbox.support.process.dependencies import private_api
 
 T = TypeVar("T")
 _TIMEOUT_CHECK_INTERVAL: Final = 0.5

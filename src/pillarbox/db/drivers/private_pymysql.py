@@ -9,7 +9,7 @@ from __future__ import annotations
 from socket import socket
 from typing import Any
 
-from pillarbox.process.dependencies import private_api
+from pillarbox.support.process.dependencies import private_api
 
 
 @private_api("PyMySQL", "time out on a frozen database")

@@ -17,7 +17,7 @@ from sqlalchemy import ClauseElement, Connection, Dialect, Engine, NullPool, eve
 from sqlalchemy.engine import base
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from pillarbox.process.dependencies import private_api
+from pillarbox.support.process.dependencies import private_api
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session, SessionTransaction

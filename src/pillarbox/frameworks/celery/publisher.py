@@ -35,12 +35,12 @@ from pillarbox.brokers.publishing import (
 )
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.brokers.router import Router
+from pillarbox.core.outbox.outbox import OutgoingEvent
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, ConfigError, SerializationError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.event import Event
 from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.message import CORRELATION_ID, PROPERTIES, AmqpProperties, Message
-from pillarbox.outbox.outbox import OutgoingEvent
 
 QUEUE_HEADER: Final = "celeryQueue"
 """The header with the name of the queue that Celery would have declared before sending."""

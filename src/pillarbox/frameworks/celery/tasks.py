@@ -15,7 +15,11 @@ from celery.backends.rpc import RPCBackend
 from celery.exceptions import Ignore, Retry
 from sqlalchemy.orm import Session, scoped_session
 
-from pillarbox.consumer.handling.once import Function, OnceHandler, SessionFactory, check_function
+from pillarbox.core.consumer.handling.once import Function, OnceHandler, SessionFactory, check_function
+from pillarbox.core.inbox.deduplication import Inbox
+from pillarbox.core.outbox import Outbox
+from pillarbox.core.outbox.after_commit import after_commit
+from pillarbox.core.outbox.outbox import OutgoingEvent, run_in_session
 from pillarbox.db.application.sessions import AsyncTarget, Target
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.errors import (
@@ -27,10 +31,6 @@ from pillarbox.errors import (
 )
 from pillarbox.events.ids import storable_id
 from pillarbox.frameworks.celery.publisher import capture_events, walk_signatures
-from pillarbox.inbox import Inbox
-from pillarbox.outbox import Outbox
-from pillarbox.outbox.after_commit import after_commit
-from pillarbox.outbox.outbox import OutgoingEvent, run_in_session
 
 DATABASE_RETRY_SECONDS: Final = 3
 """The delay before a task is sent again if writing its inbox record or committing its transaction failed."""

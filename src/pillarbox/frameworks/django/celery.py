@@ -9,14 +9,14 @@ from typing import Any
 
 from django.db import connections, transaction
 
-from pillarbox import faultpoints
-from pillarbox.consumer.handling.once import Function, check_function
+from pillarbox.core.consumer.handling.once import Function, check_function
+from pillarbox.core.inbox.deduplication import Inbox
 from pillarbox.errors import HandlerEndedTransactionError
 from pillarbox.frameworks.celery.tasks import make_signature, run_once, submit
 from pillarbox.frameworks.django import conf, inbox, outbox
 from pillarbox.frameworks.django.transactions import require_atomic
-from pillarbox.inbox.deduplication import Inbox
-from pillarbox.introspection import signature_of
+from pillarbox.support import faultpoints
+from pillarbox.support.introspection import signature_of
 
 __all__ = ["delay", "delay_using", "once"]
 

@@ -7,10 +7,10 @@ from uuid import UUID
 from django.db import transaction
 from django.http import HttpRequest
 
+from pillarbox.core.inbox.deduplication import Inbox
+from pillarbox.core.inbox.webhooks import Webhook, WebhookReceiver
 from pillarbox.frameworks.django import conf
 from pillarbox.frameworks.django.transactions import borrow_connection, require_atomic
-from pillarbox.inbox.deduplication import Inbox
-from pillarbox.inbox.webhooks import Webhook, WebhookReceiver
 
 __all__ = ["once", "receive_webhook"]
 

@@ -18,17 +18,17 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from pillarbox.consumer.handling.connection_pool import Borrower, OpenConnection
-from pillarbox.consumer.handling.event_isolation import EXIT_ERRORS
-from pillarbox.consumer.handling.handler_timeout import HandlerWatchdog
-from pillarbox.consumer.handling.handlers import Handler, HandlerArgument
-from pillarbox.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.handling.connection_pool import Borrower, OpenConnection
+from pillarbox.core.consumer.handling.event_isolation import EXIT_ERRORS
+from pillarbox.core.consumer.handling.handler_timeout import HandlerWatchdog
+from pillarbox.core.consumer.handling.handlers import Handler, HandlerArgument
+from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.db.connections.network_timeouts import timeout_arguments
 from pillarbox.errors import (
     HandlerEndedTransactionError,
 )
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.consumer")
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from pillarbox.process.dependencies import private_api
+from pillarbox.support.process.dependencies import private_api
 
 
 @private_api("Django", "detect a missing atomic() block in a TestCase")

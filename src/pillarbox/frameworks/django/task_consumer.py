@@ -17,8 +17,8 @@ from django.db import transaction
 from django.utils import timezone
 from django.utils.module_loading import module_has_submodule
 
-from pillarbox.consumer import Broker, ConsumerSettings, FailurePolicy, Received
-from pillarbox.consumer.handling.handlers import UnknownTaskError
+from pillarbox.core.consumer import Broker, ConsumerSettings, FailurePolicy, Received
+from pillarbox.core.consumer.handling.handlers import UnknownTaskError
 from pillarbox.errors import (
     DeserializationError,
     InvalidConsumerError,

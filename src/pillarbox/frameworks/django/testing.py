@@ -8,10 +8,10 @@ from typing import Any
 
 from django.db import transaction
 
+from pillarbox.core.outbox.sql.insert import ConnectionExecutor, Row, find_stored_ids
 from pillarbox.db.schema import inbox_metadata, outbox_meta, outbox_metadata, outbox_partition, outbox_relay
 from pillarbox.frameworks.django import conf, outbox
 from pillarbox.frameworks.django.transactions import borrow_connection
-from pillarbox.outbox.sql.insert import ConnectionExecutor, Row, find_stored_ids
 from pillarbox.testing.recorder import OutboxRecorder, Schedule, StoredEvent, parse_stored_event, read_schedule
 
 

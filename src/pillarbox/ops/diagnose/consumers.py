@@ -13,8 +13,8 @@ from typing import Final
 
 from pillarbox.ops.consumer_health import GRACE_SECONDS, ConsumerFacts, is_overdue, is_running
 from pillarbox.ops.facts import Facts, Finding, Severity
-from pillarbox.text.i18n import gettext
-from pillarbox.text.wording import age, counted
+from pillarbox.support.text.i18n import gettext
+from pillarbox.support.text.wording import age, counted
 
 CRITICAL_SECONDS: Final = 300.0
 """A consumer that is this far behind, or a handler that has run for this long, is critical instead of a warning."""

@@ -10,7 +10,7 @@ from pillarbox.errors import AccessDeniedError, SchemaMismatchError, StatementRe
 from pillarbox.ops.consumer_health import GRACE_SECONDS
 from pillarbox.ops.diagnose.consumers import CRITICAL_SECONDS
 from pillarbox.ops.facts import Facts, Finding
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 
 
 def diagnose_database_error(error: Exception | str) -> Finding:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from pillarbox.ops.facts import MAX_UNCONFIRMED_SECONDS, Facts, Finding
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 
 
 def check_unconfirmed(facts: Facts) -> Iterator[Finding]:

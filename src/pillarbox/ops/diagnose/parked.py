@@ -13,7 +13,7 @@ from pillarbox.ops.consumer_health import GRACE_SECONDS, ParkedFacts, ParkedGrou
 from pillarbox.ops.diagnose.consumers import CRITICAL_SECONDS
 from pillarbox.ops.facts import Facts, Finding, Severity
 from pillarbox.ops.systems import format_consumer_options
-from pillarbox.text.i18n import gettext, ngettext
+from pillarbox.support.text.i18n import gettext, ngettext
 
 MIN_PARKED_IN_A_ROW: Final = 5
 """A consumer "fails every event" when it has parked this many since its last success."""

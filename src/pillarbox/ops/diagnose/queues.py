@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from pillarbox.ops.facts import Facts, Finding
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 
 
 def check_queue_settings(facts: Facts) -> Iterator[Finding]:

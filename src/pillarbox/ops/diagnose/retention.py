@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from pillarbox.ops.facts import Facts, Finding
-from pillarbox.text.i18n import gettext
-from pillarbox.text.wording import age
+from pillarbox.support.text.i18n import gettext
+from pillarbox.support.text.wording import age
 
 PRUNING_GRACE_SECONDS: Final = 2 * 86_400.0
 """A published event may outlive its retention period by this long, so that a daily `pillarbox prune` is enough."""

@@ -27,7 +27,7 @@ class Owner(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Failures:
-    """The failures of these owners. `wiring.failures.open_failures` finds the owners."""
+    """The failures of these owners. `ops.wiring.failures.open_failures` finds the owners."""
 
     owners: Sequence[Owner]
 

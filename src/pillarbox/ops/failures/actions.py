@@ -17,11 +17,11 @@ from typing import Final, Literal, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.core.inbox import operator_actions
 from pillarbox.db import clock as database_clock
 from pillarbox.db.clock import aware
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.inbox import operator_actions
 from pillarbox.ops.failures.reading import FailedEvent, Grouper, Selection, from_outbox_row, from_parked_row
 from pillarbox.ops.sql import consumer_failures, relay_failures, repair
 from pillarbox.ops.sql.consumer_failures import ParkedRow
@@ -29,7 +29,7 @@ from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import get_by_row_ids
 from pillarbox.ops.sql.relay_failures import PAGE_SIZE, FailureRow
 from pillarbox.ops.sql.retention import count_old_events
-from pillarbox.process.clock import Clock, SystemClock
+from pillarbox.support.process.clock import Clock, SystemClock
 
 Action = Literal["replay", "discard", "release"]
 """A replay gives a dead letter a new set of attempts, and makes a retry due now. A discard ends all attempts. A release

@@ -1,6 +1,6 @@
 """Read a consumer's failures and holds, which are in the tables `pillarbox_inbox_parked` and `pillarbox_inbox_hold`.
 
-Every change goes through `pillarbox.inbox.operator_actions.act`, so the caller's transaction must be READ COMMITTED.
+Every change goes through `core.inbox.operator_actions.act`, so the caller's transaction must be READ COMMITTED.
 A consumer's source (a topic or queue) takes the place of the relay's destination in filters and results.
 """
 
@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, type_coerce
 from sqlalchemy.types import NullType
 
+from pillarbox.core.inbox import parking
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import with_index
 from pillarbox.db.inspection import has_table
@@ -23,7 +24,6 @@ from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.ids import derived_id_prefix
 from pillarbox.events.message import CONTENT_TYPE, ORIGINAL_ID
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.inbox import parking
 from pillarbox.ops.sql.events import EventFilter, RepairRecord
 from pillarbox.ops.sql.holds import HeldKey
 from pillarbox.ops.sql.inbox import HOLD_CONSUMER

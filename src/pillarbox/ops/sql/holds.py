@@ -16,13 +16,13 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, text, update
 
+from pillarbox.core.relay.store import EVERY_KEY, OrderingKey
 from pillarbox.db import clock
 from pillarbox.db.dialects import with_index
 from pillarbox.db.queries.event_rows import read_partition_count
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import outbox_event, outbox_hold, outbox_parked
 from pillarbox.events.partitions import UNORDERED, hash_of, is_ordered, partition_of
-from pillarbox.relay.store import EVERY_KEY, OrderingKey
 
 Heads = Mapping[OrderingKey, int]
 """For each hold, the row ID of its head."""

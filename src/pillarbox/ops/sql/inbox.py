@@ -13,15 +13,15 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, func, or_, select
 
+from pillarbox.core.inbox import heartbeats
+from pillarbox.core.retention.inbox_selection import next_consumer
 from pillarbox.db import clock
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of, with_index
 from pillarbox.db.inspection import check_schema, has_table
 from pillarbox.db.schema import inbox_effect, inbox_event, inbox_hold, inbox_parked
 from pillarbox.events.ids import is_uuid
-from pillarbox.inbox import heartbeats
 from pillarbox.ops.facts import EffectsInDoubt
-from pillarbox.retention.inbox_selection import next_consumer
 
 SCAN_SIZE: Final = 10_000
 IN_DOUBT_STATES: Final = ("started", "unknown")

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, exc, text
 
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.ops.facts import BlockingSession
-from pillarbox.text.logs import get_logger
+from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.db")
 

@@ -1,6 +1,6 @@
 """Read the consumers' parked events for `status`, `trace` and `reconcile`. No query reads a payload.
 
-A parked event was acknowledged to the broker, but is not finished. See `inbox/parking.py`.
+A parked event was acknowledged to the broker, but is not finished. See `core/inbox/parking.py`.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, Join, Select, Subquery, case, func, select, union_all
 
+from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.parking import STATES
 from pillarbox.db import clock
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import POSTGRES, dialect_of, with_index
 from pillarbox.db.inspection import has_table
 from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_repair
-from pillarbox.inbox import heartbeats
-from pillarbox.inbox.parking import STATES
 from pillarbox.ops.consumer_health import ParkedFacts, ParkedGroup, is_running
 from pillarbox.ops.sql.inbox import read_latest_applied
 

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, get_args
 
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
 
+from pillarbox.core.relay.store import FailureCause, OutageCause
 from pillarbox.db.dialects import with_index
 from pillarbox.db.queries.event_rows import destination_of
 from pillarbox.db.raw_sql import chunked
@@ -21,7 +22,6 @@ from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, out
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import UNORDERED, hash_of
 from pillarbox.ops.sql.events import in_list
-from pillarbox.relay.store import FailureCause, OutageCause
 
 FAILED_STATES: Final = ("DEAD", "RETRY")
 PAGE_SIZE: Final = 500

@@ -13,7 +13,7 @@ from pillarbox.ops.sql.inbox import IN_DOUBT_STATES
 from pillarbox.ops.sql.parked_health import ParkedRow
 from pillarbox.ops.systems import format_consumer_options
 from pillarbox.ops.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
-from pillarbox.text.i18n import gettext
+from pillarbox.support.text.i18n import gettext
 
 StepOutcome = Literal["good", "bad", "open", "operator"]
 """The step succeeded ("good"), failed ("bad"), is unfinished ("open"), or was an operator's action ("operator")."""

@@ -11,13 +11,13 @@ import pytest
 from sqlalchemy import Engine, create_engine, inspect, text
 from sqlalchemy.event import listens_for
 
+from pillarbox.core.outbox import Outbox
 from pillarbox.db.connections.engines import sqlite_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.db.migrations.metadata import include_object
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.schema import SCHEMA_VERSION, inbox_metadata, outbox_metadata
 from pillarbox.errors import ConfigError, InvalidUrlError, MigrationLockedError, SchemaMismatchError
-from pillarbox.outbox import Outbox
 from tests.integration.db.migrations.comparison import schema_differences
 from tests.integration.db.migrations.revisions import (
     run_script,

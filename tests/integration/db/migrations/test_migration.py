@@ -13,6 +13,9 @@ from sqlalchemy import Engine, event, inspect, text
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.core.outbox import Outbox
+from pillarbox.core.relay import Relay
+from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.migrations.install import install
@@ -23,9 +26,6 @@ from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.events.event import Event
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.ops.sql.facts import count_deliveries
-from pillarbox.outbox import Outbox
-from pillarbox.relay import Relay
-from pillarbox.relay.sql.store import SqlStore
 from tests.integration.db.migrations import comparison
 from tests.integration.db.migrations.revisions import (
     ADDED_COLUMNS,

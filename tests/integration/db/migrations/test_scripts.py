@@ -11,12 +11,12 @@ import pytest
 from sqlalchemy import Engine, inspect, text
 
 from pillarbox import install
+from pillarbox.core.retention.archive import create_archive
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.migrations import scripts
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
-from pillarbox.retention.archive import create_archive
 from tests.integration.db.migrations.revisions import add_revisions, run_script
 from tests.integration.db.migrations.test_install import on_databases
 from tests.integration.shop import open_engine

@@ -10,10 +10,10 @@ import pytest
 from sqlalchemy import Engine, NullPool, create_engine, inspect, make_url
 
 from pillarbox import Event, Pillarbox, Received, install
+from pillarbox.core.retention.archive import create_archive
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.migrations.scripts import PARTS
 from pillarbox.errors import ConfigError
-from pillarbox.retention.archive import create_archive
 from tests.integration.db.migrations.revisions import add_revisions, run_script
 from tests.waiting import wait_until
 

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import Engine, create_engine, text
 
+from pillarbox import Inbox
+from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.inbox import Inbox
-from pillarbox.relay.sql.store import SqlStore
 from tests.integration.db.migrations.test_migration import execute, insert_ready_event, scalar
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")

@@ -7,9 +7,9 @@ from celery import Celery, shared_task
 from django.conf import settings
 from django.db.transaction import atomic
 
-from pillarbox import faultpoints
 from pillarbox.frameworks.celery import CeleryPublisher
 from pillarbox.frameworks.django.celery import delay, once
+from pillarbox.support import faultpoints
 
 app = Celery()
 app.config_from_object(settings, namespace="CELERY")

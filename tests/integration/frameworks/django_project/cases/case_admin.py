@@ -17,13 +17,13 @@ from django.urls import path
 from pillarbox import Event, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected, Withheld
-from pillarbox.config import Config
+from pillarbox.core.inbox import parking
 from pillarbox.db.schema import outbox_metadata
 from pillarbox.frameworks.django import clear_tables, conf, engines, outbox, register_admin
 from pillarbox.frameworks.django.admin import get_site
 from pillarbox.frameworks.django.checks import check_databases
 from pillarbox.frameworks.django.models import DeadLetter, OutboxEvent
-from pillarbox.inbox import parking
+from pillarbox.support.config import Config
 from pillarbox.wiring.databases import open_tables
 
 from .case_adding import column
@@ -84,7 +84,7 @@ class Admin(TransactionTestCase):
         assert column("SELECT COUNT(*) FROM pillarbox_receipt") == column("SELECT COUNT(*) FROM pillarbox_event") == [2]
         assert column("SELECT acted_by FROM pillarbox_repair") == ["ada"]
 
-    @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
+    @patch("pillarbox.ops.dashboard.cache.WAIT_SECONDS", 60)
     def test_a_consumers_dead_letter_is_listed_without_its_error_and_replayed(self):
         self.addCleanup(clear_tables)
         self.addCleanup(get_site(conf.current()).close)
@@ -119,7 +119,7 @@ class Admin(TransactionTestCase):
         assert column("SELECT state FROM pillarbox_inbox_parked ORDER BY consumer") == ["DEAD", "RETRY"]
         assert column("SELECT acted_by FROM pillarbox_inbox_repair") == ["ada"]
 
-    @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
+    @patch("pillarbox.ops.dashboard.cache.WAIT_SECONDS", 60)
     def test_every_page_works_with_only_an_inbox(self):
         def rename_table(old, new):
             with connection.cursor() as cursor:
@@ -135,7 +135,7 @@ class Admin(TransactionTestCase):
         self.assertContains(self.client.get("/pillarbox/overview/default/"), "this database has no outbox")
         assert check_databases(["default"]) == []
 
-    @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
+    @patch("pillarbox.ops.dashboard.cache.WAIT_SECONDS", 60)
     def test_payloads_and_headers_are_shown_only_through_the_dashboard(self):
         self.addCleanup(clear_tables)
         self.addCleanup(get_site(conf.current()).close)
@@ -162,7 +162,7 @@ class Admin(TransactionTestCase):
         user.user_permissions.add(Permission.objects.get(codename="operate_outbox"))
         assert visible(link) == ["teapot", "north"]
 
-    @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
+    @patch("pillarbox.ops.dashboard.cache.WAIT_SECONDS", 60)
     def test_the_dashboard_lists_several_databases(self):
         self.client.force_login(User.objects.create(username="ada", is_staff=True, is_superuser=True))
         with override_settings(PILLARBOX={"BROKER": "database", "DATABASES": ["default", "other"]}):
@@ -172,7 +172,7 @@ class Admin(TransactionTestCase):
             self.assertContains(self.client.get("/pillarbox/overview/default", follow=True), "All outboxes")
             assert self.client.get("/pillarbox/overview/page.css").status_code == 200
 
-    @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
+    @patch("pillarbox.ops.dashboard.cache.WAIT_SECONDS", 60)
     def test_the_dashboard_requires_the_admin_login_and_permissions(self):
         self.addCleanup(clear_tables)
         self.addCleanup(get_site(conf.current()).close)

@@ -16,7 +16,7 @@ from pillarbox.cli.command import Application
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.frameworks.django import conf, engines
 from pillarbox.frameworks.django.consumer import discover
-from pillarbox.text.masking import MASK
+from pillarbox.support.text.masking import MASK
 
 
 class Command(BaseCommand):

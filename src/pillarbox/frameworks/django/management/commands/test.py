@@ -10,8 +10,8 @@ from typing import Any
 from django.apps import apps
 from django.core.management import find_commands
 
-from pillarbox.config.loading import RUN_RELAY_VARIABLE
-from pillarbox.test_mode import enable_test_mode
+from pillarbox.support.config.loading import RUN_RELAY_VARIABLE
+from pillarbox.support.test_mode import enable_test_mode
 
 
 def _find_overridden_command() -> Any:

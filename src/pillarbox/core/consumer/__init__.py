@@ -1,0 +1,24 @@
+"""Read events from a broker and call their handlers. ``loop.py`` shows the steps for each message."""
+
+from pillarbox.brokers.registry import Broker
+from pillarbox.core.consumer.consumer import Consumer
+from pillarbox.core.consumer.handling.decoding import FailedEvent, Received
+from pillarbox.core.consumer.handling.middleware import HandlerCall
+from pillarbox.core.consumer.handling.parsing import ForeignMessage, ParsedMessage
+from pillarbox.core.consumer.lifecycle import RunningConsumer
+from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy
+from pillarbox.core.consumer.stats import ConsumerStats
+
+__all__ = [
+    "Broker",
+    "Consumer",
+    "ConsumerSettings",
+    "ConsumerStats",
+    "FailedEvent",
+    "FailurePolicy",
+    "ForeignMessage",
+    "HandlerCall",
+    "ParsedMessage",
+    "Received",
+    "RunningConsumer",
+]

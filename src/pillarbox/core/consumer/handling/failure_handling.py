@@ -1,0 +1,234 @@
+"""Decide whether a failed event is retried, waits without using an attempt, is dropped, or becomes a dead letter."""
+
+from __future__ import annotations
+
+import random
+import threading
+import traceback
+from collections.abc import Callable, Mapping
+from hashlib import sha256
+from math import ceil
+from types import MappingProxyType
+from typing import Final
+
+from pillarbox.core.consumer.database_outage import DatabaseOutage, describe_database_error
+from pillarbox.core.consumer.error_text import format_reason, format_traceback, skip_to_handler
+from pillarbox.core.consumer.handling.decoding import MalformedMessageError, OversizedMessageError, TombstoneError
+from pillarbox.core.consumer.handling.inbox_transaction import (
+    DatabaseFailure,
+    FailureCause,
+)
+from pillarbox.core.consumer.jobs import Job
+from pillarbox.core.consumer.outcomes import (
+    Finished,
+    NextStep,
+    Park,
+    Postpone,
+    WaitForDatabase,
+)
+from pillarbox.core.consumer.settings import ErrorAction, FailurePolicy
+from pillarbox.core.consumer.stats import ConsumerStats
+from pillarbox.core.inbox import parking
+from pillarbox.core.inbox.parking import Failure
+from pillarbox.db.errors import is_deadlock
+from pillarbox.errors import (
+    DatabaseError,
+    EffectInDoubtError,
+    EffectPendingError,
+    EffectRefusedError,
+    NewerSchemaVersionError,
+    PillarboxError,
+    RetryLaterError,
+)
+from pillarbox.events.cloudevents import to_plain
+from pillarbox.events.message import TYPE
+from pillarbox.support.config import retry
+from pillarbox.support.text.logs import LogRateLimiter, get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+MAX_DEADLOCKS: Final = 5
+"""How often an event is retried at once after a deadlock or serialization failure, before that counts as an attempt."""
+
+EARLY_TRY_ATTEMPT_RATIO: Final = 2
+"""A successful retry allows early tries only of events that have failed at most this many times as often.
+
+An event that succeeds after one failure is no evidence that the events which have failed for an hour will succeed.
+"""
+
+EARLY_TRY_PAUSE_SECONDS: Final = 30
+"""The shortest time from a failed early try of an event to its next early try."""
+
+SHORT_DELAY_SECONDS: Final = 4.0
+"""An event whose backoff is at most this long is not tried early."""
+
+_DEADLOCK_RETRY: Final = retry.RetryPolicy(base=0.02, cap=0.5)
+
+_DEFAULT_ACTIONS: Final[Mapping[type[Exception], ErrorAction]] = MappingProxyType(
+    {EffectInDoubtError: "dead_letter", EffectRefusedError: "dead_letter", EffectPendingError: "retry"}
+)
+"""The actions for failed calls to external services. A retry cannot help if a call needs an operator or was refused."""
+
+
+class FailureHandler:
+    """Applies the ``FailurePolicy`` to failed jobs, and logs them. All workers share one instance."""
+
+    def __init__(
+        self,
+        name: str,
+        policy: FailurePolicy,
+        stats: ConsumerStats,
+        outage: DatabaseOutage,
+        monotonic: Callable[[], float],
+    ) -> None:
+        self._name = name
+        self._policy = policy
+        self._stats = stats
+        self._outage = outage
+        self._monotonic = monotonic
+        self._log_limiter = LogRateLimiter()
+        self._log_lock = threading.Lock()
+
+    def after_decoding_failure(self, job: Job, error: Exception) -> NextStep:
+        match error:
+            case TombstoneError():
+                self._stats.increment("dropped")
+                return Finished()
+            case OversizedMessageError():
+                holds_key = self._policy.on_failure == "hold"
+                return Park(Failure(format_reason(error), job.attempts + 1, None, holds_key=holds_key))
+            case MalformedMessageError():
+                failure = Failure(format_reason(error), job.attempts + 1, None, holds_key=False)
+                return Finished() if self._drop_or_raise(job, self._policy.on_malformed, error) else Park(failure)
+            case NewerSchemaVersionError():
+                is_dropped = self._drop_or_raise(job, self._policy.on_newer_version, error)
+                return Finished() if is_dropped else self._park_failed(job, error)
+            case _:  # for example a payload mismatch, which a new release may fix
+                return self._park_failed(job, error)
+
+    def after_handler_failure(self, job: Job, error: Exception, *, final: bool) -> NextStep:
+        if job.atomic and not final and job.waits < MAX_DEADLOCKS and is_deadlock(error):
+            job.waits, job.isolated = job.waits + 1, True
+            _log.info("consumer %s: %s conflicted with another transaction, retrying now", self._name, job.incoming)
+            return Postpone(_DEADLOCK_RETRY.delay(job.waits, random.random()))
+        action = "dead_letter" if final else choose_error_action(error, self._policy.on_error)
+        if action == "drop":
+            self._stats.increment("dropped")
+            _log.warning("consumer %s: %s was dropped: %s", self._name, job.incoming, format_reason(error))
+            return Finished()
+        # `Effects` raises a DatabaseError. Without a transaction, the handler has its own connections.
+        may_be_outage = action == "retry" and (isinstance(error, DatabaseError) or not job.atomic)
+        return self._park_failed(job, error, retry=action == "retry", may_be_outage=may_be_outage)
+
+    def after_database_failure(self, job: Job, failure: DatabaseFailure) -> NextStep:
+        match failure.cause:
+            case FailureCause.OUTAGE:
+                return WaitForDatabase(self._outage.record_failure(failure.error))
+            case FailureCause.CONNECTION_LOST:
+                # The handler may be the cause, for example if it was idle for too long or sent an oversized statement.
+                return self._park_failed(job, failure.error, may_be_outage=True)
+            case FailureCause.WRITES_REJECTED:
+                reason = describe_database_error(failure.error)
+            case FailureCause.RECORD_LOCKED:
+                reason = f"Its inbox record is locked by {failure.lock_holder}."
+        self._stats.increment("database_unavailable")
+        return Park(self._wait_without_attempt(job, reason))
+
+    def _drop_or_raise(self, job: Job, action: str, error: PillarboxError) -> bool:
+        if action == "raise":
+            raise error
+        if action != "drop":
+            return False
+        self._stats.increment("dropped")
+        if self._should_log(job, type(error)):
+            _log.warning("consumer %s: dropped %s (logged once a minute): %s", self._name, job.incoming, error)
+        return True
+
+    def _park_failed(self, job: Job, error: Exception, *, retry: bool = True, may_be_outage: bool = False) -> Park:
+        if retry and job.parked and job.parked.seconds_early:
+            failure = self._after_early_try(job, error, job.parked.seconds_early)
+        else:
+            failure = decide_after_failure(error, job.attempts + 1, self._policy, retry=retry)
+        fingerprint = compute_fingerprint(to_plain(job.incoming.headers).get(TYPE), error)
+        # Without a fingerprint, the event's success causes no search for similar events, which could not find any.
+        longest_similar_delay = self._policy.retry.delay(failure.attempts * EARLY_TRY_ATTEMPT_RATIO, 1.0)
+        if failure.delay is not None and longest_similar_delay > SHORT_DELAY_SECONDS:
+            failure = failure._replace(fingerprint=fingerprint)
+        # Only the parking worker can tell a failed attempt from an outage, so it logs the consequence.
+        if self._should_log(job, fingerprint):
+            log = _log.warning if isinstance(error, RetryLaterError | EffectPendingError) else _log.error
+            template = "consumer %s: handling %s raised an exception (logged once a minute)"
+            log(template, self._name, job.incoming, exc_info=(type(error), error, skip_to_handler(error.__traceback__)))
+        return Park(failure, self._wait_without_attempt(job, failure.error) if may_be_outage else None)
+
+    def _after_early_try(self, job: Job, error: Exception, seconds_early: float) -> Failure:
+        """Use no attempt, and keep the time of the regular retry (see ``parking/early_retries.py``)."""
+        remaining = min(seconds_early, self._policy.retry.cap) - (self._monotonic() - job.started_at)
+        requested = _requested_delay(error)
+        return decide_after_failure(error, job.attempts, self._policy)._replace(
+            delay=max(remaining, requested), min_delay=max(EARLY_TRY_PAUSE_SECONDS, ceil(requested))
+        )
+
+    def _should_log(self, job: Job, kind: type[Exception] | int) -> bool:
+        """Allow one line per minute for similar failures. Otherwise an outage or a broken producer floods the log."""
+        with self._log_lock:
+            return self._log_limiter.allow((job.incoming.source, kind), self._monotonic()) is not None
+
+    def _wait_without_attempt(self, job: Job, reason: str) -> Failure:
+        """Return a failure that the event did not cause. Its delay grows with the time that it has been parked."""
+        backoff = retry.OUTAGE_RETRY
+        delay = min(max(backoff.base, job.parked.age / 2 if job.parked else 0.0), backoff.cap)
+        return Failure(reason, job.attempts, delay)
+
+
+def choose_error_action(error: BaseException, on_error: Mapping[type[Exception], ErrorAction]) -> ErrorAction:
+    """Return the action for the most specific matching class. The user's ``on_error`` overrides the defaults.
+
+    >>> choose_error_action(FileNotFoundError(), {OSError: "retry", FileNotFoundError: "dead_letter"})
+    'dead_letter'
+    >>> declined = EffectRefusedError("card declined")
+    >>> choose_error_action(declined, {}), choose_error_action(declined, {Exception: "retry"})
+    ('dead_letter', 'retry')
+    """
+    if isinstance(error, RetryLaterError):
+        return "retry"
+    for actions in (on_error, _DEFAULT_ACTIONS):
+        for error_class in type(error).__mro__:
+            if error_class in actions:
+                return actions[error_class]
+    return "retry"
+
+
+def decide_after_failure(error: BaseException, attempts: int, policy: FailurePolicy, *, retry: bool = True) -> Failure:
+    """Return what happens to an event that has failed ``attempts`` times. Without ``retry``, it is a dead letter."""
+    delay = min_delay = None
+    if retry and not policy.retry.exhausted(attempts):
+        # A requested delay is a minimum. If it replaced the backoff, a short one would use up the attempts in minutes.
+        backoff, requested = policy.retry.delay(attempts, random.random()), _requested_delay(error)
+        delay = max(backoff, requested)
+        if backoff > max(requested, SHORT_DELAY_SECONDS):
+            min_delay = ceil(requested)
+    # A refused call can never succeed, so the key would wait forever.
+    is_refused = delay is None and isinstance(error, EffectRefusedError)
+    holds_key = policy.on_failure == "hold" and not is_refused
+    cause: parking.FailureCause | None = "effect-in-doubt" if isinstance(error, EffectInDoubtError) else None
+    return Failure(
+        format_reason(error), attempts, delay, format_traceback(error), holds_key, cause=cause, min_delay=min_delay
+    )
+
+
+def _requested_delay(error: BaseException) -> float:
+    """Return the seconds of a ``Retry-After``, or until the timeout of an earlier call that is still pending."""
+    return error.seconds if isinstance(error, RetryLaterError | EffectPendingError) else 0.0
+
+
+def compute_fingerprint(event_type: str | None, error: BaseException) -> int:
+    """Hash the event type, the exception's class, and the functions in its traceback.
+
+    The functions tell different handlers and tasks apart. The message is ignored, because it often contains an ID.
+    """
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    functions = {f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}" for frame in frames}
+    outside_pillarbox = sorted(name for name in functions if not name.startswith("pillarbox."))
+    text = ascii((event_type, type(error).__qualname__, outside_pillarbox))
+    return int.from_bytes(sha256(text.encode()).digest()[:7])

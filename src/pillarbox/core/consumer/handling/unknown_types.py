@@ -1,0 +1,199 @@
+"""What happens to an event whose type or task has no handler in this process.
+
+The first rule that applies decides:
+
+1. Another process of this consumer has a handler: wait for that process.
+2. The consumer ignores the type: drop.
+3. It is a task, the consumer has had a handler, or the event is in the application's own outbox: wait for a deployment.
+4. It is another service's type: drop, unless ``on_unknown_type`` is "dead_letter".
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, Literal, NamedTuple
+
+from sqlalchemy import Connection
+
+from pillarbox.core.consumer.database_outage import describe_database_error
+from pillarbox.core.consumer.error_text import format_reason
+from pillarbox.core.consumer.handling.handlers import HandlerRegistry, Unhandled, UnknownTaskError
+from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.handling.own_outbox import OwnOutbox
+from pillarbox.core.consumer.jobs import Job
+from pillarbox.core.consumer.outcomes import Finished, NextStep, Park, Postpone
+from pillarbox.core.consumer.settings import FailurePolicy
+from pillarbox.core.consumer.stats import ConsumerStats
+from pillarbox.core.inbox import event_types, heartbeats
+from pillarbox.core.inbox.event_types import MAX_TYPES, OTHER_TYPES
+from pillarbox.core.inbox.parking import Failure
+from pillarbox.db.schema import sanitize_text
+from pillarbox.errors import UnknownEventTypeError
+from pillarbox.events.limits import MAX_NAME_LENGTH
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+RESTART_SECONDS: Final = 60.0
+"""A process that has stopped counts for this long, because it may be restarting. A scheduled process counts for two
+more intervals."""
+
+_DATABASE_RETRY_SECONDS: Final = 1.0
+_MAX_COUNTED_TYPES: Final = 100  # Every heartbeat contains the counts.
+
+Unknown = Unhandled | UnknownTaskError
+Action = Literal["drop", "wait_for_process", "wait_for_deployment"]
+
+
+class _Decision(NamedTuple):
+    """``missing_seconds`` is how long the type has waited for a deployment, if that wait has begun."""
+
+    action: Action
+    missing_seconds: float | None = None
+    depends_on_event: bool = False  # The next event of this type may be in the application's own outbox.
+
+
+class UnknownTypes:
+    """Applies these rules for one consumer. All workers share one instance.
+
+    Attributes:
+        own_outbox: Where to look for the application's own events.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        handlers: HandlerRegistry,
+        policy: FailurePolicy,
+        stats: ConsumerStats,
+        monotonic: Callable[[], float],
+    ) -> None:
+        self.own_outbox = OwnOutbox()
+        self._name = name
+        self._handlers = handlers
+        self._policy = policy
+        self._stats = stats
+        self._monotonic = monotonic
+        self._decisions: dict[tuple[str, str], tuple[float, _Decision]] = {}
+        self._lock = threading.Lock()  # guards the next two attributes
+        self._dropped = Counter[str]()
+        self._logged: set[tuple[str, Action]] = set()
+
+    def record_handlers(self, connection: Connection) -> None:
+        """Tell the consumer's other processes and releases which types this process handles."""
+        event_types.record_handlers(connection, self._name, self._handlers, self._handlers.can_handle)
+
+    def count_dropped(self) -> dict[str, int]:
+        """Return the number of dropped events of each type."""
+        with self._lock:
+            return dict(self._dropped)
+
+    def can_finish(self, connection: Connection, name: str, sources: Sequence[str]) -> bool:
+        """Return whether this process would handle or drop the events that wait for a handler of this name."""
+        if self._handlers.can_handle(name):
+            return True
+        is_listed = self._handlers.ignores(name, had_handler=False)  # This saves the queries for most names.
+        return is_listed and self._decide_by_name(connection, name, sources) == _Decision("drop")
+
+    def raise_unless_dropped(self, unknown: Unknown, source: str, inbox: InboxConnection) -> None:
+        """Raise UnknownEventTypeError (PB-048) if a running consumer would not drop the event."""
+        if self._decide(unknown, source, inbox).action != "drop":
+            raise self._make_error(_name_of(unknown))
+
+    def choose_step(self, job: Job, unknown: Unknown, inbox: InboxConnection) -> NextStep:
+        """Choose the next step for an event of an unknown type or task."""
+        name, policy = _name_of(unknown), self._policy
+        try:
+            action, missing_seconds, _ = self._decide_with_cache(job, unknown, inbox)
+        except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything
+            reason = describe_database_error(error)
+            return Postpone(_DATABASE_RETRY_SECONDS, f"the event type {name!r} cannot be looked up: {reason}")
+        self._log_and_count(name, action)
+        if action == "drop":
+            return Finished()
+        reason = format_reason(self._make_error(name))
+        delay = RESTART_SECONDS if missing_seconds is None else policy.unknown_type_wait - missing_seconds
+        if delay <= 0:  # It holds no key, because a type that this consumer never handles would stop keys forever.
+            return Park(Failure(reason, job.attempts + 1, None, holds_key=False, cause="no-handler"))
+        failure = Failure(reason, job.attempts, delay, missing_handler=name, cause="no-handler")
+        return Park(failure._replace(holds_key=policy.on_failure == "hold"))
+
+    def _decide_with_cache(self, job: Job, unknown: Unknown, inbox: InboxConnection) -> _Decision:
+        """Reuse a decision only for events that arrived before it. A new process may have started since then."""
+        name, source, now = _name_of(unknown), job.incoming.source, self._monotonic()
+        if (cached := self._decisions.get((name, source))) and cached[0] > job.queued_at:
+            must_look_up = cached[1].depends_on_event
+            if not (must_look_up and self._may_be_own_event(unknown, inbox)):
+                return cached[1]
+        decision = self._decide(unknown, source, inbox)
+        if decision.action == "wait_for_deployment" and decision.missing_seconds is None:
+            seconds = inbox.write(partial(event_types.record_missing, consumer=self._name, name=name))
+            decision = decision._replace(missing_seconds=seconds)
+        if len(self._decisions) >= MAX_TYPES:
+            self._decisions.clear()
+        self._decisions[name, source] = now, decision
+        return decision
+
+    def _decide(self, unknown: Unknown, source: str, inbox: InboxConnection) -> _Decision:
+        if decision := inbox.read(partial(self._decide_by_name, name=_name_of(unknown), sources=[source])):
+            return decision
+        if self._policy.on_unknown_type == "dead_letter" or self._may_be_own_event(unknown, inbox):
+            return _Decision("wait_for_deployment")
+        return _Decision("drop", depends_on_event=bool(self.own_outbox.tables))
+
+    def _decide_by_name(self, connection: Connection, name: str, sources: Sequence[str]) -> _Decision | None:
+        """Return None for a type that the consumer does not ignore, and has never handled or waited for."""
+        record = event_types.read(connection, self._name, name)
+        had_handler = bool(record and record.had_handler)
+        is_ignored = self._handlers.ignores(name, had_handler=had_handler)
+        may_be_task = is_ignored and self._handlers.has_task is not None
+        if had_handler or may_be_task:
+            for report in self._list_processes(connection, sources):
+                # Processes do not report their tasks, so any running process may have a task that it does not ignore.
+                if name in report.event_types or (may_be_task and not report.stopped and name not in report.ignored):
+                    return _Decision("wait_for_process")
+        if is_ignored:
+            return _Decision("drop")
+        return _Decision("wait_for_deployment", record.missing_seconds) if record else None
+
+    def _list_processes(self, connection: Connection, sources: Sequence[str]) -> list[heartbeats.Report]:
+        crash_seconds = max(RESTART_SECONDS, self._policy.unknown_type_wait)
+        return [
+            beat.report
+            for beat in heartbeats.read(connection, consumer=self._name)
+            if beat.age < (RESTART_SECONDS if beat.report.stopped else crash_seconds) + 2 * (beat.report.interval or 0)
+            and any(source in beat.report.sources for source in sources)
+        ]
+
+    def _may_be_own_event(self, unknown: Unknown, inbox: InboxConnection) -> bool:
+        return isinstance(unknown, UnknownTaskError) or self.own_outbox.may_contain(unknown.event_id, inbox)
+
+    def _make_error(self, name: str) -> UnknownEventTypeError:
+        return UnknownEventTypeError(
+            f"The consumer {self._name!r} has no handler for {name!r}.",
+            fix="Deploy the handler, or import its module in the consumer's process. If the consumer does not need"
+            f" these events, add consumer.ignore({name!r}). That also discards the events that are waiting.",
+        )
+
+    def _log_and_count(self, name: str, action: Action) -> None:
+        with self._lock:
+            if action == "drop":
+                has_room = name in self._dropped or len(self._dropped) < _MAX_COUNTED_TYPES
+                self._dropped[name if has_room else OTHER_TYPES] += 1
+                self._stats.increment("unhandled")
+            if (name, action) in self._logged or len(self._logged) >= MAX_TYPES:
+                return
+            self._logged.add((name, action))
+        if action == "wait_for_deployment":
+            template = "events wait up to %g s for a handler, and then become dead letters: %s"
+            _log.error(template, self._policy.unknown_type_wait, format_reason(self._make_error(name)))
+        else:
+            consequence = "are dropped" if action == "drop" else "wait for another process, which has one"
+            _log.info("consumer %s has no handler for %r: these events %s", self._name, name, consequence)
+
+
+def _name_of(unknown: Unknown) -> str:
+    return sanitize_text(unknown.event_type if isinstance(unknown, Unhandled) else unknown.name)[:MAX_NAME_LENGTH]

@@ -1,0 +1,279 @@
+"""The thread that reports the state of a process's consumers to their database, where `pillarbox status` reads it.
+
+The thread does not use the consumers' connections, so it keeps reporting while a handler is stuck. It only samples
+their state, so it adds no work for each event. It also looks for the holds of all consumers with one statement, so
+that an idle consumer needs no connection. A consumer works without this thread.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Final, Protocol, TypeVar
+
+from sqlalchemy import Connection
+
+from pillarbox.core.consumer.handling.handlers import HandlerRegistry
+from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
+from pillarbox.core.consumer.lifecycle import Flag
+from pillarbox.core.consumer.monitoring import LoopState, MonitoredRuntime, event_age
+from pillarbox.core.consumer.parking.claiming import WATCH_SECONDS, HoldWatch
+from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy
+from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.claims import have_scheduled_holds
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.connections.sharing import Registry, SharedPool, database_key, shared_pool
+from pillarbox.db.schema import sanitize_error
+from pillarbox.errors import DatabaseBusyError, InvalidUrlError, PillarboxError
+from pillarbox.events.queue_traits import QueueTraits
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.clock import Clock
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+_SAMPLE_SECONDS: Final = 1.0
+_WAIT_SECONDS: Final = 2.0  # how long the first and the last heartbeat may delay the consumer
+
+T = TypeVar("T")
+
+
+class SampledRuntime(MonitoredRuntime, Protocol):
+    """The parts of ``ConsumerRuntime`` that a heartbeat describes."""
+
+    sources: tuple[str, ...]
+    stop_flag: Flag
+    settings: ConsumerSettings
+    clock: Clock
+    failures: FailurePolicy
+    handlers: HandlerRegistry
+    pause_flag: Flag
+    interval: float | None
+    hold_watch: HoldWatch
+    unknown_types: UnknownTypes
+    queue_traits: dict[str, QueueTraits]
+
+    def loop_state(self) -> LoopState: ...
+
+
+@contextmanager
+def send_heartbeats(runtime: SampledRuntime) -> Iterator[None]:
+    """Send heartbeats until the block ends.
+
+    The first one precedes the block and the last one follows it. A process that the broker lists as a member therefore
+    always has a heartbeat, and `status` can conclude that a member without one uses another database.
+    """
+    database, entry = runtime.database_for_probe(), _Entry(runtime)
+    with _senders.use(database_key(database), lambda: _Sender(database)) as sender:
+        sender.entries.add(entry)
+        sender.wakeup.set()
+        try:
+            entry.started.wait(_WAIT_SECONDS)
+            yield
+        finally:
+            entry.is_stopping = True
+            sender.wakeup.set()
+            entry.stopped.wait(_WAIT_SECONDS)
+
+
+def _may_drop(policy: FailurePolicy) -> bool:
+    actions = {*policy.on_error.values(), policy.on_malformed, policy.on_newer_version}
+    return "drop" in actions
+
+
+class _Sampler:
+    """Measures how long a state has lasted, by comparing samples of the consumer's loop."""
+
+    def __init__(self, runtime: SampledRuntime, now: float) -> None:
+        self._runtime = runtime
+        self._stop_flag = runtime.stop_flag
+        self._started_at = self._empty_at = self._healthy_at = now
+        self._state = LoopState(None, [])
+        self._running_since: dict[object, float] = {}
+        self._finished = deque([(now, runtime.stats.acknowledged)], maxlen=2)
+        self._totals = self._read_totals()
+        self._applied_at: float | None = None
+        self._minutes: dict[int, tuple[int, int]] = {}  # Handled and failed, by the Unix time of the minute's start.
+
+    def sample(self, now: float) -> None:
+        state = self._state = self._runtime.loop_state()
+        self._running_since = {attempt: self._running_since.get(attempt, now) for attempt in state.running}
+        if not state.buffered:
+            self._empty_at = now
+        if state.seconds_since_poll is not None and not any(state.errors):
+            self._healthy_at = now
+        self._count_outcomes(now)
+
+    def _read_totals(self) -> tuple[int, int]:
+        stats = self._runtime.stats
+        return stats.applied, stats.retried + stats.dead
+
+    def _count_outcomes(self, now: float) -> None:
+        previous, self._totals = self._totals, self._read_totals()
+        handled, failed = self._totals[0] - previous[0], self._totals[1] - previous[1]
+        if handled:
+            self._applied_at = now
+        minute = int(time.time()) // 60 * 60
+        if handled or failed:
+            earlier = self._minutes.get(minute, (0, 0))
+            self._minutes[minute] = earlier[0] + handled, earlier[1] + failed
+        first = minute - 60 * heartbeats.HISTORY_MINUTES
+        self._minutes = {start: counts for start, counts in self._minutes.items() if first <= start <= minute}
+
+    def _find_longest(self, now: float, *, atomic_only: bool) -> heartbeats.RunningHandler | None:
+        for attempt, since in sorted(self._running_since.items(), key=lambda item: item[1]):
+            incoming = self._state.running[attempt]
+            if not atomic_only or self._runtime.handlers.mode_of(incoming).atomic:
+                return heartbeats.RunningHandler(sanitize_error(str(incoming))[:300], incoming.source, now - since)
+        return None
+
+    def report(self, now: float, *, stopped: bool = False) -> heartbeats.Report:
+        runtime, state = self._runtime, self._state
+        (earlier, earlier_count), count = self._finished[0], runtime.stats.acknowledged
+        self._finished.append((now, count))
+        longest, wall_time = self._find_longest(now, atomic_only=False), runtime.clock.now()
+        # An event may be old when it arrives, for example if it was scheduled or replayed. That time is not lag.
+        lag = min(now - self._empty_at, max([0.0, *(event_age(message, wall_time) for message in state.buffered)]))
+        is_connecting = state.seconds_since_poll is None and not stopped
+        problem = next(filter(None, state.errors), "it is connecting" if is_connecting else "")
+        return heartbeats.Report(
+            broker=runtime.instruments.broker_scheme,
+            sources=runtime.sources,
+            queues=runtime.queue_traits.copy(),
+            competing=runtime.settings.competing,
+            dropped_types=runtime.unknown_types.count_dropped(),
+            event_types=[*runtime.handlers],
+            ignored=runtime.handlers.ignored,
+            all_atomic=runtime.handlers.all_atomic,
+            any_atomic=runtime.handlers.any_atomic,
+            may_drop=_may_drop(runtime.failures),
+            uptime=now - self._started_at,
+            stopped=stopped and self._stop_flag.is_set(),  # Otherwise an exception ended the run, which is a crash.
+            interval=runtime.interval,
+            workers=runtime.settings.workers,
+            paused=runtime.pause_flag.is_set(),
+            problem=sanitize_error(problem),
+            problem_seconds=now - self._healthy_at,
+            since_applied=None if self._applied_at is None else now - self._applied_at,
+            history=[heartbeats.Minute(int(time.time()) - start, *counts) for start, counts in self._minutes.items()],
+            rate=(count - earlier_count) / max(now - earlier, 1.0),
+            retried=runtime.stats.retried,
+            duplicates=runtime.stats.duplicates,
+            buffered=len(state.buffered),
+            lag=lag,
+            handling=longest.message if longest else "",
+            handling_source=longest.source if longest else "",
+            handling_seconds=longest.seconds if longest else 0.0,
+            time_limited=self._find_longest(now, atomic_only=runtime.settings.handler_timeout is None),
+            handler_timeout=runtime.settings.handler_timeout,
+            max_parked=runtime.failures.max_parked,
+            max_parked_bytes=runtime.failures.max_parked_bytes,
+        )
+
+
+class _Entry:
+    """One run of a consumer."""
+
+    def __init__(self, runtime: SampledRuntime) -> None:
+        self.runtime = runtime
+        self.sampler = _Sampler(runtime, time.monotonic())
+        self.instance = f"{socket.gethostname()[:80]}-{os.getpid()}-{secrets.token_hex(3)}"
+        self.started, self.stopped = threading.Event(), threading.Event()
+        self.is_stopping = self.has_warned = False
+
+
+class _Sender:
+    """The thread for all consumers of one database."""
+
+    def __init__(self, database: Database) -> None:
+        self.entries: set[_Entry] = set()
+        self.wakeup = threading.Event()
+        self._database = database
+        self._pool: SharedPool | None = None
+        self._stack = ExitStack()
+        self._is_closed = False
+        self._thread = create_thread(target=self._run, name="pillarbox-consumer-heartbeat", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.wakeup.set()
+        self._thread.join(_WAIT_SECONDS / 4)
+
+    def _run(self) -> None:
+        report_at = watch_at = 0.0
+        with self._stack:
+            while not self._is_closed:
+                self.wakeup.clear()
+                now, entries = time.monotonic(), [*self.entries.copy()]
+                for entry in entries:
+                    entry.sampler.sample(now)
+                due = [
+                    entry for entry in entries if now >= report_at or entry.is_stopping or not entry.started.is_set()
+                ]
+                if now >= report_at:
+                    report_at = now + heartbeats.INTERVAL_SECONDS
+                if due:
+                    self._report(due, now)
+                if now >= watch_at:
+                    watch_at = now + WATCH_SECONDS
+                    self._watch_holds([entry.runtime for entry in entries if not entry.is_stopping])
+                self.wakeup.wait(min(now + _SAMPLE_SECONDS, report_at, watch_at) - time.monotonic())
+
+    def _report(self, entries: Sequence[_Entry], now: float) -> None:
+        stopping = {entry for entry in entries if entry.is_stopping}
+        reports = {entry: entry.sampler.report(now, stopped=entry in stopping) for entry in entries}
+        rows = [(entry.runtime.name, entry.instance, report) for entry, report in reports.items()]
+        try:
+            has_rows = all(entry.started.is_set() for entry in entries)
+            if not (has_rows and self._run_sql(partial(heartbeats.update_all, rows=rows))):
+                for entry in entries:
+                    self._run_sql(entry.runtime.unknown_types.record_handlers)
+                for name, instance, report in rows:
+                    self._run_sql(partial(heartbeats.write, consumer=name, instance=instance, report=report))
+            for entry in entries:
+                entry.has_warned = False
+        except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything
+            for entry, report in reports.items():
+                _log_failure(entry, report, error)
+        for entry in entries:
+            entry.started.set()
+            if entry in stopping:
+                self.entries.discard(entry)
+                entry.stopped.set()
+
+    def _watch_holds(self, runtimes: Sequence[SampledRuntime]) -> None:
+        consumers = [(runtime.name, runtime.sources) for runtime in runtimes]
+        try:
+            has_holds = (
+                self._run_sql(partial(have_scheduled_holds, consumers=consumers), writes=False) if runtimes else []
+            )
+        except Exception as error:  # noqa: BLE001 - each consumer now queries for itself, and reports its own error
+            _log.debug("could not look for the consumers' holds: %s", type(error).__name__)
+            has_holds = [True] * len(runtimes)
+        for runtime, must_poll in zip(runtimes, has_holds, strict=True):
+            runtime.hold_watch.record(must_poll=must_poll)
+
+    def _run_sql(self, work: Callable[[Connection], T], *, writes: bool = True) -> T:
+        """Run statements that need no common transaction."""
+        self._pool = self._pool or self._stack.enter_context(shared_pool(self._database))
+        return self._pool.run_periodic(work, writes=writes)
+
+
+_senders: Final = Registry[_Sender]()
+
+
+def _log_failure(entry: _Entry, report: heartbeats.Report, error: Exception) -> None:
+    reason = str(error) if isinstance(error, PillarboxError) else type(error).__name__
+    # The consumer logs its own problems. An in-memory database has no readers, and SQLite is often locked.
+    quiet = entry.has_warned or report.problem or isinstance(error, InvalidUrlError | DatabaseBusyError)
+    template = "consumer %s: cannot write its heartbeat, so `pillarbox status` may report it as down: %s"
+    (_log.debug if quiet else _log.warning)(template, entry.runtime.name, reason)
+    entry.has_warned |= not quiet

@@ -1,0 +1,153 @@
+"""Find a poison event, which crashes the consumer's process, and dead-letter it.
+
+Crashes are counted on claims: if a process dies while it has claimed a parked event, the claim expires, and the process
+that takes it over counts a crash (``core/inbox/claims.py``).
+
+1. New events normally run without a claim. After several crashes in a row, a process therefore parks and claims the
+   first messages that it receives. From then on, the poison event delays only its own key.
+2. An event with a crash is a *suspect*. Suspects run in groups that shrink with each crash, so most finish soon.
+   After three crashes, a suspect runs in isolation, with no other event in progress.
+3. Processes also crash for unrelated reasons. From the third crash on, a process runs the suspect only after it has
+   worked normally for some time. That time doubles with each crash.
+4. A suspect with six crashes is dead-lettered.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import msgspec
+from sqlalchemy import Connection
+
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.jobs import Job
+from pillarbox.core.consumer.outcomes import JobOutcome, Park, Postpone
+from pillarbox.core.consumer.processor import ProcessJobs
+from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.parking import Failure
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.raw_sql import execute
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+RESTARTS_BEFORE_DETECTION: Final = 3
+
+MAX_RESTART_GAP_SECONDS: Final = 900.0
+"""Only the crashes within this time count as a crash loop. Kubernetes delays a restart by up to 300 seconds."""
+
+TRACKING_SECONDS: Final = 3.0
+"""For how long after a start or a redelivery a process in a crash loop claims new messages.
+
+The events before a poison event get acknowledged, so the poison event is among the first to arrive after a restart.
+A short time is therefore enough."""
+
+CRASHES_BEFORE_ISOLATION: Final = 3
+CRASHES_BEFORE_DEAD_LETTER: Final = 6
+
+ISOLATION_TIMEOUT_SECONDS: Final = 10.0
+"""How long a suspect waits for the running handlers, and how long other events then wait for the suspect."""
+
+_DEAD_LETTER_REASON: Final = (
+    f"crash-loop: {CRASHES_BEFORE_DEAD_LETTER - CRASHES_BEFORE_ISOLATION} consumer processes crashed"
+    " while handling this event in isolation"
+)
+_MAX_HEARTBEATS: Final = 1_000
+_POSTPONE_BRIEFLY: Final = Postpone(0.1)
+
+
+def count_allowed_suspects(crashes: int) -> int:
+    """Return how many events with this many crashes a process may claim at the same time."""
+    return {1: 32, 2: 6}.get(crashes, 1)
+
+
+def required_uptime(crashes: int, lease: float) -> float:
+    """Return for how many seconds a process must have been running before it claims an event with this many crashes.
+
+    >>> [required_uptime(crashes, lease=30) for crashes in range(7)]
+    [0.0, 0.0, 0.0, 30.0, 60.0, 120.0, 0.0]
+    """
+    if CRASHES_BEFORE_ISOLATION <= crashes < CRASHES_BEFORE_DEAD_LETTER:
+        return lease * 2.0 ** (crashes - CRASHES_BEFORE_ISOLATION)
+    return 0.0
+
+
+def is_crash_loop(connection: Connection, consumer: str) -> bool:
+    """Return whether several processes of the consumer have recently stopped sending heartbeats.
+
+    A process that died soon after its start looks like one that has just started, as this process has. Both count.
+    """
+    age, interval = dialect_of(connection).seconds_since("seen_at"), heartbeats.INTERVAL_SECONDS
+    sql = (
+        f"SELECT {age}, report FROM pillarbox_inbox_consumer WHERE consumer = ?"
+        f" ORDER BY seen_at DESC LIMIT {_MAX_HEARTBEATS}"
+    )
+    crashes = 0
+    for seconds, text in execute(connection, sql, consumer):
+        report = msgspec.json.decode(text, type=heartbeats.Report)
+        if not report.stopped and seconds < MAX_RESTART_GAP_SECONDS:
+            crashes += seconds > 2 * interval or report.uptime < interval
+    return crashes > RESTARTS_BEFORE_DETECTION
+
+
+class PoisonDetector:
+    """Wraps ``Processor.process``. While a suspect runs in isolation, other jobs are put back in the queue."""
+
+    def __init__(
+        self, consumer: str, process: ProcessJobs, monotonic: Callable[[], float], *, crash_loop: bool, holds_key: bool
+    ) -> None:
+        self._consumer = consumer
+        self._process = process
+        self._monotonic = monotonic
+        self._crash_loop = crash_loop
+        self._holds_key = holds_key
+        self._lock = threading.Lock()
+        self._track_until: float | None = None
+        self._suspect: Job | None = None
+        self._isolated_until = 0.0
+        self._busy_workers = 0
+
+    def must_claim(self, messages: Sequence[IncomingMessage]) -> bool:
+        """Return whether newly fetched messages must be parked and claimed before they run, so that a crash counts."""
+        if not (self._crash_loop and messages):
+            return False
+        now = self._monotonic()
+        if self._track_until is None or any(message.redelivered or message.resumed for message in messages):
+            self._track_until = now + TRACKING_SECONDS
+        return now < self._track_until
+
+    def process(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[JobOutcome]:
+        """Process the jobs, or postpone them while a suspect is isolated. A suspect is never part of a batch."""
+        job = jobs[0]
+        crashes = job.claim.crashes if job.claim else 0
+        if crashes >= CRASHES_BEFORE_DEAD_LETTER:
+            failure = Failure(_DEAD_LETTER_REASON, job.attempts, None, holds_key=self._holds_key, cause="crash-loop")
+            return [(job, Park(failure))]
+        if not self._enter(job, is_suspect=crashes >= CRASHES_BEFORE_ISOLATION):
+            return [(job, _POSTPONE_BRIEFLY) for job in jobs]
+        if job is self._suspect:
+            template = "consumer %s: %d processes crashed while handling %s; trying it in isolation"
+            _log.warning(template, self._consumer, crashes, job.incoming)
+        try:
+            return self._process(jobs, inbox)
+        finally:
+            with self._lock:
+                self._busy_workers -= 1
+                if job is self._suspect:
+                    self._suspect, self._isolated_until = None, 0.0
+
+    def _enter(self, job: Job, *, is_suspect: bool) -> bool:
+        with self._lock:
+            if is_suspect or self._suspect is not None:
+                now = self._monotonic()
+                if is_suspect and job is not self._suspect:
+                    self._suspect, self._isolated_until = job, now + ISOLATION_TIMEOUT_SECONDS
+                if now < self._isolated_until and (self._busy_workers or not is_suspect):
+                    return False
+                if is_suspect:
+                    self._isolated_until = now + ISOLATION_TIMEOUT_SECONDS
+            self._busy_workers += 1
+            return True

@@ -1,0 +1,397 @@
+"""The worker that keeps a consumer's parked events in its database up to date (see ``core/inbox/parking.py``).
+
+It parks the events that have failed or whose key has a hold, claims the holds that are due, and releases each claim
+after its events have run. It runs beside the handlers, on a connection of its own, and stores the results of many keys
+in one transaction.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from math import inf
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import Connection
+from sqlalchemy.orm import Session
+
+from pillarbox.core.consumer.database_outage import DatabaseOutage, describe_database_error, is_outage
+from pillarbox.core.consumer.handling.handlers import HandlerRegistry
+from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.handling.succeeded_handlers import store_succeeded_handlers
+from pillarbox.core.consumer.internal_errors import InternalErrors, is_bug
+from pillarbox.core.consumer.jobs import Claim, ClaimKind, Job
+from pillarbox.core.consumer.outcomes import Park, Succeeded
+from pillarbox.core.consumer.parking.checking import Checker
+from pillarbox.core.consumer.parking.claiming import HoldClaimer
+from pillarbox.core.consumer.parking.dead_letter_callback import (
+    CallbackError,
+    NoConnectionError,
+    run_callback,
+    write_for_callback,
+)
+from pillarbox.core.consumer.parking.early_retries import EarlyRetries
+from pillarbox.core.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER
+from pillarbox.core.consumer.scheduling.max_parked import ParkedCapacity
+from pillarbox.core.consumer.scheduling.writes import ParkAndClaim, ParkEvents, ReleaseClaim, Write
+from pillarbox.core.consumer.stats import ConsumerStats
+from pillarbox.core.consumer.work_queue import WorkQueue
+from pillarbox.core.inbox import operator_actions, parking
+from pillarbox.core.inbox.claims import Claimant, Release
+from pillarbox.core.inbox.operator_actions import Operator
+from pillarbox.core.inbox.parking import STATEMENT_BYTES, Failure, NewEvent, ParkResult
+from pillarbox.db.dialects import MYSQL
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.raw_sql import chunked, execute
+from pillarbox.support import faultpoints
+from pillarbox.support.config import retry
+from pillarbox.support.text.logs import LogRateLimiter, get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+_CALLBACK_TRIES: Final = 3
+"""How many times to try storing a dead letter together with its callback, if the database keeps failing."""
+
+_ERASER: Final = Operator("pillarbox", "The event was erased while the consumer was handling it.")
+
+
+class _TooLargeError(Exception):
+    """The server's packet size is too small for an event."""
+
+
+class _Plan(NamedTuple):
+    """The changes for one transaction. ``claims`` has the writes whose first event is claimed, with that event."""
+
+    new_events: list[tuple[Job, NewEvent]]
+    claims: dict[ParkAndClaim, NewEvent]
+    releases: list[tuple[Job, Release]]
+
+    def list_failures(self) -> list[tuple[Job, str, Failure]]:
+        parked = [(job, event.event_id, event.failure) for job, event in self.new_events if event.failure]
+        return parked + [(job, *release.failed) for job, release in self.releases if release.failed]
+
+
+class ParkingWorker:
+    """Stores the writes of a `WorkQueue`, and fills it with due retries. One thread or task calls its methods."""
+
+    def __init__(
+        self,
+        claimant: Claimant,
+        claimer: HoldClaimer,
+        capacity: ParkedCapacity,
+        monotonic: Callable[[], float],
+        handlers: HandlerRegistry,
+        queue: WorkQueue,
+        outage: DatabaseOutage,
+        internal_errors: InternalErrors,
+        stats: ConsumerStats,
+        with_handler_connection: Callable[[Callable[[InboxConnection], Any]], Any],
+    ) -> None:
+        self._with_handler_connection = with_handler_connection
+        self._name = claimant.consumer
+        self._claimant = claimant
+        self._claimer = claimer
+        self._monotonic = monotonic
+        self._handlers = handlers
+        self._queue = queue
+        self._outage = outage
+        self._internal_errors = internal_errors
+        self._stats = stats
+        self._capacity = capacity
+        self._checker = Checker(self._name, queue, outage, stats, self._monotonic)
+        self._early_retries = EarlyRetries(claimant, self._monotonic)
+        self._log_limiter = LogRateLimiter()
+
+    def work(self, inbox: InboxConnection) -> None:
+        """Do the work that `WorkQueue.begin_parking` has announced. Errors only postpone it."""
+        try:
+            started_at = self._monotonic()
+            for task in (self._claimer.claim_due_holds, self._store_all, self._checker.record_and_check):
+                try:
+                    task(inbox)
+                except Exception as error:  # noqa: BLE001 - the results of running handlers must still be stored
+                    self._queue.wait_for_database(self._internal_errors.record(error))
+                if self._outage.last_unavailable_at > started_at:  # Do not wait for a timeout in each task.
+                    break
+        finally:
+            if not inbox.dialect.has_server:
+                inbox.close()  # On SQLite, the connection belongs to the application's pool.
+            self._queue.end_parking()
+
+    def finish(self, inbox: InboxConnection) -> None:
+        """Store the remaining writes and return the open claims, so that a shutdown does not count as a crash."""
+        if self._queue.in_progress and not inbox.dialect.has_row_locks:
+            return  # A handler that could not be interrupted has SQLite's write lock.
+        self._store_all(inbox, ignore_backoff=True)
+        self._checker.record_and_check(inbox)
+        self._store_all(inbox)  # A handler that ended while it was being claimed has its release now.
+        # A handler that could not be interrupted runs until the process exits, so its key waits for one more lease.
+        with self._queue.pending_work() as work:
+            releases = [
+                Release(claim.key_hash, claim.finished, delay=self._claimant.lease if work.is_running(claim) else 0.0)
+                for claim in work.claims.values()
+            ]
+        try:
+            if releases:
+                inbox.write(partial(self._claimant.release, releases=releases))
+        except Exception as error:  # noqa: BLE001 - the consumer is stopping, and the claims expire by themselves
+            template = "consumer %s: could not release %d claims, so their events wait for the lease to expire: %s"
+            _log.warning(template, self._name, len(releases), describe_database_error(error))
+
+    def _store_all(self, inbox: InboxConnection, *, ignore_backoff: bool = False) -> None:
+        """Store the writes in one transaction, except those that could make the others fail."""
+        with self._queue.pending_work() as work:
+            writes = work.list_writes(
+                self._monotonic(), may_start=self._queue.may_start(), ignore_backoff=ignore_backoff
+            )
+        shared, separate = list[Write](), list[Write]()
+        for write in self._refuse_backlogs(writes, inbox):
+            is_risky = write.problem or write.job.size > STATEMENT_BYTES or self._needs_callback(write)
+            (separate if is_risky else shared).append(write)
+        started_at = self._monotonic()
+        for group in filter(None, (shared, *([write] for write in separate))):
+            if self._outage.last_failure_at > started_at:  # Do not wait for a timeout for each group.
+                return
+            try:
+                self._store(group, inbox)
+            except Exception:
+                self._retry_later(group, 0.0)  # The next try must know that this one may have been committed.
+                raise
+
+    def _refuse_backlogs(self, writes: Sequence[Write], inbox: InboxConnection) -> Sequence[Write]:
+        """Return the writes to store. Those that would add to a busy key's backlog need room (``max_parked.py``)."""
+        if self._capacity.accepts_backlog:
+            return writes
+        waiting = [write for write in writes if not isinstance(write, ReleaseClaim) and write.may_be_refused]
+        if not (hashes := {write.job.key_hash for write in waiting}):
+            return writes
+        try:
+            heads = inbox.read(lambda connection: parking.read_first_events(connection, self._name, hashes, "p.state"))
+        except Exception as error:  # A custom connection hook may raise anything.
+            if is_bug(error):
+                raise
+            self._queue.wait_for_database(self._outage.record_failure(error))
+            return []
+        busy = {key_hash for key_hash, (state,) in heads.items() if state == "HELD"}
+        with self._queue.pending_work() as work:
+            for write in waiting:
+                if write.job.key_hash in busy:
+                    work.refuse(write, self._monotonic())
+            return [write for write in writes if work.writes.get(write.job) is write]
+
+    def _needs_callback(self, write: Write) -> bool:
+        failure = self._choose_failure(write)
+        return self._handlers.dead_letter_callback is not None and failure is not None and failure.delay is None
+
+    def _store(self, writes: Sequence[Write], inbox: InboxConnection, *, with_callback: bool = True) -> None:
+        plan, started_at, first = self._plan(writes), self._monotonic(), writes[0]
+        # If the callback itself crashes the process, the count of crashes exceeds the limit.
+        has_crashed = isinstance(first, ReleaseClaim) and first.claim.crashes > CRASHES_BEFORE_DEAD_LETTER
+        callback = self._handlers.dead_letter_callback if with_callback and not has_crashed else None
+
+        def write_plan(writer: InboxConnection, session: Session) -> tuple[ParkResult, set[str]]:
+            result, failed_ids = self._write_plan(session.connection(), plan, ascii_only=bool(first.problem))
+            for job, event_id, failure in plan.list_failures() if callback else ():
+                if callback and failure.delay is None and event_id in failed_ids:
+                    run_callback(callback, writer, session, self._name, job.incoming, event_id, failure)
+            faultpoints.reach("consumer.before-park-commit")
+            return result, failed_ids
+
+        try:
+            self._check_size(first.job, inbox)
+            if callback and self._needs_callback(first):
+                result, failed_ids = write_for_callback(callback, write_plan, inbox, self._with_handler_connection)
+            else:
+                result, failed_ids = inbox.write_in_session(partial(write_plan, inbox))
+            self._remove_erased(plan, inbox)
+            claimed_ids = result.first | self._recover_claims(plan, inbox)
+        except NoConnectionError as error:
+            self._retry_later(writes, retry.OUTAGE_RETRY.delay(first.errors + 1, 1.0))
+            _log.warning("consumer %s: the dead-letter callback waits for a connection: %s", self._name, error)
+        except CallbackError as error:
+            if error.may_be_outage and first.errors < _CALLBACK_TRIES - 1:
+                self._retry_later(writes, retry.OUTAGE_RETRY.base * 2**first.errors)
+                return
+            template = "consumer %s: the dead-letter callback failed for %s; storing the dead letter without it"
+            _log.error(template, self._name, first.job.incoming, exc_info=error.__cause__)
+            self._store(writes, inbox, with_callback=False)
+        except Exception as error:  # noqa: BLE001 - drivers raise various errors for text that they cannot encode
+            self._postpone(writes, error, inbox, has_callback=callback is not None and self._needs_callback(first))
+        else:
+            faultpoints.reach("consumer.after-park")
+            self._outage.record_success()
+            self._count(plan, result, failed_ids)
+            self._complete(writes, plan, result, claimed_ids, started_at)
+            outcomes = [(write.job, write.outcome) for write in writes if not isinstance(write, ParkAndClaim)]
+            if self._early_retries.schedule(inbox, outcomes):
+                self._claimer.search_after(0.0, ClaimKind.RETRY)
+
+    def _complete(
+        self, writes: Sequence[Write], plan: _Plan, result: ParkResult, claimed_ids: set[str], started_at: float
+    ) -> None:
+        now = self._monotonic()
+        with self._queue.pending_work() as work:
+            for write in writes:
+                claim = None
+                if isinstance(write, ParkAndClaim):
+                    event = plan.claims.get(write)
+                    if event and event.event_id in claimed_ids:
+                        claim = Claim(event.key_hash, ClaimKind.NEW, write.job.queue, started_at, now)
+                    else:
+                        write.found_hold = write.job.event_id in result.stored
+                work.complete(write, claim, now)
+
+    def _recover_claims(self, plan: _Plan, inbox: InboxConnection) -> set[str]:
+        """Return the IDs of the events that an earlier try has claimed, although it reported an error."""
+        hashes = [event.key_hash for write, event in plan.claims.items() if write.errors]
+        return inbox.write(partial(self._claimant.resume, hashes=hashes)) if hashes else set()
+
+    def _plan(self, writes: Sequence[Write]) -> _Plan:
+        plan = _Plan([], {}, [])
+        with self._queue.pending_work() as work:
+            claimed_hashes = set(work.claims)
+        for write in writes:
+            job, failure = write.job, self._choose_failure(write)
+            match write:
+                case ReleaseClaim():
+                    plan.releases.append((job, _to_release(write, failure)))
+                case ParkEvents():
+                    plan.new_events.append((job, _to_new_event(job, failure or job.failure)))
+                    plan.new_events.extend((later, _to_new_event(later, later.failure)) for later in write.later_jobs)
+                case ParkAndClaim():
+                    plan.new_events.append((job, event := _to_new_event(job, None)))
+                    if event.key_hash not in claimed_hashes:
+                        claimed_hashes.add(event.key_hash)
+                        plan.claims[write] = event
+        return plan
+
+    def _choose_failure(self, write: Write) -> Failure | None:
+        """Return the failure to store. It counts no attempt if an outage occurred after the handler started."""
+        if isinstance(write, ParkAndClaim) or not isinstance(step := write.outcome, Park):
+            return None
+        saw_outage = self._outage.last_unavailable_at >= write.job.started_at
+        failure = step.during_outage if saw_outage and step.during_outage else step.failure
+        return failure._replace(missing_handler=None) if failure and write.problem else failure
+
+    def _write_plan(self, connection: Connection, plan: _Plan, *, ascii_only: bool) -> tuple[ParkResult, set[str]]:
+        """Return the result of parking, and the IDs of all events whose failure was stored."""
+        result, failed_ids = ParkResult(set(), set()), set[str]()
+        if plan.releases:
+            releases = [release for _, release in plan.releases]
+            failed_ids, delay = self._claimant.release(connection, releases, ascii_only=ascii_only)
+            self._claimer.search_after(delay)
+        if plan.new_events:
+            events = [event for _, event in plan.new_events]
+            claims = {event.event_id: self._claimant.lease_schedule for event in plan.claims.values()}
+            result = parking.park(connection, self._name, events, claims, ascii_only=ascii_only)
+            failed_ids |= {event.event_id for event in events if event.failure} & result.stored
+        unfinished = [job for job, _ in plan.new_events]
+        unfinished += [job for first, release in plan.releases if release.failed for job in first.queue.jobs.copy()]
+        store_succeeded_handlers(connection, self._name, unfinished)
+        return result, failed_ids
+
+    def _check_size(self, job: Job, inbox: InboxConnection) -> None:
+        """MySQL closes the connection after an oversized statement, which would look like an outage."""
+        if job.size > STATEMENT_BYTES and job.claim is None and inbox.dialect is MYSQL:
+            limit = inbox.read(lambda connection: execute(connection, "SELECT @@max_allowed_packet").scalar_one())
+            if (needed := 2 * job.size + STATEMENT_BYTES // 2) > limit:  # Escaping can double the size.
+                inbox.connect().close()  # Only a new session sees a new value.
+                raise _TooLargeError(f"max_allowed_packet is {limit}; increase it to at least {needed}")
+
+    def _remove_erased(self, plan: _Plan, inbox: InboxConnection) -> None:
+        """Remove the events that ``pillarbox erase`` could not see, because they were not committed yet."""
+        claimed_ids = {event.event_id for event in plan.claims.values()}
+        event_ids = [event.event_id for _, event in plan.new_events if event.event_id not in claimed_ids]
+        event_ids += [release.failed[0] for _, release in plan.releases if release.failed]
+        erased_ids = inbox.read(partial(parking.find_erased, event_ids=event_ids)) if event_ids else []
+        for ids in chunked(erased_ids, 100):
+            inbox.write(partial(operator_actions.act, consumer=self._name, event_ids=ids, action="erase", by=_ERASER))
+
+    def _postpone(
+        self, writes: Sequence[Write], error: Exception, inbox: InboxConnection, *, has_callback: bool
+    ) -> None:
+        is_row_lock = classify_error(error) is ErrorKind.LOCK_CONFLICT
+        if is_outage(error, inbox.dialect):
+            self._queue.wait_for_database(self._outage.record_failure(error))
+            self._retry_later(writes, 0.0)
+        elif len(writes) > 1:
+            self._retry_later(writes, 0.0)
+            for write in writes:
+                self._store([write], inbox)
+        elif has_callback and not is_row_lock:  # The callback's writes may have violated a deferred constraint.
+            _log.error("consumer %s: storing a dead letter with its callback failed", self._name, exc_info=error)
+            self._store(writes, inbox, with_callback=False)
+        elif is_bug(error):
+            self._retry_later(writes, self._internal_errors.record(error), self._internal_errors.problem)
+        else:
+            write = writes[0]
+            reason = str(error) if isinstance(error, _TooLargeError) else describe_database_error(error)
+            problem = f"{write.job.incoming} cannot be parked, so its key is blocked: {reason}"
+            if (write.errors + 1).bit_count() == 1:  # 1, 2, 4, 8, ...
+                _log.log(logging.WARNING if is_row_lock else logging.ERROR, "consumer %s: %s", self._name, problem)
+            delay = retry.OUTAGE_RETRY.delay(write.errors + 1, 1.0)
+            self._retry_later(writes, delay, "" if is_row_lock else problem)
+
+    def _retry_later(self, writes: Sequence[Write], seconds: float, problem: str = "") -> None:
+        """Later messages with the same keys keep waiting."""
+        for write in writes:
+            write.postpone(self._monotonic() + seconds, problem)
+
+    def _count(self, plan: _Plan, result: ParkResult, failed_ids: set[str]) -> None:
+        """Update the statistics, log the dead letters, and schedule the next look for due holds."""
+        for job, event_id, failure in plan.list_failures():
+            if event_id in failed_ids and failure.delay is not None:
+                self._stats.increment("retried", failure.attempts > job.attempts)  # A wait is not a failed attempt.
+                self._log_retry(job, failure)
+            elif event_id in failed_ids:
+                self._stats.increment("dead")
+                self._log_dead_letter(job, failure)
+        self._stats.increment("applied", sum(len(release.unrecorded) for _, release in plan.releases))
+
+        claimed_ids = {event.event_id for event in plan.claims.values()} & result.first
+        events = [event for _, event in plan.new_events]
+        waiting = [event for event in events if event.event_id in result.stored and event.event_id not in claimed_ids]
+        self._stats.increment("duplicates", len(events) - len(result.stored))
+        self._stats.increment("held", sum(event.failure is None for event in waiting))
+        self._capacity.add(len(waiting), sum(len(event.body) for event in waiting))
+        delays = (event.failure.delay if event.failure else 0.0 for event in waiting)
+        self._claimer.search_after(min((delay for delay in delays if delay is not None), default=inf))
+
+    def _log_retry(self, job: Job, failure: Failure) -> None:
+        """Warn once a minute for each class of error, and log the other retries for debugging."""
+        if failure.attempts > job.attempts:
+            outcome = f"failed (attempt {failure.attempts}), retrying in {failure.delay:.1f} s"
+        elif failure.cause != "no-handler":  # Unknown event types are logged once for each type.
+            outcome = f"is delayed for {failure.delay:.1f} s without using an attempt, and other keys continue"
+        else:
+            return
+        subject = (job.incoming.source, failure.attempts > job.attempts, failure.error.partition(":")[0])
+        suppressed = self._log_limiter.allow(subject, self._monotonic())
+        others = f" (and {suppressed} more since the last such warning)" if suppressed else ""
+        level = logging.DEBUG if suppressed is None else logging.WARNING
+        _log.log(level, "consumer %s: %s %s: %s%s", self._name, job.incoming, outcome, failure.error, others)
+
+    def _log_dead_letter(self, job: Job, failure: Failure) -> None:
+        """Log each failed event, but only one malformed or oversized message per source and minute."""
+        if failure.traceback or failure.cause:
+            _log.error("consumer %s: %s was dead-lettered: %s", self._name, job.incoming, failure.error)
+        elif self._log_limiter.allow(job.incoming.source, self._monotonic()) is not None:
+            template = "consumer %s: %s was dead-lettered (logged once a minute; see `pillarbox failures list`): %s"
+            _log.error(template, self._name, job.incoming, failure.error)
+
+
+def _to_release(write: ReleaseClaim, failure: Failure | None) -> Release:
+    claim, event_id = write.claim, write.job.event_id
+    if isinstance(write.outcome, Park):
+        return Release(claim.key_hash, claim.finished, (event_id, failure) if failure else None)
+    unrecorded = [event_id] if isinstance(write.outcome, Succeeded) else []
+    return Release(claim.key_hash, [*claim.finished, event_id], unrecorded=unrecorded)
+
+
+def _to_new_event(job: Job, failure: Failure | None) -> NewEvent:
+    incoming, event_id, ordering_key = job.incoming, job.event_id, job.queue.ordering_key
+    holds_key = failure is None or failure.holds_key
+    key_hash = parking.hash_key(*ordering_key) if ordering_key and holds_key else parking.hash_event_id(event_id)
+    message = (incoming.source, incoming.origin, incoming.key, incoming.headers, incoming.body)
+    return NewEvent(key_hash, event_id, *message, failure)

@@ -1,0 +1,435 @@
+"""The implementation behind the public `Consumer` class: connect to the database and broker, consume, and reconnect."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any, ClassVar, Final
+
+from sqlalchemy.engine import URL, Engine
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.pool import SingletonThreadPool
+
+from pillarbox.brokers.consuming import CompetingSource, IncomingMessage, PrefetchingSource, Source
+from pillarbox.brokers.database.connection import bind
+from pillarbox.brokers.greenlets import check_consumer_under_greenlets
+from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
+from pillarbox.core.consumer.database_outage import describe_database_error
+from pillarbox.core.consumer.event_loops import get_default_loop
+from pillarbox.core.consumer.handling.handlers import (
+    HandlerRegistry,
+    Unhandled,
+    UnknownTaskError,
+    decode_message,
+    is_async_function,
+)
+from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
+from pillarbox.core.consumer.handling.own_outbox import OwnOutbox
+from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
+from pillarbox.core.consumer.heartbeat import send_heartbeats
+from pillarbox.core.consumer.internal_errors import InternalErrors, is_bug
+from pillarbox.core.consumer.leased_source import LeasedSource
+from pillarbox.core.consumer.lifecycle import Flag
+from pillarbox.core.consumer.loop import MIN_RECONNECT_SECONDS, POLL_SECONDS, ConsumerLoop
+from pillarbox.core.consumer.monitoring import Instruments, LoopState, evaluate_health
+from pillarbox.core.consumer.outcomes import Succeeded
+from pillarbox.core.consumer.parking.claiming import HoldWatch
+from pillarbox.core.consumer.parking.poison_detection import is_crash_loop
+from pillarbox.core.consumer.pruning import prune_in_background
+from pillarbox.core.consumer.scheduling.worker_limits import choose_limits
+from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy, broker_prefetch, choose_batch
+from pillarbox.core.consumer.shared_connections import SharedConnections, share_connections
+from pillarbox.core.consumer.start_position import StartAt, open_at_latest
+from pillarbox.core.consumer.stats import ConsumerStats
+from pillarbox.core.consumer.workers import AsyncWorkers, ThreadWorkers, Workers
+from pillarbox.core.inbox.claims import Claimant, read_clock
+from pillarbox.core.inbox.deduplication_sql import find_records, insert_records
+from pillarbox.db.connections.consumer_engine import is_async_url
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.connections.engines import is_in_memory
+from pillarbox.db.errors import translate_error
+from pillarbox.db.inspection import detect_capabilities
+from pillarbox.db.outages import OutageTracker, is_transient
+from pillarbox.errors import (
+    BrokerUnavailableError,
+    InvalidConsumerError,
+    InvalidHandlerError,
+    PillarboxError,
+)
+from pillarbox.events.message import Message, to_headers
+from pillarbox.events.queue_traits import QueueTraits
+from pillarbox.support.config import Config, load_in_application
+from pillarbox.support.process.background_work import background_work
+from pillarbox.support.process.clock import Clock, SystemClock
+from pillarbox.support.process.cpu_budget import UNLIMITED
+from pillarbox.support.process.health import Health
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+_LAG_TIMEOUT_SECONDS: Final = 10.0
+
+
+class ConsumerRuntime:
+    """The state and the connections behind one ``Consumer``.
+
+    Other Pillarbox packages get it from ``runtime_of(consumer)``. The Django integration subclasses it.
+    """
+
+    connection_class: ClassVar = InboxConnection
+    atomic_by_default: ClassVar = False
+    """Whether a handler that takes neither a session nor a connection runs in a transaction."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        database: Database | Callable[[], Database],
+        broker: str | Broker,
+        sources: tuple[str, ...],
+        settings: ConsumerSettings,
+        failures: FailurePolicy,
+        broker_options: Mapping[str, Any],
+        start_at: StartAt = "earliest",
+    ) -> None:
+        self.name = name
+        self.settings = settings
+        self.clock: Clock = SystemClock()
+        self.handlers = HandlerRegistry(share_transactions=settings.batch is not None)
+        self.stats = ConsumerStats()
+        self.broker_scheme = scheme_of(broker) if isinstance(broker, str) else "other"
+        self.instruments = Instruments(name, self.broker_scheme)
+        self.stop_flag = Flag()
+        self.pause_flag = Flag()
+        self.interval: float | None = None  # The seconds between scheduled runs, for the last heartbeat.
+        self.until_empty = False  # If true, an event that fails is left to the next run.
+        self.config_file: Path | None = None  # The command's --config option.
+        self.application_loop: asyncio.AbstractEventLoop | None = None  # Set while a lifespan runs the consumer.
+        self.retention: Mapping[str, Any] = {}  # The application's own [retention] settings.
+        self.budget = UNLIMITED  # Limited while the consumer runs next to an application's requests.
+        self.check_before_start: Callable[[], None] = lambda: None  # Raises if the consumer must not run.
+        self.hold_watch = HoldWatch()
+        self.unknown_types = UnknownTypes(name, self.handlers, failures, self.stats, self.clock.monotonic)
+        self.table_prefix: str | None = broker_options.get("table_prefix")  # That of the application's own outbox.
+        self.has_routes = False  # If true, the application publishes events, so it has an outbox.
+        self.queue_traits: dict[str, QueueTraits] = {}  # The source updates this whenever it reconnects.
+        self._database = database
+        self._unchecked_handlers: list[Callable[..., object]] = []  # registered before the database was known
+        self._broker = broker
+        self.sources = sources
+        self._start_at = start_at
+        self.failures = failures
+        self._broker_options = dict(broker_options)
+        self._run_lock = threading.Lock()
+        self.outage = OutageTracker(_log, f"consumer {name}", "its database or broker", self.clock.monotonic)
+        self.internal_errors = InternalErrors(name)
+        self._loop: ConsumerLoop | None = None
+
+    def load_config(self) -> Config:
+        """Merge the consumer's arguments with the environment and the configuration file."""
+        application = {"database": self._database, "broker": self._broker, "retention": self.retention}
+        if self.table_prefix is not None:
+            application["table_prefix"] = self.table_prefix
+        return load_in_application(application, self.config_file)
+
+    def _use_outbox(self, config: Config) -> None:
+        self.unknown_types.own_outbox = OwnOutbox(
+            config.table_prefix or self.table_prefix,
+            is_expected=bool(self.has_routes or config.table_prefix or config.outboxes),
+            is_incomplete=bool(config.outboxes) or config.retention.keep < self.failures.unknown_type_wait,
+            keep=config.retention.keep,
+        )
+
+    @background_work()
+    def run(self, on_ready: Callable[[], None], *, retry_on_start: bool = True) -> None:
+        """Consume until the stop flag is set.
+
+        Args:
+            on_ready: Called each time the database and the broker have been connected.
+            retry_on_start: Whether to retry if the first attempt to connect fails. If false, the error is raised.
+        """
+        if not len(self.handlers):
+            raise InvalidConsumerError(
+                f"The consumer {self.name!r} has no handlers.", fix="Register one with @consumer.on(EventType)."
+            )
+        self.check_before_start()
+        config = self.load_config()
+        self._use_outbox(config)
+        if not self._run_lock.acquire(blocking=False):
+            raise InvalidConsumerError(
+                f"The consumer {self.name!r} is already running.", fix="Start a second process to consume faster."
+            )
+        try:
+            with ExitStack() as stack:
+                # A broker object, such as MemoryBroker, cannot be asked for its lag or its oldest message.
+                if isinstance(self._broker, str):
+                    stack.enter_context(send_heartbeats(self))
+                    if not self.until_empty:  # Such a run prunes at its end.
+                        stack.enter_context(prune_in_background(self, config.retention))
+                self._consume_with_reconnects(on_ready, retry_on_start=retry_on_start)
+        finally:
+            self.stop_flag = Flag()  # use a new flag, so that a late stop request for this run cannot stop the next run
+            self._run_lock.release()
+
+    def _consume_with_reconnects(self, on_ready: Callable[[], None], *, retry_on_start: bool) -> None:
+        has_connected = False
+
+        def on_connected() -> None:
+            nonlocal has_connected
+            has_connected = True
+            self.outage.record_success()
+            on_ready()
+
+        while True:
+            try:
+                self.connect_and_consume(on_connected)
+                return
+            except Exception as error:
+                # Before the first connection, retry only Pillarbox's own errors. Any other exception at that point is
+                # probably a configuration mistake.
+                may_retry_first_connection = retry_on_start and isinstance(error, PillarboxError)
+                if not (has_connected or may_retry_first_connection) or not is_transient(error):
+                    raise
+                if is_bug(error):
+                    retry_at = time.monotonic() + self.internal_errors.record(error)
+                else:
+                    retry_at = time.monotonic() + self.outage.record_failure(error, MIN_RECONNECT_SECONDS)
+            while time.monotonic() < retry_at and not self.stop_flag.is_set():
+                time.sleep(POLL_SECONDS)
+            if self.stop_flag.is_set():
+                return
+
+    def connect_and_consume(self, on_ready: Callable[[], None]) -> None:
+        """Connect to the database and the broker, run the loop until it stops or fails, and close both."""
+        scheme, has_timeout = self.instruments.broker_scheme, self.settings.handler_timeout is not None
+        check_consumer_under_greenlets(self.name, scheme, is_async=self.is_async(), has_handler_timeout=has_timeout)
+        with self._share_connections(self.application_loop) as connections:
+            workers_class = AsyncWorkers if self.is_async() else ThreadWorkers
+            workers = workers_class(
+                connections, self.name, has_own_limit=self.settings.workers is not None, budget=self.budget
+            )
+            workers.with_independent_connection(InboxConnection.check)
+            claimant, crash_loop = workers.with_independent_connection(self._inspect_database)
+            limits = choose_limits(self.settings.workers, workers.engine, all_atomic=self.handlers.all_atomic)
+            batch = choose_batch(self.settings, has_batch_handler=self.handlers.any_batched)
+            open_source = partial(self._open_source, workers, broker_prefetch(self.settings, limits.workers, batch))
+            loop = ConsumerLoop(self, open_source, workers, limits, claimant, crash_loop=crash_loop)
+
+            def on_connected() -> None:
+                self._loop = loop
+                on_ready()
+
+            try:
+                loop.run(on_connected)
+            finally:
+                self._loop = None
+
+    def _inspect_database(self, inbox: InboxConnection) -> tuple[Claimant, bool]:
+        """Return this run's identity for claims, and whether the consumer's recent processes have crashed."""
+        if isinstance(inbox.engine.pool, SingletonThreadPool) and is_in_memory(inbox.engine.url):
+            raise InvalidConsumerError(
+                "Handlers run in other threads, which cannot see this in-memory SQLite database.",
+                fix="Use a SQLite file. In a test, you can also call events.deliver_to(consumer).",
+            )
+        try:
+            skip_locked = inbox.read(detect_capabilities).skip_locked
+            started_at = inbox.read(read_clock) if self.until_empty else None
+            if not isinstance(self._broker, str):  # Otherwise, the first heartbeat does this.
+                inbox.write(self.unknown_types.record_handlers)
+        except DBAPIError as error:
+            raise translate_error(error, inbox.engine.url) from error
+        try:
+            crash_loop = inbox.read(partial(is_crash_loop, consumer=self.name))
+        except DBAPIError as error:  # A consumer never depends on its heartbeats.
+            template = "consumer %s: cannot read its heartbeats, so it cannot detect a crash loop: %s"
+            _log.warning(template, self.name, describe_database_error(error))
+            crash_loop = False
+        token, lease = secrets.token_hex(16), self.settings.lease
+        return Claimant(self.name, self.sources, token, lease, skip_locked, started_at), crash_loop
+
+    def _open_source(self, workers: Workers, prefetch: int) -> Source:
+        options = dict(self._broker_options)
+        table_prefix = options.pop("table_prefix", "") if self._broker == "database" else ""
+        broker = bind(self._broker, self.database_for_broker, table_prefix)
+        source = make_source(broker, self.name, self.sources, options)
+        if isinstance(source, PrefetchingSource):
+            source.fit_prefetch(prefetch)
+        wrapped = source
+        try:
+            if isinstance(source, CompetingSource) and not self.settings.competing:
+                # No other process can use an in-memory database.
+                database = None if is_in_memory(workers.engine.url) else self.database_for_probe()
+                wrapped = LeasedSource(source, self.name, database, self.settings.lease)
+            if self._start_at == "latest":
+                open_at_latest(source, self.name, self.sources, workers)
+            else:
+                source.open()
+        except BaseException:
+            wrapped.close()
+            raise
+        self.queue_traits = getattr(source, "traits", {})
+        self._log_queue_traits()
+        return wrapped
+
+    def _log_queue_traits(self) -> None:
+        for queue, traits in self.queue_traits.items():
+            if traits.unordered_reason:
+                level = logging.INFO if self.settings.competing else logging.WARNING
+                _log.log(level, "consumer %s can handle %r out of order: %s", self.name, queue, traits.unordered_reason)
+            if traits.discards:
+                template = "consumer %s: the queue %r can lose events: %s; see `pillarbox runbook queue-discards`"
+                _log.error(template, self.name, queue, "; ".join(traits.discards))
+
+    def _share_connections(self, loop: asyncio.AbstractEventLoop | None) -> AbstractContextManager[SharedConnections]:
+        self._check_early_handlers()
+        handler_loop = (loop or get_default_loop()) if self.is_async() else None
+        return share_connections(self.resolve_database(), self.connection_class, handler_loop)
+
+    def resolve_database(self) -> Engine | AsyncEngine | str:
+        """Return the engine or URL that handlers use, calling the ``database`` function if there is one."""
+        database = self._database() if callable(self._database) else self._database
+        return database.render_as_string(hide_password=False) if isinstance(database, URL) else database
+
+    def database_for_probe(self) -> Database:
+        """Return the engine or URL from which the readiness probe and the heartbeat open their own connections."""
+        return self.resolve_database()
+
+    def database_for_broker(self) -> Database:
+        """Return the engine or URL that the broker URL ``database`` means."""
+        return self.resolve_database()
+
+    def is_async(self) -> bool:
+        database = self.resolve_database()
+        return is_async_url(database) if isinstance(database, str) else isinstance(database, AsyncEngine)
+
+    def must_be_async(self, function: Callable[..., object]) -> bool:
+        """Return whether a new handler must be ``async def``.
+
+        The ``database`` function may not work yet, for example before a web application exists. In that case, accept
+        the handler as it is. The consumer calls that function again when it starts, and then reports either problem.
+        """
+        try:
+            return self.is_async()
+        except Exception:  # noqa: BLE001 - the application's function can raise anything
+            self._unchecked_handlers.append(function)
+            return is_async_function(function)
+
+    def _check_early_handlers(self) -> None:
+        for function in self._unchecked_handlers:
+            if is_async_function(function) != self.is_async():
+                raise InvalidHandlerError(
+                    f"Either the handler {function!r} or the consumer's engine is async, but not both.",
+                    fix="Write `async def` for an AsyncEngine, and `def` for an Engine.",
+                )
+
+    def loop_state(self) -> LoopState:
+        loop = self._loop
+        return LoopState(None, [self.outage.reason, self.internal_errors.problem]) if loop is None else loop.state()
+
+    def is_empty(self) -> bool:
+        """Return whether the running consumer has nothing to do now. Any thread may call this.
+
+        An empty poll is no evidence, because the consumer may still be joining its group. So this asks for the lag.
+
+        Raises:
+            BrokerUnavailableError: The broker did not report the consumer's lag (PB-005).
+            DatabaseError: The parked events cannot be read.
+        """
+        if not isinstance(self._broker, str):
+            raise InvalidConsumerError(
+                f"The consumer {self.name!r} cannot tell when its broker is empty.", fix="Give it a broker URL."
+            )
+        loop = self._loop
+        # Events move from the broker to the consumer, so the consumer is checked again after the broker.
+        return loop is not None and loop.is_idle() and not self._read_lag() and loop.is_idle()
+
+    def broker_url(self) -> str:
+        """Return the URL with which to inspect the broker. The consumer must not have a broker object."""
+        assert isinstance(self._broker, str)
+        return bind(self._broker, self.database_for_broker, self._broker_options.get("table_prefix", ""))
+
+    def _read_lag(self) -> int:
+        url = self.broker_url()
+        read = load_component(url, "subscriptions")
+        report = read(url, (), [(self.name, source) for source in self.sources], timeout=_LAG_TIMEOUT_SECONDS)
+        lags = {item.source: item.waiting for item in report.subscriptions if item.consumer in (self.name, "")}
+        if missing := [source for source in self.sources if source not in lags]:
+            raise BrokerUnavailableError(f"The broker does not report the lag of {missing}. {report.problem}".strip())
+        return sum(lags[source] for source in self.sources)
+
+    def health(self) -> Health:
+        """Return the current liveness and readiness, without any I/O."""
+        return evaluate_health(
+            self.loop_state(),
+            self.clock.now(),
+            running=self._run_lock.locked(),
+            paused=self.pause_flag.is_set(),
+        )
+
+    # Delivery without a broker, for pillarbox.testing
+
+    def may_receive(self, destination: str) -> bool:
+        """Return False if events sent to ``destination`` certainly do not reach this consumer's sources.
+
+        True only means that they might. On RabbitMQ, routing depends on bindings that only the broker knows.
+        """
+        return may_reach(self._broker, destination, self.sources)
+
+    def deliver(self, messages: Iterable[Message]) -> ConsumerStats:
+        """Run the handlers for ``messages`` in order, as if the broker had delivered them, and return the counts.
+
+        Nothing is retried or dead-lettered. If a handler raises, its event is rolled back and the exception propagates.
+
+        Raises:
+            DeserializationError: A payload does not match the handler's type (PB-016).
+            UnknownEventTypeError: An event has no handler, and a running consumer would not drop it (PB-048).
+            TablesMissingError: The inbox is not installed (PB-006).
+        """
+        stats = ConsumerStats()
+        self._use_outbox(self.load_config())
+
+        def deliver_all(inbox: InboxConnection) -> None:
+            inbox.check()
+            for message in messages:
+                self._deliver_message(inbox, message, stats)
+
+        # The caller may block the application's loop. Without a pool, Django's handlers use the test's connection.
+        with self._share_connections(loop=None) as connections:
+            connections.with_handler_connection(deliver_all, connections.create_inbox(borrower=None))
+        return stats
+
+    def _deliver_message(self, inbox: InboxConnection, message: Message, stats: ConsumerStats) -> None:
+        headers = dict(to_headers(message))
+        incoming = IncomingMessage(message.destination, headers, message.payload, message.key, None, redelivered=False)
+        stats.received += 1
+        event = decode_message(incoming, self.handlers)
+        if isinstance(event, Unhandled):
+            self.unknown_types.raise_unless_dropped(event, incoming.source, inbox)
+            stats.unhandled += 1
+            return
+        ids = [event.event_id]
+        if not event.atomic and inbox.read(partial(find_records, consumer=self.name, event_ids=ids)):
+            stats.duplicates += 1
+            return
+        match apply_event(inbox, self.name, event):
+            case Succeeded():
+                inbox.write(partial(insert_records, consumer=self.name, event_ids=ids))
+                stats.applied += 1
+            case Applied():
+                stats.applied += 1
+            case Duplicate():
+                stats.duplicates += 1
+            case Failed(UnknownTaskError() as unknown):
+                self.unknown_types.raise_unless_dropped(unknown, incoming.source, inbox)
+                stats.unhandled += 1
+            case Failed(error) | DatabaseFailure(error):
+                raise error

@@ -1,0 +1,270 @@
+"""The events of a key run one at a time and in order. Keys take turns.
+
+A *job* is a buffered message. Messages with the same source (topic or queue) and key form a ``KeyQueue``. A worker
+takes one or more messages from the front of such a queue. The rest wait until the worker has finished or requeued all
+of those. A message without a key has a queue of its own, and so do the parked events that were read for one claim.
+
+    add ──▶ queued ──take──▶ in progress ──finish──▶ removed
+              ▲                   │
+              └───── requeue ─────┘   immediately or at a due time; later messages of its key wait too
+
+The scheduler does not perform I/O or take locks. The caller passes the current time as an argument.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from heapq import heappop, heappush
+from math import inf
+from operator import attrgetter
+
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.core.consumer.jobs import Claim, Job, KeyQueue, Mode, Step
+from pillarbox.core.inbox.claims import ParkedEvent
+from pillarbox.db.raw_sql import encode_json
+from pillarbox.events.message import ORDERED, read_header
+
+OVERHEAD_BYTES = 500
+"""The approximate memory that a buffered message needs in addition to its body, unless its headers are larger."""
+
+
+class Scheduler:
+    """A buffer of messages that is limited by count and by total size.
+
+    Attributes:
+        ready: For each step, the queues whose first job waits for that step. Call `release_due` before reading it.
+        finished: The messages that are ready to be acknowledged.
+
+    >>> scheduler = Scheduler(max_messages=100, max_bytes=1 << 20)
+    >>> for key in "aab":
+    ...     _ = scheduler.add(IncomingMessage("orders", {}, b"", key, None, False))
+    >>> first = scheduler.take(now=0.0, limit=1)
+    >>> more = scheduler.take(0.0, 1) + scheduler.take(0.0, 1)  # the second "a" has to wait
+    >>> [job.incoming.key for job in first + more]
+    ['a', 'b']
+    """
+
+    def __init__(self, max_messages: int, max_bytes: int) -> None:
+        self._max_messages = max_messages
+        self._max_bytes = max_bytes
+        self._queues: dict[tuple[str, str], KeyQueue] = {}
+        self.ready: list[deque[KeyQueue]] = [deque() for _ in Step]
+        self._delayed: list[tuple[float, int, KeyQueue]] = []  # a heap of (due time, first job's sequence, queue)
+        self._next_sequence = 0
+        self._jobs: dict[Job, None] = {}  # an ordered set
+        self._claimed: set[Job] = set()
+        self._bytes = 0
+        self.finished: list[IncomingMessage] = []
+
+    def __len__(self) -> int:
+        return len(self._jobs)
+
+    def __contains__(self, job: object) -> bool:
+        return job in self._jobs
+
+    def __iter__(self) -> Iterator[Job]:
+        """Iterate over all unfinished jobs, in order of arrival."""
+        return iter(self._jobs)
+
+    @property
+    def key_queues(self) -> Iterable[KeyQueue]:
+        """The queues of the ordered messages from the broker."""
+        return self._queues.values()
+
+    def count_free_slots(self, extra: int = 0) -> int:
+        """Return how many messages may be added if the limit is raised by ``extra``. Claimed events do not count."""
+        free = self._max_messages + extra - len(self._jobs) + len(self._claimed)
+        return 0 if self._bytes >= self._max_bytes else max(0, free)
+
+    def add(self, incoming: IncomingMessage, mode: Mode = Mode(), step: Step = Step.APPLY_NEW, now: float = 0.0) -> Job:
+        """Queue a message behind the other messages of its source and key."""
+        queue = self._queue_for(incoming)
+        size = len(incoming.body) + max(OVERHEAD_BYTES, len(encode_json((incoming.headers, incoming.key))))
+        job = Job(incoming, self._next_sequence, queue, size, step, step, mode.atomic, isolated=not mode.shares_batch)
+        job.queued_at = now
+        self._bytes += size
+        self._append(job)
+        return job
+
+    def add_claimed(self, claim: Claim, events: Iterable[tuple[ParkedEvent, IncomingMessage, Mode]]) -> None:
+        """Queue the parked events of a claim, each with its message and mode."""
+        queue = claim.queue
+        for parked, incoming, mode in events:
+            isolated = parked.attempts > 0 or claim.crashes > 0 or not mode.shares_batch
+            job = Job(incoming, self._next_sequence, queue, 0, atomic=mode.atomic, parked=parked, isolated=isolated)
+            job.needs_ack, job.queued_at = False, claim.queued_at
+            self.set_claim(job, claim)
+            if queue.jobs and not job.atomic:  # An operator can discard the event while the earlier ones run.
+                job.step = job.first_step = Step.CHECK
+            self._append(job)
+
+    def set_claim(self, job: Job, claim: Claim) -> None:
+        """Record that a job is parked and claimed. The job must not be waiting in a queue."""
+        job.claim = claim
+        if job.is_retry:
+            job.first_step = Step.APPLY_RETRY if job.atomic else Step.RUN_RETRY
+        else:
+            job.first_step = Step.APPLY_CLAIMED if job.atomic else Step.RUN_CLAIMED
+        job.step = job.first_step
+        self._claimed.add(job)
+
+    def release_due(self, now: float) -> None:
+        """Make the postponed jobs ready whose time has come."""
+        while self._delayed and self._delayed[0][0] <= now:
+            queue = heappop(self._delayed)[2]
+            queue.jobs[0].due = 0.0
+            self.ready[queue.jobs[0].step].append(queue)
+
+    def is_ready(self, now: float, step: Step) -> bool:
+        """Return whether ``take`` would return a job for this step."""
+        self.release_due(now)
+        return bool(self.ready[step])
+
+    def change_step(self, job: Job, step: Step) -> None:
+        """Change the step of a job that is not in progress. A ready job becomes the next one for that step."""
+        if job.is_ready:
+            self.ready[job.step].remove(job.queue)
+            self.ready[step].appendleft(job.queue)
+        job.step = step
+
+    def take(self, now: float, limit: int, step: Step = Step.APPLY_NEW) -> list[Job]:
+        """Start up to ``limit`` jobs that may share a transaction, and return them in order of arrival."""
+        if not self.is_ready(now, step):
+            return []
+        ready = self.ready[step]
+        if limit == 1 or ready[0].jobs[0].isolated:
+            queue = ready.popleft()
+            return self._start(queue, [queue.jobs[0]])
+        taken: list[Job] = []
+        skipped: list[KeyQueue] = []
+        while ready and len(taken) < limit:
+            queue = ready.popleft()
+            if queue.jobs[0].isolated:
+                skipped.append(queue)
+            else:
+                taken += self._start(queue, _batchable_jobs(queue, limit - len(taken)))
+        ready.extendleft(reversed(skipped))
+        taken.sort(key=attrgetter("sequence"))
+        return taken
+
+    def take_job(self, job: Job) -> None:
+        """Start a job that is ready, or that waits directly behind the jobs in progress."""
+        if job.is_ready:
+            self.ready[job.step].remove(job.queue)
+        self._start(job.queue, [job])
+
+    def take_following(self, previous: Job, max_size: float = inf, limit: float = inf) -> list[Job]:
+        """Start up to ``limit`` jobs directly behind a job in progress. Stop before one that exceeds ``max_size``."""
+        queue, jobs = previous.queue, list[Job]()
+        for job in queue.jobs[queue.jobs.index(previous) + 1 :]:
+            if job.in_progress or job.size > max_size or len(jobs) >= limit:
+                break
+            jobs.append(job)
+        return self._start(queue, jobs)
+
+    def acknowledge(self, job: Job) -> None:
+        """Let the polling thread acknowledge a job's message, because it is recorded or parked."""
+        if job.needs_ack:
+            job.needs_ack = False
+            self.finished.append(job.incoming)
+
+    def finish(self, job: Job) -> None:
+        """Acknowledge and remove a job that was in progress."""
+        self.acknowledge(job)
+        self._remove(job)
+        self._end_attempt(job)
+
+    def requeue(self, job: Job, due: float = 0.0, problem: str = "", *, step: Step | None = None) -> None:
+        """Leave an unfinished job at its position in its queue. The whole queue waits until the time ``due``.
+
+        The job continues with ``step``. By default, it starts again at its first step.
+        """
+        job.due, job.problem = due, problem
+        job.step = job.first_step if step is None else step
+        self._end_attempt(job)
+
+    def remove_revoked(self, is_assigned: Callable[[IncomingMessage], bool]) -> int:
+        """Remove the waiting messages that the broker has taken back, as in a rebalance. Return their number."""
+        # A lease can expire during this check. The oldest jobs come first, so that a key's later jobs are removed too.
+        revoked = [
+            job
+            for job in self._jobs
+            if not (job.in_progress or job.claim or (job.needs_ack and is_assigned(job.incoming)))
+        ]
+        if not revoked:
+            return 0
+        for job in revoked:
+            self._remove(job)
+        delayed = (queue for _, _, queue in sorted(self._delayed, key=lambda entry: entry[:2]))
+        scheduled = [*(queue for ready in self.ready for queue in ready), *delayed]
+        self.ready, self._delayed = [deque() for _ in Step], []
+        for queue in scheduled:
+            queue.scheduled = False
+            self._schedule_or_delete(queue)
+        return len(revoked)
+
+    def next_due(self) -> float:
+        """Return the time at which the first postponed job is due, or infinity."""
+        return self._delayed[0][0] if self._delayed else inf
+
+    def _queue_for(self, incoming: IncomingMessage) -> KeyQueue:
+        if incoming.key is None or read_header(incoming.headers, ORDERED) == "false":
+            return KeyQueue(None)
+        ordering_key = (incoming.source, incoming.key)
+        queue = self._queues.get(ordering_key)
+        if queue is None:
+            queue = self._queues[ordering_key] = KeyQueue(ordering_key)
+        return queue
+
+    def _append(self, job: Job) -> None:
+        self._next_sequence += 1
+        self._jobs[job] = None
+        job.queue.jobs.append(job)
+        self._schedule(job.queue)
+
+    def _start(self, queue: KeyQueue, jobs: list[Job]) -> list[Job]:
+        queue.scheduled = False
+        queue.in_progress += len(jobs)
+        for job in jobs:
+            job.in_progress = True
+        return jobs
+
+    def _end_attempt(self, job: Job) -> None:
+        job.in_progress = False
+        job.queue.in_progress -= 1
+        if job.queue.in_progress == 0:
+            self._schedule_or_delete(job.queue)
+
+    def _schedule_or_delete(self, queue: KeyQueue) -> None:
+        if queue.jobs:
+            self._schedule(queue)
+        elif queue.ordering_key is not None:
+            del self._queues[queue.ordering_key]
+
+    def _schedule(self, queue: KeyQueue) -> None:
+        if queue.scheduled or queue.in_progress:
+            return
+        queue.scheduled = True
+        head = queue.jobs[0]
+        if head.due > 0.0:
+            heappush(self._delayed, (head.due, head.sequence, queue))
+        else:
+            self.ready[head.step].append(queue)
+
+    def _remove(self, job: Job) -> None:
+        job.queue.jobs.remove(job)
+        del self._jobs[job]
+        self._bytes -= job.size
+        self._claimed.discard(job)
+
+
+def _batchable_jobs(queue: KeyQueue, limit: int) -> list[Job]:
+    """Return up to ``limit`` jobs from the front of a queue, stopping before one that cannot share the transaction."""
+    jobs: list[Job] = []
+    step = queue.jobs[0].step
+    for job in queue.jobs:
+        if job.isolated or job.step is not step or len(jobs) == limit:
+            break
+        jobs.append(job)
+    return jobs

@@ -1,0 +1,117 @@
+"""A quick handler without a transaction needs no claim while this process has a lease on its partition.
+
+The parking worker *checks* that the event is neither a duplicate nor held, a worker runs it, and the parking worker
+writes its inbox record (``core/inbox/checks.py``). Only the database broker has such leases. If a handler has run for
+one second, or the partition's lease is ending, the consumer parks and claims the event. The handler keeps running.
+
+The events of one claim are checked and recorded in the same way, so that each does not need a claim of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import islice
+from typing import Final, NamedTuple
+
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.core.consumer.jobs import Job, Mode, Step
+from pillarbox.core.consumer.scheduling.key_order import Scheduler
+from pillarbox.core.inbox.checks import MAX_CHECKS, CheckResult
+from pillarbox.core.inbox.parking import STATEMENT_BYTES
+
+CLAIM_AFTER_SECONDS: Final = 1.0
+"""A handler is claimed when it has run for this long. A check is repeated if the handler has not started by then."""
+
+_COPY_DELAY_SECONDS: Final = 0.1
+
+
+class CheckRound(NamedTuple):
+    """The jobs whose handlers have succeeded, and the jobs to check with their event IDs."""
+
+    succeeded: list[Job]
+    to_check: list[tuple[str, Job]]
+
+
+class QuickHandlers:
+    """The jobs between their check and their inbox record. The caller provides the locking.
+
+    Attributes:
+        is_leased: Returns whether no other process can receive a message's key for the next seconds. None if the
+            broker has no leases.
+        succeeded: The jobs that wait for their inbox record.
+    """
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.is_leased: Callable[[IncomingMessage], bool] | None = None
+        self.succeeded: list[Job] = []
+        self._scheduler = scheduler
+        self._jobs_by_id: dict[str, Job] = {}
+
+    def choose_first_step(self, mode: Mode) -> Step:
+        if mode.atomic:
+            return Step.APPLY_NEW
+        return Step.CHECK if self.is_leased else Step.CLAIM
+
+    def begin_round(self, limit: int, now: float) -> CheckRound:
+        """Return the work for one round trip, with at most ``limit`` checks."""
+        scheduler, limit = self._scheduler, min(limit, MAX_CHECKS)
+        succeeded, self.succeeded = self.succeeded, []
+        self._jobs_by_id = {event_id: job for event_id, job in self._jobs_by_id.items() if job in scheduler}
+        candidates = [queue.jobs[0] for queue in islice(scheduler.ready[Step.CHECK], limit)]
+        # A key's next event is checked together with the previous record, so each event costs the key one round trip.
+        queues = [job.queue for job in succeeded if job.queue.in_progress == 1 and len(job.queue.jobs) > 1]
+        candidates += [queue.jobs[1] for queue in queues if queue.jobs[1].step is Step.CHECK]
+        to_check = []
+        for job in candidates[:limit]:
+            scheduler.take_job(job)
+            event_id = job.event_id
+            if not self.postpone_copy(job, event_id, now):
+                self._jobs_by_id[event_id] = job
+                to_check.append((event_id, job))
+        return CheckRound(succeeded, to_check)
+
+    def postpone_copy(self, job: Job, event_id: str, now: float) -> bool:
+        """Requeue a job if its event was delivered twice, and the database does not know of the other copy yet."""
+        other = self._jobs_by_id.get(event_id, job)
+        if other is job or other.claim or not (other.in_progress or other.step is Step.RUN_CHECKED):
+            return False
+        if other not in self._scheduler:
+            return False
+        self._scheduler.requeue(job, now + _COPY_DELAY_SECONDS)
+        return True
+
+    def continue_after_check(self, job: Job, result: CheckResult, now: float) -> None:
+        """Queue a job that is not recorded yet for its next step."""
+        if job.claim:
+            step = Step.RUN_CLAIMED
+        elif result is CheckResult.HELD:
+            step = Step.PARK
+        elif result is CheckResult.NEW and job.size <= STATEMENT_BYTES:  # The database may refuse a larger event.
+            step = Step.RUN_CHECKED
+        else:
+            step = Step.CLAIM
+        job.checked_at = now
+        self._scheduler.requeue(job, step=step)
+
+    def require_leases(self, batch: int) -> None:
+        """Make sure that the checked jobs that a worker can take next have a lease. Others need a claim first."""
+        ready, index = self._scheduler.ready[Step.RUN_CHECKED], 0
+        while index < len(ready) and (index == 0 or batch > 1):
+            if self.has_lease(job := ready[index].jobs[0]):
+                index += 1
+            else:
+                self._scheduler.change_step(job, Step.CLAIM)
+
+    def expire_checks(self, now: float) -> None:
+        """Check the jobs again that have waited for long, because their events may have been erased."""
+        for queue in reversed(self._scheduler.ready[Step.RUN_CHECKED].copy()):
+            if now - queue.jobs[0].checked_at > CLAIM_AFTER_SECONDS:
+                self._scheduler.change_step(queue.jobs[0], Step.CHECK)
+
+    def has_lease(self, job: Job) -> bool:
+        return self.is_leased is not None and self.is_leased(job.incoming)
+
+    def needs_claim(self, job: Job, now: float) -> bool:
+        """Return whether a running job must be claimed now."""
+        is_long = now - job.started_at >= CLAIM_AFTER_SECONDS
+        return job.step is Step.RUN_CHECKED and (is_long or not self.has_lease(job))

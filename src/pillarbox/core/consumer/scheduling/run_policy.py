@@ -1,0 +1,109 @@
+"""Decide who runs next: new events, held events and retries take turns, each within its limits."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from pillarbox.core.consumer.jobs import Job, Step
+from pillarbox.core.consumer.scheduling.key_order import Scheduler
+from pillarbox.core.consumer.scheduling.retry_share import RetryShare
+from pillarbox.core.consumer.scheduling.worker_limits import Limits, Slots
+
+STALL_SECONDS: Final = 1.0
+"""Workers count as stalled if all of them are busy and none has started or finished a job for this long."""
+
+_NEW_EVENT_STEPS: Final = (Step.APPLY_NEW, Step.RUN_CHECKED, Step.RUN_CLAIMED, Step.CHECK, Step.CLAIM)
+
+
+class RunPolicy:
+    """Chooses the jobs for a free worker. The caller provides the locking and the monotonic time.
+
+    Attributes:
+        running: The jobs that workers have taken.
+        progress_at: When a worker last started or finished a job.
+    """
+
+    def __init__(self, scheduler: Scheduler, limits: Limits, batch: int, batch_without_transaction: int) -> None:
+        self.limits = limits
+        self.batch = batch
+        self.batch_without_transaction = batch_without_transaction
+        self.slots = Slots(limits)
+        self.retries = RetryShare(scheduler, limits)
+        self.running: dict[Job, None] = {}  # an ordered set
+        self.progress_at = 0.0
+        self._scheduler = scheduler
+        self._turns = [  # The step that has waited longest for its turn comes first.
+            *(Step.APPLY_RETRY, Step.RUN_RETRY),
+            *(Step.APPLY_CLAIMED, Step.RUN_CLAIMED),
+            *(Step.APPLY_NEW, Step.RUN_CHECKED),
+        ]
+
+    def choose_step(self, now: float, *, allow_transactions: bool) -> Step | None:
+        """Return the step of the jobs that a worker should take next, or None if it has to wait."""
+        self._scheduler.release_due(now)
+        ready = self._scheduler.ready
+        for step in self._turns:
+            if ready[step]:
+                job = ready[step][0].jobs[0]
+                if (allow_transactions or not job.atomic) and self._may_run(job, now):
+                    return step
+        return None
+
+    def start(self, step: Step, now: float) -> list[Job]:
+        """Take the jobs for the result of `choose_step`. There are none if another consumer has taken the worker."""
+        first = self._scheduler.ready[step][0].jobs[0]
+        atomic, retries = first.atomic, self.retries.slots
+        if not self.slots.acquire(now, atomic=atomic, guaranteed=self._is_guaranteed(atomic, first.is_retry)):
+            return []
+        if first.is_retry and not retries.acquire(now, atomic=atomic, guaranteed=not retries.busy):
+            self.slots.release(atomic=atomic)
+            return []
+        self._turns.remove(step)
+        self._turns.append(step)
+        jobs = self._scheduler.take(now, self.batch, step)
+        for job in jobs:
+            job.started_at = now
+            self.running[job] = None
+        self.progress_at = now
+        return jobs
+
+    def end(self, jobs: Sequence[Job], now: float) -> None:
+        """Free the worker of the jobs that `start` has returned."""
+        first = jobs[0]
+        for job in jobs:
+            del self.running[job]
+        self.slots.release(atomic=first.atomic)
+        if first.is_retry:
+            self.retries.end(first, now)
+        self.progress_at = now
+
+    def request_worker(self, now: float, *, atomic: bool) -> bool:
+        """Return whether a new event could start. Call this only if one waits, because it reserves a share."""
+        return self.slots.request(now, atomic=atomic, guaranteed=self._is_guaranteed(atomic, False))
+
+    def is_stalled(self, now: float, *, atomic: bool) -> bool:
+        """Return whether a waiting event should not expect a worker soon."""
+        return now - self.progress_at > STALL_SECONDS and not self.request_worker(now, atomic=atomic)
+
+    def can_start_transaction(self, now: float) -> bool:
+        first_jobs = (ready[0].jobs[0] for step in self._turns if (ready := self._scheduler.ready[step]))
+        return any(job.atomic and self._may_run(job, now) for job in first_jobs)
+
+    def new_events_wait(self) -> bool:
+        ready = self._scheduler.ready
+        return any(ready[step] for step in _NEW_EVENT_STEPS)
+
+    def _may_run(self, job: Job, now: float) -> bool:
+        is_retry = job.is_retry
+        if is_retry and not self.retries.request(now, atomic=job.atomic):
+            return False
+        return self.slots.request(now, atomic=job.atomic, guaranteed=self._is_guaranteed(job.atomic, is_retry))
+
+    def _is_guaranteed(self, atomic: bool, is_retry: bool) -> bool:
+        """A consumer may run one handler with a transaction and one without, even if the shared limit is reached.
+
+        Otherwise, other consumers' slow handlers could stop it. For a new event, a running retry does not count.
+        """
+        retries = 0 if is_retry else self.retries.slots.count(atomic=atomic)
+        return self.slots.count(atomic=atomic) == retries

@@ -1,0 +1,106 @@
+"""How many handlers a consumer runs at the same time."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass
+from typing import Final
+from weakref import WeakValueDictionary
+
+from sqlalchemy import Engine
+
+from pillarbox.core.consumer.scheduling.consumer_shares import SharedLimit
+from pillarbox.db.dialects import dialect_of
+
+DEFAULT_WORKERS: Final = 5
+"""The default limit for handlers that need a thread or a connection. It is a third of SQLAlchemy's default pool."""
+
+DEFAULT_ASYNC_WORKERS: Final = 100
+"""The default limit for async handlers without a transaction. It equals httpx's and aiohttp's connection limits."""
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The concurrency of one consumer.
+
+    Attributes:
+        workers: The maximum number of handlers that run at the same time.
+        transactions: How many of those handlers may run in a transaction.
+        single_writer: True on SQLite, where parking must wait for the handler's transaction.
+        shared_transactions: The limit that handlers in a transaction share with other consumers, if any.
+        shared_others: The same for handlers without a transaction.
+    """
+
+    workers: int
+    transactions: int
+    single_writer: bool = False
+    shared_transactions: SharedLimit | None = None
+    shared_others: SharedLimit | None = None
+
+
+_shared_limits: Final[WeakValueDictionary[tuple[str, int], SharedLimit]] = WeakValueDictionary()
+_shared_limits_lock: Final = threading.Lock()
+
+
+def choose_limits(workers: int | None, engine: Engine, *, all_atomic: bool) -> Limits:
+    """Return a consumer's limits. ``all_atomic`` is true if all of its handlers run in a transaction.
+
+    The default limits are shared by the consumers of one database in this process. An explicit ``workers`` is not.
+    """
+    single_writer = not dialect_of(engine).has_row_locks
+    if workers is not None:
+        return Limits(workers, 1 if single_writer else workers, single_writer)
+    transactions = 1 if single_writer else DEFAULT_WORKERS
+    total = DEFAULT_ASYNC_WORKERS if engine.dialect.is_async and not all_atomic else transactions
+    with _shared_limits_lock:
+        shared = [
+            _shared_limits.setdefault((str(engine.url), size), SharedLimit(size, SharedLimit(halve(size))))
+            for size in (transactions, total)
+        ]
+    return Limits(total, transactions, single_writer, *shared)
+
+
+def halve(workers: int) -> int:
+    """Return how many of these workers may run retries."""
+    return max(1, workers // 2)
+
+
+class Slots:
+    """Counts a consumer's running handlers against its limits. The caller provides the locking.
+
+    Attributes:
+        busy: The number of running handlers.
+        transactions: How many of them run in a transaction.
+    """
+
+    def __init__(self, limits: Limits) -> None:
+        self.busy = self.transactions = 0
+        self._limits = limits
+        self._shared = {True: limits.shared_transactions, False: limits.shared_others}
+
+    def request(self, now: float, *, atomic: bool, guaranteed: bool) -> bool:
+        """Return whether a waiting handler may start. A ``guaranteed`` handler may exceed the shared limit."""
+        if self.busy >= self._limits.workers or (atomic and self.transactions >= self._limits.transactions):
+            return False
+        shared = self._shared[atomic]
+        return guaranteed or shared is None or shared.request(self, now)
+
+    def acquire(self, now: float, *, atomic: bool, guaranteed: bool) -> bool:
+        """Count a handler after a successful `request`. Return False if another consumer was faster."""
+        shared = self._shared[atomic]
+        if shared and not shared.acquire(self, now, force=guaranteed):
+            return False
+        self.busy += 1
+        if atomic:
+            self.transactions += 1
+        return True
+
+    def release(self, *, atomic: bool) -> None:
+        self.busy -= 1
+        if atomic:
+            self.transactions -= 1
+        if shared := self._shared[atomic]:
+            shared.release(self)
+
+    def count(self, *, atomic: bool) -> int:
+        return self.transactions if atomic else self.busy - self.transactions

@@ -1,0 +1,222 @@
+"""The options of a consumer: throughput and timeouts, and the handling of failures."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from types import MappingProxyType
+from typing import Final, Literal, get_args
+
+from pillarbox.errors import InvalidConsumerError
+from pillarbox.support.config.retry import RetryPolicy
+
+ErrorAction = Literal["retry", "dead_letter", "drop"]
+"""The action to take when a handler raises an exception."""
+
+MessageAction = Literal["dead_letter", "drop", "raise"]
+"""The action to take for a message that cannot be passed to a handler."""
+
+UnknownTypeAction = Literal["auto", "dead_letter"]
+"""The action to take for an event whose type has no handler and is not ignored."""
+
+KeyAction = Literal["hold", "skip"]
+"""Whether a failed event blocks the later events of its key."""
+
+DEFAULT_BATCH: Final = 100
+"""The default for the most events in one call of a batch handler."""
+
+_MAX_DEFAULT_BATCHES: Final = 5
+"""Without this limit, a batch handler with the default of 100 async workers would prefetch 40,000 messages."""
+
+DEFAULT_RETRY: Final = RetryPolicy(base=2.0, cap=600.0, max_attempts=90)
+"""7 hours on average and 14 at most.
+
+Job queues retry for weeks and wait for hours between attempts, but a failed job does not block other jobs. Here, the
+cap is also the longest time for which a key can stay blocked after the cause of its failure is gone.
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsumerSettings:
+    """The concurrency, buffer sizes and timeouts of a consumer.
+
+    Args:
+        workers: The maximum number of handlers that run at the same time. Events with the same key are still handled
+            in order. With 1, handlers run one after the other. By default, all consumers that use the same database in
+            a process share two limits: 100 async handlers without a transaction, and 5 other handlers. Each consumer
+            can always run one handler. On SQLite, the second limit is 1, and transactions never run concurrently.
+        batch: The maximum number of events in one transaction, or in one call of a batch handler. By default,
+            a batch handler gets up to 100 events, and each event of a type without one has its own transaction.
+        prefetch: The maximum number of messages that are fetched but neither finished nor parked. Defaults to 100.
+            A value below ``2 * workers * batch`` is increased to that number. RabbitMQ and NATS deliver this many
+            unacknowledged messages, or ``4 * workers * batch`` if that is more. Without ``batch``, a consumer with
+            a batch handler counts 100 events for each of up to five workers.
+        prefetch_bytes: Stop fetching when the unfinished messages take this many bytes. Defaults to 64 MiB,
+            and is lowered automatically in a process with a small memory limit.
+        handler_timeout: Interrupt a handler after this many seconds. Its stack is logged, and the call counts
+            as a failed attempt. Defaults to no timeout.
+        shutdown_timeout: The number of seconds that running handlers get to finish when the consumer is stopped.
+            Defaults to 10.
+        lease: The duration in seconds of a process's claim on a parked event. The process renews the claim while the
+            handler runs. After a crash, another process takes over when the claim has expired. Defaults to 30.
+            The lease on fetching from RabbitMQ or NATS lasts equally long, but at most 10 seconds.
+        competing: Let all processes fetch from a RabbitMQ queue or NATS subject at the same time, which gives up the
+            order of each key. Also set it to accept a standard SQS queue. Defaults to False: one process fetches, and
+            the others are on standby. Other brokers divide the keys between the processes, and ignore this setting.
+
+    Raises:
+        ConsumerError: A value is out of range (PB-041).
+
+    Example:
+        >>> from pillarbox import Consumer, ConsumerSettings
+        >>> consumer = Consumer(
+        ...     "stock",
+        ...     database="postgresql://db/stock",
+        ...     broker="kafka://kafka:9092",
+        ...     sources=["orders"],
+        ...     settings=ConsumerSettings(workers=8, handler_timeout=30),
+        ... )
+    """
+
+    workers: int | None = None
+    batch: int | None = None
+    prefetch: int = 100
+    prefetch_bytes: int = 64 * 1024 * 1024
+    handler_timeout: float | None = None
+    shutdown_timeout: float = 10.0
+    lease: float = 30.0
+    competing: bool = False
+
+    def __post_init__(self) -> None:
+        for name in ("shutdown_timeout", "handler_timeout", "lease"):
+            seconds = getattr(self, name)
+            if seconds is not None and seconds <= 0:
+                raise InvalidConsumerError(
+                    f"{name} must be > 0 seconds, got {seconds}.", fix="Pass a positive number, or omit the setting."
+                )
+        for name in ("workers", "batch", "prefetch", "prefetch_bytes"):
+            if (value := getattr(self, name)) is not None and value < 1:
+                raise InvalidConsumerError(
+                    f"{name} must be at least 1, got {value}.", fix="Pass a positive integer, or omit the setting."
+                )
+
+
+def choose_batch(settings: ConsumerSettings, *, has_batch_handler: bool) -> int:
+    """Return the most events that a worker takes at a time."""
+    return settings.batch or (DEFAULT_BATCH if has_batch_handler else 1)
+
+
+def _count_in_progress(settings: ConsumerSettings, workers: int, batch: int) -> int:
+    if settings.batch is None:
+        return max(workers, min(workers, _MAX_DEFAULT_BATCHES) * batch)
+    return workers * batch
+
+
+def buffer_capacity(settings: ConsumerSettings, workers: int, batch: int) -> int:
+    """Return how many messages a consumer buffers: at least a batch in progress and a waiting one for each worker."""
+    return max(settings.prefetch, 2 * _count_in_progress(settings, workers, batch))
+
+
+def broker_prefetch(settings: ConsumerSettings, workers: int, batch: int) -> int:
+    """Return how many unacknowledged messages the broker must allow, so that batches are full.
+
+    Besides the two buffered batches of each worker, one batch awaits its acknowledgment and one is in transit.
+    """
+    return max(settings.prefetch, 4 * _count_in_progress(settings, workers, batch))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailurePolicy:
+    """How a consumer treats failing handlers and messages that it cannot handle.
+
+    A failed event is *parked*: the consumer stores it in its database, acknowledges it to the broker, and retries it
+    from there. After its last attempt, it stays in the database as a dead letter until you replay or discard it.
+
+    ``on_malformed`` and ``on_newer_version`` accept three actions. With ``"dead_letter"``, their default,
+    the message ends as a dead letter. ``"drop"`` acknowledges the message without handling or storing it.
+    ``"raise"`` stops the consumer with an error and does not acknowledge the message.
+
+    Args:
+        retry: The backoff and the number of attempts before an event is dead-lettered. Defaults to 90 attempts, with
+            delays that double from 2 seconds to 10 minutes. With jitter, that is 7 hours on average and 14 at most.
+            Fields that you omit from the ``RetryPolicy`` keep these defaults.
+        on_failure: With ``"hold"`` (the default), later events with the same key from the same topic or queue wait
+            for a failed event, even after it has become a dead letter. With ``"skip"``, they do not wait. The failed
+            event is kept and retried in both cases.
+        on_error: Maps exception classes to ``"retry"``, ``"dead_letter"`` (without a retry) or ``"drop"``
+            (acknowledge and log). The most specific class wins. By default, exceptions are retried.
+        on_malformed: The action for a message that cannot be parsed: it has no ID or type, an unexpected
+            content type, or invalid JSON. Such a dead letter is created immediately, and holds no key.
+        on_unknown_type: The action for an event whose type has no handler and is not passed to `Consumer.ignore`.
+            With ``"dead_letter"``, it waits for a handler and then becomes a dead letter. The default, ``"auto"``,
+            does the same, except that it drops other services' types that the consumer has never handled.
+        unknown_type_wait: The number of seconds that events of an unknown type or task wait for a process that has a
+            handler, as in a rolling deployment. They then become dead letters that hold no key. Defaults to 900.
+        on_newer_version: The action for an event with a higher schema version than the handler's payload class has.
+            With ``"dead_letter"``, the event is first retried like any failed event.
+        max_parked: Stop fetching from the broker when this many events are parked. Retries continue.
+            Defaults to 100,000.
+        max_parked_bytes: The same limit for the total size of the parked events. Defaults to 1 GiB.
+
+    Raises:
+        ConsumerError: A value is out of range or not one of the allowed choices (PB-041).
+
+    Example:
+        >>> from pillarbox import Consumer, FailurePolicy
+        >>> consumer = Consumer(
+        ...     "stock",
+        ...     database="postgresql://db/stock",
+        ...     broker="kafka://kafka:9092",
+        ...     sources=["orders"],
+        ...     failures=FailurePolicy(on_error={LookupError: "dead_letter"}),
+        ... )
+    """
+
+    retry: RetryPolicy = DEFAULT_RETRY
+    on_failure: KeyAction = "hold"
+    on_error: Mapping[type[Exception], ErrorAction] = field(default_factory=dict)
+    on_malformed: MessageAction = "dead_letter"
+    on_unknown_type: UnknownTypeAction = "auto"
+    unknown_type_wait: float = 900.0
+    on_newer_version: MessageAction = "dead_letter"
+    max_parked: int = 100_000
+    max_parked_bytes: int = 1024**3
+
+    def __post_init__(self) -> None:
+        _check_choice("on_failure", self.on_failure, KeyAction)
+        for name, minimum in (("unknown_type_wait", 0), ("max_parked", 1), ("max_parked_bytes", 1)):
+            if not minimum <= (value := getattr(self, name)) < float("inf"):
+                raise InvalidConsumerError(
+                    f"{name} must be at least {minimum}, got {value}.", fix="Pass a larger number, or omit the setting."
+                )
+        _check_choice("on_unknown_type", self.on_unknown_type, UnknownTypeAction)
+        for name in ("on_malformed", "on_newer_version"):
+            _check_choice(name, getattr(self, name), MessageAction)
+        for error_class, action in self.on_error.items():
+            _check_error_action(error_class, action)
+        object.__setattr__(self, "on_error", MappingProxyType(dict(self.on_error)))
+        object.__setattr__(self, "retry", _with_consumer_defaults(self.retry))
+
+
+def _with_consumer_defaults(policy: object) -> RetryPolicy:
+    """Replace the fields that the user has omitted, which have the relay's defaults."""
+    if not isinstance(policy, RetryPolicy):
+        raise InvalidConsumerError(
+            f"retry must be a RetryPolicy, got {type(policy).__name__}.", fix="Pass retry=RetryPolicy(...)."
+        )
+    delays = {"base": min(DEFAULT_RETRY.base, policy.cap), "cap": max(DEFAULT_RETRY.cap, policy.base)}
+    return RetryPolicy(**DEFAULT_RETRY.model_dump() | delays | policy.model_dump(exclude_unset=True))
+
+
+def _check_error_action(error_class: object, action: object) -> None:
+    if not isinstance(error_class, type) or not issubclass(error_class, Exception):
+        raise InvalidConsumerError(
+            f"The on_error key {error_class!r} is not a subclass of Exception.", fix="Use exception classes as keys."
+        )
+    _check_choice(f"on_error[{error_class.__name__}]", action, ErrorAction)
+
+
+def _check_choice(name: str, value: object, literal: object) -> None:
+    choices = get_args(literal)
+    if value not in choices:
+        raise InvalidConsumerError(f"{name} cannot be {value!r}.", fix=f"Use {' or '.join(map(repr, choices))}.")

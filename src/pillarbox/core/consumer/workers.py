@@ -1,0 +1,244 @@
+"""The two ways to run a consumer's workers: in threads, or in asyncio tasks.
+
+A worker takes jobs from the `WorkQueue`, runs their handlers, and reports the outcomes. Workers start when there is
+work, and borrow a connection for each transaction (``shared_connections.py``). One more worker, the *parking worker*,
+runs for as long as the consumer does.
+
+Async workers run the same synchronous transaction code as the others, but inside a greenlet, as SQLAlchemy's
+AsyncSession does. Whenever that code waits for the database or a handler, other tasks can run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from contextlib import closing, suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Final, Protocol, TypeVar
+
+from sqlalchemy.util import await_only
+
+from pillarbox.core.consumer.event_loops import call_on_loop, start_on_loop
+from pillarbox.core.consumer.handling.connection_pool import Borrower
+from pillarbox.core.consumer.handling.event_isolation import run_isolated
+from pillarbox.core.consumer.handling.handler_timeout import HandlerWatchdog
+from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.jobs import Job
+from pillarbox.core.consumer.shared_connections import AsyncSharedConnections, SharedConnections
+from pillarbox.core.consumer.work_queue import WorkQueue
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.cpu_budget import UNLIMITED, CpuBudget
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+IDLE_EXIT_SECONDS: Final = 10.0
+"""A worker's thread exits after this long without work."""
+
+MAX_SLEEP_SECONDS: Final = 1.0
+"""How often a sleeping parking worker checks for work, even if nothing wakes it."""
+
+JOIN_TIMEOUT_SECONDS: Final = 2.0
+"""How long the workers may take to exit. The parking worker then gets the same time again."""
+
+# Pillarbox's typical CPU time, in seconds. It cannot be measured, because handlers and requests use the same threads.
+_CPU_PER_EVENT: Final = 0.00035
+_CPU_PER_TRANSACTION: Final = 0.0009
+
+T = TypeVar("T")
+
+RunJobs = Callable[[Sequence[Job], InboxConnection], None]
+
+
+class Parking(Protocol):
+    """The work of the parking worker."""
+
+    def work(self, inbox: InboxConnection) -> None: ...
+    def finish(self, inbox: InboxConnection) -> None: ...
+
+
+class Workers(ABC):
+    """The workers of a consumer. They are created again each time the consumer reconnects.
+
+    Args:
+        has_own_limit: Whether the consumer has an explicit ``workers`` setting.
+    """
+
+    def __init__(
+        self, connections: SharedConnections, name: str, *, has_own_limit: bool, budget: CpuBudget = UNLIMITED
+    ) -> None:
+        self._budget = budget
+        self.engine = connections.engine
+        self._connections = connections
+        self._name = name
+        self._has_own_limit = has_own_limit
+        self._handlers_stopped = False
+
+    def with_independent_connection(self, work: Callable[[InboxConnection], T]) -> T:
+        """Call ``work`` from any thread, with a connection that handlers can neither use up nor block."""
+        return self._connections.with_parking_connection(work)
+
+    def with_handler_connection(self, work: Callable[[InboxConnection], T]) -> T:
+        """Call ``work``, which may run the application's code. It does not wait for handlers that are running."""
+        borrower = Borrower(self._connections.handler_pool, has_own_limit=True, must_give_up=lambda: True)
+        inbox = self._connections.create_inbox(borrower, self._watchdog)
+        return run_isolated(self._connections.with_handler_connection, work, inbox)
+
+    def start(self, queue: WorkQueue, run_jobs: RunJobs, parking: Parking, watchdog: HandlerWatchdog) -> None:
+        """Start the parking worker, and let the queue start the other workers."""
+        self._queue = queue
+        self._run_jobs = run_jobs
+        self._parking = parking
+        self._watchdog = watchdog
+
+    @abstractmethod
+    def stop(self) -> None:
+        """Stop the workers, without waiting for long-running handlers."""
+
+    def _reserve_cpu(self, jobs: Sequence[Job]) -> float:
+        """Return how long the jobs must wait. Charging in advance makes the workers start one after another."""
+        self._budget.charge(len(jobs) * _CPU_PER_EVENT + (_CPU_PER_TRANSACTION if jobs[0].atomic else 0.0))
+        return self._budget.pause_seconds()
+
+    def _create_inbox(self) -> InboxConnection:
+        borrower = Borrower(self._connections.handler_pool, self._has_own_limit, lambda: self._queue.closed)
+        return self._connections.create_inbox(borrower, self._watchdog)
+
+    def _park(self, sleep: Callable[[float], None]) -> None:
+        """Run the parking worker. ``sleep`` must return early when the queue wakes that worker."""
+        connections, queue = self._connections, self._queue
+        inbox = connections.create_inbox(Borrower(connections.parking_pool))
+        with closing(inbox), connections.serving(is_busy=lambda: not queue.is_empty):
+            while not self._handlers_stopped:
+                connections.close_unused()
+                if seconds := queue.begin_parking():
+                    sleep(min(seconds, MAX_SLEEP_SECONDS))
+                else:
+                    self._parking.work(inbox)
+            self._parking.finish(inbox)
+
+    def _report_errors(self, worker: Callable[[], None]) -> None:
+        try:
+            worker()
+        except BaseException as error:  # noqa: BLE001 - raised again in the polling thread
+            self._queue.report_worker_error(error)
+
+
+class ThreadWorkers(Workers):
+    """One thread for each worker. They are daemon threads, so that a hanging handler cannot keep the process alive."""
+
+    def start(self, queue: WorkQueue, run_jobs: RunJobs, parking: Parking, watchdog: HandlerWatchdog) -> None:
+        super().start(queue, run_jobs, parking, watchdog)
+        self._threads: list[threading.Thread] = []
+        self._parking_has_work = threading.Event()
+        queue.start_worker, queue.wake_parking_worker = self._start_worker, self._parking_has_work.set
+        self._parking_thread = self._start_thread("parking", partial(self._park, self._wait_for_parking_work))
+
+    def stop(self) -> None:
+        self._queue.close()
+        deadline = time.monotonic() + JOIN_TIMEOUT_SECONDS
+        for thread in self._threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+            if thread.is_alive():
+                _log.error("abandoning the thread %s, because its handler is still running", thread.name)
+        self._handlers_stopped = True
+        self._parking_has_work.set()
+        self._parking_thread.join(JOIN_TIMEOUT_SECONDS)
+
+    def _start_thread(self, role: str, worker: Callable[[], None]) -> threading.Thread:
+        name = f"pillarbox-{role}-{self._name}"
+        thread = create_thread(target=self._report_errors, args=(worker,), name=name, daemon=True)
+        thread.start()
+        return thread
+
+    def _start_worker(self) -> None:
+        self._threads = [*filter(threading.Thread.is_alive, self._threads), self._start_thread("worker", self._work)]
+
+    def _work(self) -> None:
+        has_work = threading.Event()
+        with closing(self._create_inbox()) as inbox:
+            while not self._queue.closed:
+                if jobs := self._queue.take(has_work.set):
+                    if seconds := self._reserve_cpu(jobs):
+                        time.sleep(seconds)
+                    # Decoding and commit hooks run the application's code too.
+                    run_isolated(self._run_jobs, jobs, inbox)
+                    continue
+                if not inbox.dialect.has_server:
+                    inbox.close()  # On SQLite, the application and other consumers share its pool.
+                if not has_work.wait(IDLE_EXIT_SECONDS) and self._queue.retire(has_work.set):
+                    return
+                has_work.clear()
+
+    def _wait_for_parking_work(self, seconds: float) -> None:
+        self._parking_has_work.wait(seconds)
+        self._parking_has_work.clear()
+
+
+class AsyncWorkers(Workers):
+    """One task for each worker, on the handlers' event loop. An idle task costs little, so it does not exit.
+
+    The parking worker is a task on another loop, which no handler can block.
+    """
+
+    _connections: AsyncSharedConnections
+
+    def start(self, queue: WorkQueue, run_jobs: RunJobs, parking: Parking, watchdog: HandlerWatchdog) -> None:
+        super().start(queue, run_jobs, parking, watchdog)
+        parking_loop = self._connections.parking_loop
+        self._tasks: list[Future[None]] = []
+        self._context = copy_context()
+        self._parking_has_work = asyncio.Event()
+        queue.start_worker = self._start_worker
+        queue.wake_parking_worker = partial(call_on_loop, parking_loop, self._parking_has_work.set)
+        park = partial(self._park, lambda seconds: await_only(self._wait_for_parking_work(seconds)))
+        self._parking_task = start_on_loop(parking_loop, partial(self._report_errors, park))
+
+    def stop(self) -> None:
+        self._queue.close()
+        if wait(self._tasks, JOIN_TIMEOUT_SECONDS).not_done:
+            _log.error("abandoning async handlers that did not respond to cancellation")
+        self._handlers_stopped = True
+        self._queue.wake_parking_worker()
+        wait([self._parking_task], JOIN_TIMEOUT_SECONDS)  # If it takes longer, its claims expire.
+        for task in (*self._tasks, self._parking_task):
+            task.cancel()
+
+    def _start_worker(self) -> None:
+        work = partial(self._report_errors, self._work)
+        # The caller may be another worker, whose context variables the new task must not inherit.
+        self._tasks.append(self._context.copy().run(start_on_loop, self._connections.handler_loop, work))
+
+    def _work(self) -> None:
+        """Run one worker, inside a greenlet."""
+        has_work, loop, loop_thread_id = asyncio.Event(), self._connections.handler_loop, threading.get_ident()
+
+        def wake() -> None:
+            if threading.get_ident() == loop_thread_id:  # This avoids a system call for each job.
+                has_work.set()
+            else:
+                call_on_loop(loop, has_work.set)
+
+        with closing(self._create_inbox()) as inbox:
+            while not self._queue.closed:
+                if jobs := self._queue.take(wake):
+                    if seconds := self._reserve_cpu(jobs):
+                        await_only(asyncio.sleep(seconds))
+                    calls = self._watchdog.started_calls
+                    run_isolated(self._run_jobs, jobs, inbox)
+                    if self._watchdog.started_calls == calls:  # A skipped event awaits nothing, so let others run now.
+                        await_only(asyncio.sleep(0))
+                else:
+                    await_only(has_work.wait())
+                    has_work.clear()
+
+    async def _wait_for_parking_work(self, seconds: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._parking_has_work.wait()
+        self._parking_has_work.clear()

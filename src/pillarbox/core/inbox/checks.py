@@ -1,0 +1,95 @@
+"""The SQL that records finished events and checks the next ones, for handlers without a transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from enum import IntEnum
+from typing import Final
+
+from sqlalchemy import Connection
+
+from pillarbox.core.inbox.deduplication_sql import insert_records
+from pillarbox.core.inbox.parking import hold_table, match_holds
+from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.raw_sql import array_literal, encode_json, execute, placeholders
+
+MAX_CHECKS: Final = 300
+"""With three parameters for each event, this stays below the 999 parameters of older SQLite versions."""
+
+_JSON_IDS: Final = "json_array_elements_text(CAST(CAST(? AS text) AS json))"
+
+
+class CheckResult(IntEnum):
+    """What the database knows about an event. If several apply, the lowest counts."""
+
+    RECORDED = 0
+    PARKED_OR_ERASED = 1
+    HELD = 2
+    NEW = 3
+
+
+def record_and_check(
+    connection: Connection, consumer: str, succeeded: Sequence[str], hashes: Mapping[str, int], lock_wait: int
+) -> dict[str, CheckResult]:
+    """Insert the inbox records of the IDs in ``succeeded``, and check other events.
+
+    One statement reads all tables, so it cannot miss an event that another process moves from parked to recorded.
+    On PostgreSQL, that statement also inserts the records, and needs no transaction.
+
+    Args:
+        hashes: The hash of each event's possible hold, by event ID.
+        lock_wait: The seconds that PostgreSQL waits for a locked record. Other databases use the session's limit.
+    """
+    if dialect_of(connection) is POSTGRES:
+        return _run_on_postgres(connection, consumer, succeeded, hashes, lock_wait)
+    insert_records(connection, consumer, succeeded)
+    return _check(connection, consumer, hashes) if hashes else {}
+
+
+def _check(connection: Connection, consumer: str, hashes: Mapping[str, int]) -> dict[str, CheckResult]:
+    matches, use_index = f"event_id IN ({placeholders(hashes)})", dialect_of(connection).force_index
+    sql = (
+        f"SELECT {CheckResult.RECORDED:d}, event_id, 0 FROM pillarbox_inbox_event{use_index()}"
+        f" WHERE consumer = ? AND {matches}"
+        f" UNION ALL SELECT {CheckResult.PARKED_OR_ERASED:d}, event_id, 0 FROM pillarbox_inbox_parked"
+        f" WHERE consumer = ? AND {matches}"
+        f" UNION ALL SELECT {CheckResult.PARKED_OR_ERASED:d}, event_id, 0 FROM pillarbox_inbox_erasure WHERE {matches}"
+        f" UNION ALL SELECT {CheckResult.HELD:d}, NULL, key_hash FROM {hold_table(connection)}"
+        f" WHERE {match_holds(connection, hashes.values())} LIMIT {4 * len(hashes)}"
+    )
+    rows = execute(connection, sql, consumer, *hashes, consumer, *hashes, *hashes, consumer).all()
+    holds = {key_hash for result, _, key_hash in rows if result == CheckResult.HELD}
+    results = {id_: CheckResult.HELD if key_hash in holds else CheckResult.NEW for id_, key_hash in hashes.items()}
+    for result, event_id, _ in rows:
+        if event_id is not None:
+            results[event_id] = min(results[event_id], CheckResult(result))
+    return results
+
+
+def _run_on_postgres(
+    connection: Connection, consumer: str, succeeded: Sequence[str], hashes: Mapping[str, int], lock_wait: int
+) -> dict[str, CheckResult]:
+    # Even without rows, the INSERT fails on a read-only server. No handler then starts that could not be recorded.
+    insert = (
+        "INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at)"
+        " SELECT CAST(? AS varchar), id, clock_timestamp()"
+        f" FROM {_JSON_IDS} AS id WHERE (SELECT set_config('lock_timeout', '{lock_wait:d}s', true) <> '')"
+        " ON CONFLICT (consumer, event_id) DO NOTHING"
+    )
+    records = (consumer, encode_json(sorted(succeeded)))
+    if not hashes:
+        execute(connection, insert, *records)
+        return {}
+    sql = (
+        f"WITH recorded AS ({insert}) SELECT id, result FROM (SELECT id, COALESCE("
+        f"(SELECT {CheckResult.RECORDED:d} FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = v.id),"
+        f" (SELECT {CheckResult.PARKED_OR_ERASED:d} FROM pillarbox_inbox_parked WHERE consumer = ?"
+        " AND event_id = v.id),"
+        f" (SELECT {CheckResult.PARKED_OR_ERASED:d} FROM pillarbox_inbox_erasure WHERE event_id = v.id),"
+        f" (SELECT {CheckResult.HELD:d} FROM pillarbox_inbox_hold WHERE consumer = ? AND key_hash = v.hash)) AS result"
+        f" FROM ROWS FROM ({_JSON_IDS}, unnest(CAST(CAST(? AS text) AS bigint[]))) AS v(id, hash)"
+        " OFFSET 0) AS checked WHERE result IS NOT NULL"
+    )
+    events = encode_json([*hashes]), array_literal(hashes.values())
+    rows = execute(connection, sql, *records, consumer, consumer, consumer, *events)
+    return dict.fromkeys(hashes, CheckResult.NEW) | {event_id: CheckResult(result) for event_id, result in rows}

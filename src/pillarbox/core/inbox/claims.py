@@ -1,0 +1,338 @@
+"""The SQL with which a consumer process claims due holds, runs their events, and releases the holds.
+
+A *claim* is a lease on a hold (see ``parking.py``). It stores the process's token in the hold, and moves ``due_at`` to
+the future. If the process crashes, the hold therefore becomes due again. Claims only schedule work: the
+inbox record still ensures that a handler's writes are committed once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import Connection
+
+from pillarbox.core.inbox import parking
+from pillarbox.core.inbox.deduplication_sql import find_records, insert_records
+from pillarbox.core.inbox.parking import Failure, Hold, Schedule
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.raw_sql import decode_json, execute, placeholders
+from pillarbox.db.schema import MAX_ATTEMPTS
+
+PAGE_SIZE: Final = 100
+PAGE_BYTES: Final = 1_000_000
+"""The most events, and bytes, that one claim reads. A claim always reads at least one event."""
+
+_MAX_MISSING_HANDLERS: Final = 1_000
+_MAX_CORRECTIONS: Final = 5_000
+_CLOCK_TOLERANCE_SECONDS: Final = 5
+
+
+class ParkedEvent(NamedTuple):
+    """A parked event that was read for a claim.
+
+    Attributes:
+        attempts: The number of failed attempts so far.
+        age: The seconds since it was parked.
+        is_recorded: True if the inbox already has the event, so that it must not run.
+        succeeded_handlers: The IDs of the handlers without a transaction that must not run again.
+        fingerprint: The fingerprint of its latest `Failure`.
+        seconds_early: For an early try, the seconds until the regular retry. Otherwise 0.
+    """
+
+    event_id: str
+    source: str
+    origin: str
+    key: str | None
+    headers: dict[str, str]
+    body: bytes
+    state: str
+    attempts: int
+    age: float
+    is_recorded: bool
+    succeeded_handlers: Sequence[str] = ()
+    fingerprint: int | None = None
+    seconds_early: float = 0.0
+
+    @property
+    def is_retry(self) -> bool:
+        return parking.is_retry(self.state, self.attempts)
+
+
+class ClaimedHold(NamedTuple):
+    """A claimed hold with its first events. ``crashes`` counts the expired claims on the first event."""
+
+    key_hash: int
+    crashes: int
+    events: Sequence[ParkedEvent]
+
+
+class Release(NamedTuple):
+    """The result of a claim.
+
+    Attributes:
+        finished: The IDs of the events to delete, because they are recorded in the inbox or were dropped.
+        failed: The ID of the event that failed, and its failure.
+        unrecorded: The IDs among ``finished`` whose handlers ran without a transaction and need an inbox record.
+        delay: The seconds until the hold is due again, if no event has finished or failed.
+    """
+
+    key_hash: int
+    finished: Sequence[str] = ()
+    failed: tuple[str, Failure] | None = None
+    unrecorded: Sequence[str] = ()
+    delay: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Claimant:
+    """One process of a consumer. Each method runs in the caller's transaction, which must be READ COMMITTED.
+
+    Attributes:
+        token: A random value that identifies this process's claims.
+        lease: The duration of a claim in seconds.
+        skip_locked: Whether the server supports ``FOR UPDATE SKIP LOCKED``.
+        ignore_failures_since: For ``--until-empty``, the result of `read_clock` when the run began. Events that fail
+            after that are left to the next run. Otherwise, slow failures would always leave some retry due.
+    """
+
+    consumer: str
+    sources: Sequence[str]
+    token: str
+    lease: float
+    skip_locked: bool
+    ignore_failures_since: object = None
+
+    @property
+    def grace_period(self) -> float:
+        """The last part of a lease. Other processes measure it with their own clocks (``db/expiry_watch.py``)."""
+        return self.lease / 3
+
+    @property
+    def lease_schedule(self) -> Schedule:
+        return Schedule(self.lease - self.grace_period, self.token)
+
+    def find_next(self, connection: Connection, limit: int, excluded: Collection[int]) -> list[tuple[int, float, bool]]:
+        """Return up to ``limit`` holds that wait for a retry, and as many others, in the order in which they are due.
+
+        Each is a hash, the seconds until the hold is due (negative if overdue), and whether it waits for a retry.
+        """
+        dialect = dialect_of(connection)
+        dialect.prefer_indexes(connection)
+        others = f" AND NOT {dialect.id_in(excluded, 'key_hash')}" if excluded else ""
+        columns = f"key_hash, {dialect.seconds_since('due_at')} AS overdue, is_retry"
+        selects, parameters = [], list[object]()
+        for is_retry in ("false", "true"):
+            sql, values = self._build_select(connection, columns, is_retry)
+            selects.append(f"SELECT * FROM ({sql}{others} ORDER BY due_at LIMIT {limit:d}) AS retry_{is_retry}")
+            parameters += values
+        rows = execute(connection, f"{' UNION ALL '.join(selects)} ORDER BY 2 DESC LIMIT {2 * limit:d}", *parameters)
+        return [(key_hash, -float(overdue), bool(is_retry)) for key_hash, overdue, is_retry in rows]
+
+    def has_work(self, connection: Connection) -> bool:
+        """Return whether a hold is due, is claimed by this process, or was postponed briefly after a crash."""
+        dialect = dialect_of(connection)
+        now, soon = dialect.now_plus("0"), dialect.now_plus(f"{self.lease:.3f}")
+        condition = f"due_at <= {now} OR claim = ? OR (crashes > 0 AND due_at <= {soon})"
+        return bool(self._select_scheduled(connection, "key_hash", f" AND ({condition}) LIMIT 1", self.token))
+
+    def find_missing_handlers(self, connection: Connection) -> list[str]:
+        """Return the event types and tasks for which events wait, because some process had no handler for them."""
+        condition = f" AND missing_handler IS NOT NULL LIMIT {_MAX_MISSING_HANDLERS}"
+        return [name for (name,) in self._select_scheduled(connection, "DISTINCT missing_handler", condition)]
+
+    def find_waiting_for(self, connection: Connection, names: Sequence[str], limit: int) -> list[int]:
+        """Return the hashes of the holds that wait for a handler of these event types or tasks."""
+        condition = f" AND missing_handler IN ({placeholders(names)}) LIMIT {limit:d}"
+        return [key_hash for (key_hash,) in self._select_scheduled(connection, "key_hash", condition, *names)]
+
+    def correct_schedules(self, connection: Connection, hashes: Collection[int]) -> None:
+        """Start the delays and leases of the holds from `find_scheduled_in_future` again, at the current time."""
+        dialect = dialect_of(connection)
+        if holds := parking.lock_holds(connection, self.consumer, hashes, skip_locked=self.skip_locked):
+            delay = f"{dialect.seconds_since('scheduled_at')} - {dialect.seconds_since('due_at')}"
+            sql = (
+                f"UPDATE {parking.hold_table(connection)} SET due_at = {dialect.now_plus(delay)},"
+                f" scheduled_at = {dialect.now} WHERE {parking.match_holds(connection, holds)}"
+            )
+            execute(connection, sql, self.consumer)
+
+    def find_scheduled_in_future(self, connection: Connection) -> list[int]:
+        """Return the hashes of holds that would be due too late, because the database's clock was set back."""
+        future = dialect_of(connection).now_plus(f"{_CLOCK_TOLERANCE_SECONDS}")
+        condition = f" AND scheduled_at > (SELECT {future}) LIMIT {_MAX_CORRECTIONS}"
+        return [key_hash for (key_hash,) in self._select_scheduled(connection, "key_hash", condition)]
+
+    def _select_scheduled(self, connection: Connection, columns: str, rest: str, *parameters: object) -> Sequence[Any]:
+        sql, values = self._build_select(connection, columns, "false, true")
+        return list(execute(connection, sql + rest, *values, *parameters).all())
+
+    def _build_select(self, connection: Connection, columns: str, retry_values: str) -> tuple[str, list[object]]:
+        """Return a query for this process's scheduled holds, and its parameters."""
+        sql = (
+            f"SELECT {columns} FROM"
+            f" pillarbox_inbox_hold{dialect_of(connection).force_index('pillarbox_inbox_hold_due')} WHERE consumer = ?"
+            f" AND is_retry IN ({retry_values}) AND due_at IS NOT NULL AND source IN ({placeholders(self.sources)})"
+        )
+        if self.ignore_failures_since is None:
+            return sql, [self.consumer, *self.sources]
+        sql += f" AND {_has_not_failed_since(connection)}"
+        return sql, [self.consumer, *self.sources, self.ignore_failures_since]
+
+    def claim(
+        self, connection: Connection, hashes: Collection[int], delay_of: Callable[[Hold], float | None], page_size: int
+    ) -> list[ClaimedHold]:
+        """Claim these holds, and read their first events. An expired claim counts as a crash and as an attempt.
+
+        Args:
+            delay_of: Decides for each locked hold, whose ``crashes`` include an expired claim. It returns 0 to claim
+                the hold, a number of seconds to postpone it, or None to leave it unchanged.
+            page_size: The most events to read for one hold. Only one is read if that event has failed before.
+        """
+        crash_counts: dict[int, int] = {}
+        for hold in parking.lock_holds(connection, self.consumer, hashes, skip_locked=self.skip_locked).values():
+            has_crashed = hold.claim not in ("", self.token)
+            delay = delay_of(hold._replace(crashes=hold.crashes + has_crashed))
+            if delay is None:
+                continue
+            crashes = self._count_crash(connection, hold) if has_crashed else hold.crashes
+            if delay and crashes:
+                parking.schedule_holds(connection, self.consumer, [hold.key_hash], Schedule(delay), crashes="crashes")
+            else:
+                crash_counts[hold.key_hash] = crashes
+        heads = parking.read_first_events(connection, self.consumer, crash_counts, self._event_columns(connection))
+        claimed = []
+        for key_hash, row in heads.items():
+            events, crashes = [_to_event(row)], crash_counts[key_hash]
+            if page_size > 1 and events[0].state == "HELD" and not crashes:
+                events = self._read_page(connection, key_hash, page_size)
+            if events[0].state != "DEAD":
+                claimed.append(ClaimedHold(key_hash, crashes, events))
+        claimed_hashes = {hold.key_hash for hold in claimed}
+        parking.schedule_holds(connection, self.consumer, claimed_hashes, self.lease_schedule, crashes="crashes")
+        parking.advance_holds(connection, self.consumer, crash_counts.keys() - claimed_hashes)
+        return claimed
+
+    def _count_crash(self, connection: Connection, hold: Hold) -> int:
+        """Delete the events that the crashed process has finished. Return the crashes of the next event."""
+        key_hash = hold.key_hash
+        event_ids = [event_id for (event_id,) in self._select_events(connection, key_hash, "event_id", PAGE_SIZE + 1)]
+        recorded = find_records(connection, self.consumer, event_ids)
+        parking.delete_events(connection, self.consumer, [*recorded])
+        unfinished = [event_id for event_id in event_ids if event_id not in recorded]
+        # After a crash, a claim has only one event. If that event is finished, the next one has not started.
+        crashes = 0 if not unfinished or (hold.crashes and event_ids[0] in recorded) else hold.crashes + 1
+        if crashes:
+            sql = (
+                "UPDATE pillarbox_inbox_parked SET attempts = attempts + 1 WHERE event_id = ? AND consumer = ?"
+                " AND attempts < ?"
+            )
+            execute(connection, sql, unfinished[0], self.consumer, MAX_ATTEMPTS)
+        parking.schedule_holds(connection, self.consumer, [key_hash], Schedule(), crashes=f"{crashes:d}")
+        return crashes
+
+    def _read_page(self, connection: Connection, key_hash: int, page_size: int) -> list[ParkedEvent]:
+        """Read the first events of a hold, up to the first one that has failed before."""
+        summaries = self._select_events(connection, key_hash, "size, state", page_size)
+        count = 1
+        for total, (_, state) in zip(accumulate(size for size, _ in summaries), summaries, strict=True):
+            if total > PAGE_BYTES or state != "HELD":
+                break
+            count += 1
+        rows = self._select_events(connection, key_hash, self._event_columns(connection), max(1, count - 1))
+        return [*map(_to_event, rows)]
+
+    def _select_events(self, connection: Connection, key_hash: int, columns: str, limit: int) -> Sequence[Any]:
+        sql = (
+            f"SELECT {columns} FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}"
+            f" WHERE key_hash = {key_hash:d} AND consumer = ? ORDER BY key_position LIMIT {limit:d}"
+        )
+        return list(execute(connection, sql, self.consumer).all())
+
+    @staticmethod
+    def _event_columns(connection: Connection) -> str:
+        return (
+            "p.event_id, p.source, p.origin, p.message_key, p.headers, p.payload, p.state, p.attempts,"
+            f" {dialect_of(connection).seconds_since('p.parked_at')},"
+            " (SELECT 1 FROM pillarbox_inbox_event AS e WHERE e.consumer = p.consumer AND e.event_id = p.event_id),"
+            f" p.succeeded_handlers, p.fingerprint, {dialect_of(connection).seconds_since('p.regular_retry_at')}"
+        )
+
+    def renew(self, connection: Connection, hashes: Collection[int]) -> tuple[set[int], set[int]]:
+        """Extend the leases of these claims. Return the hashes of the renewed ones, and of those that were lost."""
+        holds = parking.lock_holds(connection, self.consumer, hashes, skip_locked=self.skip_locked)
+        own = {key_hash for key_hash, hold in holds.items() if hold.claim == self.token}
+        parking.schedule_holds(connection, self.consumer, own, self.lease_schedule, crashes="crashes")
+        return own, holds.keys() - own
+
+    def resume(self, connection: Connection, hashes: Collection[int]) -> set[str]:
+        """Renew those of the holds that this process has claimed, and return the IDs of their first events."""
+        parking.lock_holds(connection, self.consumer, hashes)  # `renew` would skip a locked hold.
+        own, _ = self.renew(connection, hashes)
+        return {row[0] for row in parking.read_first_events(connection, self.consumer, own, "p.event_id").values()}
+
+    def release(
+        self, connection: Connection, releases: Sequence[Release], *, ascii_only: bool = False
+    ) -> tuple[set[str], float]:
+        """Store the results of claims and end them.
+
+        Return the IDs of the events whose failure was stored, and the seconds until one of the holds is due.
+
+        If a claim was lost, its hold and events are left to the new owner. The inbox records are still written, so
+        that the new owner does not start a handler that has already succeeded.
+        """
+        holds = parking.lock_holds(connection, self.consumer, [release.key_hash for release in releases])
+        if unrecorded := [event_id for release in releases for event_id in release.unrecorded]:
+            insert_records(connection, self.consumer, unrecorded)
+        own = [each for each in releases if each.key_hash in holds and holds[each.key_hash].claim == self.token]
+        finished, failures = [event_id for release in own for event_id in release.finished], {}
+        for key_hash, (event_id, failure) in [(release.key_hash, release.failed) for release in own if release.failed]:
+            if find_records(connection, self.consumer, [event_id]):  # Only the response to the commit was lost.
+                finished.append(event_id)
+            elif parking.record_failure(connection, self.consumer, key_hash, event_id, failure, ascii_only=ascii_only):
+                failures[event_id] = failure
+        used = {release.key_hash for release in own if release.finished or release.failed}
+        remaining = parking.finish_events(connection, self.consumer, finished, used)
+        for release in own:
+            if release.key_hash not in used:  # A claim whose event has not run keeps its count of crashes.
+                schedule = Schedule(release.delay)
+                parking.schedule_holds(connection, self.consumer, [release.key_hash], schedule, crashes="crashes")
+        return set(failures), parking.advance_holds(connection, self.consumer, remaining, failures)
+
+
+def read_clock(connection: Connection) -> object:
+    """Return the database's time, in the form that the driver accepts as a parameter."""
+    return execute(connection, f"SELECT {dialect_of(connection).now}").scalar_one()
+
+
+def _has_not_failed_since(connection: Connection) -> str:
+    """Return a condition that excludes the holds whose first event has failed since the time in its parameter."""
+    dialect = dialect_of(connection)
+    has_failed = (
+        f"SELECT p.attempts > 0 AND p.failed_at BETWEEN ? AND {dialect.now_plus('1')}"
+        f" FROM pillarbox_inbox_parked AS p{dialect.force_index()}"
+        " WHERE p.key_hash = pillarbox_inbox_hold.key_hash AND p.consumer = pillarbox_inbox_hold.consumer"
+        " ORDER BY p.key_hash, p.consumer, p.key_position LIMIT 1"
+    )
+    return f"({has_failed}) IS NOT TRUE"
+
+
+def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, Sequence[str]]]) -> list[bool]:
+    """Return for each consumer, given with its sources, whether it has a hold that is not behind a dead letter."""
+    select = f"SELECT 1 FROM pillarbox_inbox_hold{dialect_of(connection).force_index('pillarbox_inbox_hold_due')}"
+    columns = ", ".join(
+        f"EXISTS ({select} WHERE consumer = ? AND is_retry IN (false, true) AND due_at IS NOT NULL"
+        f" AND source IN ({placeholders(sources)}))"
+        for _, sources in consumers
+    )
+    parameters = [value for name, sources in consumers for value in (name, *sources)]
+    return [*map(bool, execute(connection, f"SELECT {columns}", *parameters).one())]
+
+
+def _to_event(row: Sequence[Any]) -> ParkedEvent:
+    event_id, source, origin, key, headers, body, state, attempts, age, is_recorded, handlers, fingerprint, late = row
+    message = (decode_json(key), decode_json(headers), bytes(body))
+    retry = (decode_json(handlers) if handlers else (), fingerprint, max(0.0, -float(late or 0)))
+    return ParkedEvent(event_id, source, origin, *message, state, attempts, float(age), bool(is_recorded), *retry)

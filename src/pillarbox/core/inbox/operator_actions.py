@@ -1,0 +1,139 @@
+"""Replay, retry, release, discard or erase parked events. The rules of ``parking.py`` apply."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Literal, NamedTuple
+
+from sqlalchemy import Connection
+
+from pillarbox.core.inbox.deduplication_sql import insert_records
+from pillarbox.core.inbox.parking import (
+    ONE_EVENT,
+    STATES,
+    Hold,
+    Schedule,
+    advance_holds,
+    delete_events,
+    hash_event_id,
+    hash_key,
+    insert_holds,
+    lock_holds,
+    read_first_events,
+    read_positions,
+)
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.raw_sql import decode_json, execute, placeholders
+from pillarbox.db.schema import sanitize_text
+from pillarbox.events.foreign import is_unparsed
+from pillarbox.events.ids import UNPARSED_AT
+from pillarbox.events.message import ORDERED, read_header
+from pillarbox.events.partitions import UNORDERED
+
+Action = Literal["replay", "retry", "release", "discard", "erase"]
+
+
+class Operator(NamedTuple):
+    """Who acts on parked events and why, for the audit log."""
+
+    name: str
+    reason: str
+
+
+def act(connection: Connection, consumer: str, event_ids: Sequence[str], action: Action, by: Operator) -> list[str]:
+    """Apply an operator's action to at most 400 parked events, and record it in ``pillarbox_inbox_repair``.
+
+    * ``"replay"`` gives a dead letter a new set of attempts. It keeps its position among the events of its key.
+      Events that had no handler return to their key's hold, in the order of ``event_ids``.
+    * ``"retry"`` makes an event that waits for a retry due now. It keeps its count of attempts.
+    * ``"release"`` moves a dead letter to a hold of its own, so that the later events of its key continue.
+    * ``"discard"`` and ``"erase"`` delete an event in any state. They write its inbox record, so that a redelivery is a
+      duplicate. ``"erase"`` does not copy the error to the audit log.
+
+    Returns:
+        The IDs of the events that the action applied to. The others are not parked, or are in another state.
+    """
+    states = {"replay": ("DEAD",), "retry": ("RETRY",), "release": ("DEAD",)}.get(action, STATES)
+    holds, rows = _lock_events(connection, consumer, event_ids)
+    rows = [row for row in rows if row.state in states]
+    ids = [row.event_id for row in rows]
+    heads = read_first_events(connection, consumer, holds, "p.event_id")
+    for row in rows:
+        sql = (
+            "INSERT INTO pillarbox_inbox_repair (consumer, event_id, action, acted_at, acted_by, reason,"
+            f" attempts, error) VALUES (?, ?, ?, {dialect_of(connection).now}, ?, ?, ?, ?)"
+        )
+        error = "" if action == "erase" else row.error
+        execute(connection, sql, consumer, row.event_id, action, by.name, sanitize_text(by.reason), row.attempts, error)
+        if action == "replay":
+            sql = f"UPDATE pillarbox_inbox_parked SET state = 'RETRY', attempts = 0 WHERE {ONE_EVENT}"
+            execute(connection, sql, row.event_id, consumer)
+        elif action == "release":
+            own_hash = hash_event_id(row.event_id)
+            insert_holds(connection, consumer, {own_hash: (row.source, Schedule(None))})
+            sql = f"UPDATE pillarbox_inbox_parked SET key_hash = {own_hash:d} WHERE {ONE_EVENT}"
+            execute(connection, sql, row.event_id, consumer)
+    if action == "replay":
+        by_id = {row.event_id: row for row in rows if row.cause == "no-handler" and row.key_hash >= UNORDERED}
+        _return_to_keys(connection, consumer, [by_id[event_id] for event_id in event_ids if event_id in by_id])
+        _queue_unparsed(connection, consumer, rows)
+    if ids and action in ("discard", "erase"):
+        insert_records(connection, consumer, ids)
+        delete_events(connection, consumer, ids)
+    # A claimed hold keeps its claim while it has events, because its handler may be running. Otherwise the next event
+    # could start beside that handler.
+    changed = [key_hash for key_hash, (first_id,) in heads.items() if first_id in ids]
+    remaining = read_positions(connection, consumer, changed, "ASC")
+    advance_holds(connection, consumer, [key for key in changed if not (holds[key].claim and key in remaining)])
+    return ids
+
+
+def _return_to_keys(connection: Connection, consumer: str, rows: Sequence[Any]) -> None:
+    """Append events to the holds of their keys. In holds of their own, the events of a key would run concurrently."""
+    ordered = [
+        (row, hash_key(row.source, key))
+        for row in rows
+        if (key := decode_json(row.message_key)) is not None
+        and read_header(decode_json(row.headers), ORDERED) != "false"
+    ]
+    if not ordered:
+        return
+    holds = {key_hash: (row.source, Schedule()) for row, key_hash in ordered}
+    insert_holds(connection, consumer, holds)
+    positions = read_positions(connection, consumer, holds, "DESC")
+    for row, key_hash in ordered:
+        position = positions[key_hash] = positions.get(key_hash, 0) + 1
+        sql = (
+            f"UPDATE pillarbox_inbox_parked SET key_hash = {key_hash:d}, key_position = {position:d} WHERE {ONE_EVENT}"
+        )
+        execute(connection, sql, row.event_id, consumer)
+
+
+def _queue_unparsed(connection: Connection, consumer: str, rows: Sequence[Any]) -> None:
+    """Move each source's unparsed messages to one hold, in the order of their arrival. Their keys are not known yet."""
+    for row in rows:
+        if is_unparsed(headers := decode_json(row.headers)):
+            key_hash = hash_event_id(f"\0unparsed {row.source}")
+            insert_holds(connection, consumer, {key_hash: (row.source, Schedule())})
+            values = f"state = 'HELD', key_hash = {key_hash:d}, key_position = {int(headers[UNPARSED_AT]):d}"
+            execute(connection, f"UPDATE pillarbox_inbox_parked SET {values} WHERE {ONE_EVENT}", row.event_id, consumer)
+
+
+def _lock_events(
+    connection: Connection, consumer: str, event_ids: Sequence[str]
+) -> tuple[dict[int, Hold], Sequence[Any]]:
+    """Lock the holds of these events, and return the holds and the events' current rows."""
+    if not event_ids:
+        return {}, []
+    sql = (
+        "SELECT key_hash, event_id, source, state, attempts, error, cause, message_key, headers"
+        " FROM pillarbox_inbox_parked"
+        f" WHERE event_id IN ({placeholders(event_ids)}) AND consumer = ? LIMIT {len(event_ids)}"
+    )
+    holds: dict[int, Hold] = {}
+    for _ in range(3):  # An event can move once, to a hold of its own. The third read confirms that.
+        rows = execute(connection, sql, *event_ids, consumer).all()
+        if not (unlocked := {row.key_hash for row in rows} - holds.keys()):
+            break
+        holds |= lock_holds(connection, consumer, unlocked)
+    return holds, [row for row in rows if row.key_hash not in unlocked]

@@ -1,0 +1,525 @@
+"""The SQL that parks a consumer's events in its database. ``claims.py`` has the SQL that runs them later.
+
+A *parked event* is a row of ``pillarbox_inbox_parked``: an event that was acknowledged to the broker but is not
+finished. A
+*hold* is a row of ``pillarbox_inbox_hold``. It groups the parked events of one ordering key and says when the first of
+them is due. While a key has a hold, its new events are parked too. An event that holds no key has a hold of its own.
+
+These rules always apply:
+
+1. An acknowledged event is recorded in the inbox, parked, or dropped by the failure policy.
+2. Every parked event has a hold, and every hold has a parked event. Changing either requires the hold's row lock.
+3. An event starts only after the earlier events of its key are recorded or dropped.
+
+Each function runs in the caller's transaction, which must be READ COMMITTED: a statement that follows the lock has to
+see the changes of the transaction that had the lock before. Handlers never lock a hold.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from hashlib import sha256
+from math import inf
+from typing import Any, Final, Literal, NamedTuple
+
+import msgspec
+from sqlalchemy import Connection
+
+from pillarbox.core.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_records
+from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.raw_sql import chunked, chunked_by_weight, encode_json, execute, placeholders
+from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_text
+from pillarbox.events.cloudevents import to_plain
+from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, TYPE
+from pillarbox.events.partitions import UNORDERED
+
+ParkedState = Literal["RETRY", "DEAD", "HELD"]
+FailureCause = Literal["no-handler", "effect-in-doubt", "crash-loop"]
+
+STATES: Final[tuple[ParkedState, ...]] = ("DEAD", "HELD", "RETRY")
+
+STATEMENT_BYTES: Final = 400_000
+"""Events share an INSERT up to this size. With escaping, that fits into a ``max_allowed_packet`` of 1 MiB."""
+
+_EVENTS_PER_INSERT: Final = 100
+_MAX_NAME_LENGTH: Final = 255
+ONE_EVENT: Final = "event_id = ? AND consumer = ?"
+
+
+def hash_key(source: str, key: str) -> int:
+    """Return the ``key_hash`` of the hold on an ordering key of one topic or queue."""
+    return int.from_bytes(sha256(f"{source}\0{key}".encode("utf-8", "surrogatepass")).digest()[:8]) >> 4
+
+
+def hash_event_id(event_id: str) -> int:
+    """Return the ``key_hash`` of the hold for an event that holds no key. It is at least ``UNORDERED``."""
+    return int.from_bytes(sha256(event_id.encode()).digest()[:8]) >> 4 | UNORDERED
+
+
+_EVENT_TYPES: Final = {
+    "key_hash": "bigint",
+    "size": "integer",
+    "attempts": "smallint",
+    "fingerprint": "bigint",
+    "min_delay": "integer",
+    **dict.fromkeys(("state", "consumer", "event_id", "source", "origin", "event_type", "aggregate_type"), "text"),
+    **dict.fromkeys(("aggregate_id", "cause", "error", "traceback", "message_key", "headers", "payload"), "text"),
+}
+_EVENT_COLUMNS: Final = ", ".join(_EVENT_TYPES)
+_INSERT_EVENTS: Final = f"INSERT INTO pillarbox_inbox_parked (key_position, parked_at, failed_at, {_EVENT_COLUMNS})"
+_JSON_RECORDS: Final = "json_to_recordset(CAST(CAST(? AS text) AS json)) AS v"
+"""On PostgreSQL, all rows are one parameter. psycopg would spend more time on placeholders than on everything else."""
+
+
+class Failure(NamedTuple):
+    """Why an event has failed, and what happens to it next.
+
+    Attributes:
+        error: One line that describes the error.
+        attempts: The event's number of failed attempts, including this one if it counts.
+        delay: The seconds until the next attempt, or None if the event becomes a dead letter.
+        holds_key: Whether the later events of the key wait for this event.
+        missing_handler: The event type or task that the process has no handler for.
+        cause: The kind of failure, if `pillarbox status` has specific advice for it.
+        fingerprint: A hash that is equal for events that have failed in the same way.
+        min_delay: The seconds after which the event may be tried early, or None if it must wait for ``delay``.
+    """
+
+    error: str
+    attempts: int
+    delay: float | None
+    traceback: str = ""
+    holds_key: bool = True
+    missing_handler: str | None = None
+    cause: FailureCause | None = None
+    fingerprint: int | None = None
+    min_delay: int | None = None
+
+    @property
+    def state(self) -> ParkedState:
+        return "DEAD" if self.delay is None else "RETRY"
+
+
+class NewEvent(NamedTuple):
+    """A message to park. ``origin`` is its position on the broker, as text."""
+
+    key_hash: int
+    event_id: str
+    source: str
+    origin: str
+    key: str | None
+    headers: Mapping[str, str]
+    body: bytes
+    failure: Failure | None = None
+
+
+class Schedule(NamedTuple):
+    """The values of a hold. It is due in ``delay`` seconds, or never if that is None.
+
+    ``is_retry`` is None to keep the stored value, because the hold's first event has not changed.
+    """
+
+    delay: float | None = 0.0
+    claim: str = ""
+    missing_handler: str | None = None
+    is_retry: bool | None = None
+
+    @classmethod
+    def after(cls, failure: Failure | None) -> Schedule:
+        if failure is None:
+            return cls()
+        return cls(failure.delay, "", failure.missing_handler, is_retry(failure.state, failure.attempts))
+
+
+def is_retry(state: str, attempts: int) -> bool:
+    """Return whether a parked event's next run follows a failed attempt. A replay or a mere wait does not."""
+    return state == "RETRY" and attempts > 0
+
+
+class ParkResult(NamedTuple):
+    """The IDs of the events that `park` has stored, and of those among them that are the first of their hold."""
+
+    stored: set[str]
+    first: set[str]
+
+
+def park(
+    connection: Connection,
+    consumer: str,
+    events: Sequence[NewEvent],
+    claims: Mapping[str, Schedule] | None = None,
+    *,
+    ascii_only: bool = False,
+) -> ParkResult:
+    """Store events behind the parked events of their holds, in the order of ``events``.
+
+    An event is not stored if it is already parked, is recorded in the inbox, or was erased.
+
+    Args:
+        claims: By event ID, the claim to take if that event becomes the first of a new hold.
+        ascii_only: Escape all other characters, for a database whose encoding cannot store them.
+    """
+    first_events = {event.key_hash: event for event in reversed(events)}
+    holds = {
+        key_hash: (event.source, (claims or {}).get(event.event_id) or Schedule.after(event.failure))
+        for key_hash, event in first_events.items()
+    }
+    insert_holds(connection, consumer, holds)
+    result = ParkResult(set(), set())
+    are_distinct = len({event.event_id for event in first_events.values()}) == len(events)
+    are_small = all(len(event.body) <= STATEMENT_BYTES for event in events)  # JSON needs several copies in memory.
+    if dialect_of(connection) is POSTGRES and are_distinct and are_small:
+        result = _insert_unknown_events(connection, consumer, events, ascii_only)
+        events = [event for event in events if event.event_id not in result.stored]
+        if not (first_events := {event.key_hash: event for event in events}):
+            return result
+    last_positions = read_positions(connection, consumer, first_events, "DESC")
+    known_ids, erased_ids = _find_known(connection, consumer, [event.event_id for event in events])
+
+    positions, rows = dict(last_positions), []
+    for event in events:
+        if event.event_id not in known_ids and event.event_id not in result.stored:
+            if event.key_hash not in last_positions and event is first_events[event.key_hash]:
+                result.first.add(event.event_id)
+            positions[event.key_hash] = positions.get(event.key_hash, 0) + 1
+            rows.append((event, positions[event.key_hash]))
+            result.stored.add(event.event_id)
+    _insert_events(connection, consumer, rows, ascii_only)
+    if erased_ids:
+        insert_records(connection, consumer, erased_ids)
+
+    # A new hold was scheduled for its first event. Correct the holds whose first event was not stored after all.
+    new_holds = first_events.keys() - last_positions.keys()
+    advance_holds(connection, consumer, [key for key in new_holds if first_events[key].event_id not in result.first])
+    return result
+
+
+def insert_holds(connection: Connection, consumer: str, holds: Mapping[int, tuple[str, Schedule]]) -> None:
+    """Create the missing holds, each with its source and schedule, and lock the existing ones in sorted order."""
+    dialect = dialect_of(connection)
+    columns = "key_hash, consumer, source, claim, missing_handler, is_retry, due_at, crashes, since, scheduled_at"
+    insert = f"INSERT INTO pillarbox_inbox_hold ({columns})"
+    new_values, lock = f"0, {dialect.now}, {dialect.now}", dialect.on_conflict_update("key_hash, consumer", ["source"])
+    if dialect is POSTGRES:
+        records = [{"key_hash": key, "source": holds[key][0], **holds[key][1]._asdict()} for key in sorted(holds)]
+        sql = (
+            f"{insert} SELECT key_hash, CAST(? AS varchar), source, claim, missing_handler, is_retry IS TRUE,"
+            f" {dialect.now_plus('delay')}, {new_values} FROM {_JSON_RECORDS}"
+            f"(key_hash bigint, source text, claim text, missing_handler text, is_retry bool, delay float8){lock}"
+        )
+        execute(connection, sql, consumer, _to_json(records))
+        return
+    for hashes in chunked(sorted(holds), _EVENTS_PER_INSERT):
+        rows, parameters = [], list[object]()
+        for key_hash in hashes:
+            source, schedule = holds[key_hash]
+            rows.append(f"({key_hash:d}, ?, ?, ?, ?, ?, {_due_sql(connection, schedule.delay)}, {new_values})")
+            parameters += (consumer, source, schedule.claim, schedule.missing_handler, bool(schedule.is_retry))
+        execute(connection, f"{insert} VALUES {', '.join(rows)}{lock}", *parameters)
+
+
+def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str]) -> tuple[set[str], set[str]]:
+    """Return the IDs that are parked, recorded or erased, and separately the erased ones."""
+    known_ids, erased_ids = set[str](), set[str]()
+    for ids in chunked(event_ids, ROWS_PER_STATEMENT):
+        matches = f"event_id IN ({placeholders(ids)})"
+        sql = (
+            f"SELECT event_id, 0 FROM pillarbox_inbox_event WHERE consumer = ? AND {matches}"
+            f" UNION ALL SELECT event_id, 0 FROM pillarbox_inbox_parked WHERE consumer = ? AND {matches}"
+            f" UNION ALL SELECT event_id, 1 FROM pillarbox_inbox_erasure WHERE {matches} LIMIT {3 * len(ids)}"
+        )
+        for event_id, is_erased in execute(connection, sql, consumer, *ids, consumer, *ids, *ids):
+            known_ids.add(event_id)
+            if is_erased:
+                erased_ids.add(event_id)
+    return known_ids, erased_ids
+
+
+def find_erased(connection: Connection, event_ids: Sequence[str]) -> list[str]:
+    """Return the IDs that are in ``pillarbox_inbox_erasure``."""
+    erased_ids: list[str] = []
+    for ids in chunked(event_ids, ROWS_PER_STATEMENT):
+        sql = f"SELECT event_id FROM pillarbox_inbox_erasure WHERE event_id IN ({placeholders(ids)}) LIMIT {len(ids)}"
+        erased_ids += execute(connection, sql, *ids).scalars()
+    return erased_ids
+
+
+def _insert_events(
+    connection: Connection, consumer: str, events: Sequence[tuple[NewEvent, int]], ascii_only: bool
+) -> None:
+    now = dialect_of(connection).now
+    as_hex = connection.dialect.driver == "aiomysql"  # With PyMySQL 1.2, it does not accept bytes as parameters.
+    markers = f"{placeholders(_EVENT_TYPES)[:-1]}{'UNHEX(?)' if as_hex else '?'}"
+    rows = [(position, _to_row(consumer, event, ascii_only, as_hex=as_hex)) for event, position in events]
+    for chunk in chunked_by_weight(rows, _EVENTS_PER_INSERT, lambda item: _size_of(item[1]), STATEMENT_BYTES):
+        values = ", ".join(
+            f"({position:d}, {now}, {'NULL' if row['state'] == 'HELD' else now}, {markers})" for position, row in chunk
+        )
+        execute(connection, f"{_INSERT_EVENTS} VALUES {values}", *(value for _, row in chunk for value in row.values()))
+
+
+def _insert_unknown_events(
+    connection: Connection, consumer: str, events: Sequence[NewEvent], ascii_only: bool
+) -> ParkResult:
+    """Do the rest of `park` in one round trip on PostgreSQL, for events with distinct IDs and distinct locked holds.
+
+    This must not be the statement that locks the holds, whose snapshot would miss the commit that it has waited for.
+    """
+    sql = (
+        f"{_INSERT_EVENTS} SELECT 1 + COALESCE((SELECT MAX(key_position) FROM pillarbox_inbox_parked p"
+        " WHERE p.key_hash = v.key_hash AND p.consumer = v.consumer), 0),"
+        " clock_timestamp(), CASE WHEN state <> 'HELD' THEN clock_timestamp() END,"
+        f" {_EVENT_COLUMNS.removesuffix('payload')} decode(payload, 'hex')"
+        f" FROM {_JSON_RECORDS}({', '.join(map(' '.join, _EVENT_TYPES.items()))}) WHERE COALESCE("
+        "(SELECT 1 FROM pillarbox_inbox_event e WHERE e.consumer = v.consumer AND e.event_id = v.event_id),"
+        " (SELECT 1 FROM pillarbox_inbox_parked p WHERE p.consumer = v.consumer AND p.event_id = v.event_id),"
+        " (SELECT 1 FROM pillarbox_inbox_erasure e WHERE e.event_id = v.event_id LIMIT 1)) IS NULL"
+        " RETURNING event_id, key_position"
+    )
+    result, rows = ParkResult(set(), set()), [_to_row(consumer, event, ascii_only, as_hex=True) for event in events]
+    for chunk in chunked_by_weight(rows, ROWS_PER_STATEMENT, _size_of, STATEMENT_BYTES):
+        for event_id, position in execute(connection, sql, _to_json(chunk)).all():
+            result.stored.add(event_id)
+            if position == 1:
+                result.first.add(event_id)
+    return result
+
+
+def _to_row(consumer: str, event: NewEvent, ascii_only: bool, *, as_hex: bool) -> dict[str, Any]:
+    """Return the values of an event's row, in the order of `_EVENT_TYPES`."""
+    plain_headers, headers, failure = to_plain(event.headers), encode_json(event.headers), event.failure
+    names = (event.origin, *map(plain_headers.get, (TYPE, AGGREGATE_TYPE, AGGREGATE_ID)))
+    values = (
+        *(event.key_hash, len(event.body) + len(headers), min(failure.attempts, MAX_ATTEMPTS) if failure else 0),
+        *((failure.fingerprint, failure.min_delay) if failure else (None, None)),
+        *(failure.state if failure else "HELD", consumer, event.event_id, event.source),
+        *(name and _format_name(name, ascii_only) for name in names),
+        *(_format_errors(failure, ascii_only) if failure else (None, "", "")),
+        *(encode_json(event.key), headers, event.body.hex() if as_hex else event.body),
+    )
+    return dict(zip(_EVENT_TYPES, values, strict=True))
+
+
+def _format_name(name: str, ascii_only: bool) -> str:
+    is_plain = name.isascii() and name.isprintable()
+    return (name if is_plain else _escape(sanitize_text(name), ascii_only))[:_MAX_NAME_LENGTH]
+
+
+def _size_of(row: Mapping[str, Any]) -> int:
+    return int(row["size"]) + len(row["error"]) + len(row["traceback"])
+
+
+def _to_json(records: Sequence[object]) -> str:
+    return msgspec.json.encode(records).decode()
+
+
+def record_failure(
+    connection: Connection, consumer: str, key_hash: int, event_id: str, failure: Failure, *, ascii_only: bool = False
+) -> bool:
+    """Store the failure of a parked event whose hold is locked. Return False if the event is no longer parked.
+
+    An event that no longer holds its key moves to a hold of its own. The caller must then advance the old hold.
+    """
+    new_hash = key_hash if failure.holds_key else hash_event_id(event_id)
+    rows = execute(
+        connection, f"SELECT source FROM pillarbox_inbox_parked WHERE {ONE_EVENT} LIMIT 1", event_id, consumer
+    )
+    if (source := rows.scalar()) is None:
+        return False
+    if new_hash != key_hash:
+        insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})
+    sql = (
+        f"UPDATE pillarbox_inbox_parked SET key_hash = {new_hash:d}, state = '{failure.state}', cause = ?, error = ?,"
+        f" traceback = ?, attempts = {min(failure.attempts, MAX_ATTEMPTS):d}, failed_at = {dialect_of(connection).now},"
+        f" fingerprint = ?, min_delay = ?, regular_retry_at = NULL WHERE {ONE_EVENT}"
+    )
+    errors = _format_errors(failure, ascii_only)
+    execute(connection, sql, *errors, failure.fingerprint, failure.min_delay, event_id, consumer)
+    return True
+
+
+def _format_errors(failure: Failure, ascii_only: bool) -> tuple[str | None, str, str]:
+    return failure.cause, _escape(failure.error, ascii_only), _escape(failure.traceback, ascii_only)
+
+
+def _escape(text: str, ascii_only: bool) -> str:
+    return text.encode("ascii", "backslashreplace").decode() if ascii_only else text
+
+
+# Holds
+
+
+class Hold(NamedTuple):
+    """A stored hold. ``due_in`` is negative if the hold is overdue, and None behind a dead letter."""
+
+    key_hash: int
+    claim: str
+    crashes: int
+    missing_handler: str | None
+    due_in: float | None
+    scheduled_at: object = None
+
+
+def find_holds(connection: Connection, consumer: str, hashes: Collection[int]) -> set[int]:
+    """Return the hashes that have a hold. This neither takes nor waits for a lock."""
+    sql = f"SELECT key_hash FROM {hold_table(connection)} WHERE {match_holds(connection, hashes)} LIMIT {len(hashes)}"
+    return set(execute(connection, sql, consumer).scalars()) if hashes else set()
+
+
+def lock_holds(
+    connection: Connection, consumer: str, hashes: Collection[int], *, skip_locked: bool = False
+) -> dict[int, Hold]:
+    """Lock the holds that exist, in the order of their hashes, and return them by hash."""
+    if not hashes:
+        return {}
+    dialect = dialect_of(connection)
+    sql = (
+        f"SELECT key_hash, claim, crashes, missing_handler, {dialect.seconds_since('due_at')}, scheduled_at"
+        f" FROM {hold_table(connection)} WHERE {match_holds(connection, hashes)}"
+        f" ORDER BY key_hash LIMIT {len(hashes)}{dialect.for_update(skip_locked=skip_locked)}"
+    )
+    return {
+        key_hash: Hold(key_hash, claim, crashes, missing_handler, None if overdue is None else -float(overdue), at)
+        for key_hash, claim, crashes, missing_handler, overdue, at in execute(connection, sql, consumer)
+    }
+
+
+def schedule_holds(
+    connection: Connection, consumer: str, hashes: Collection[int], schedule: Schedule, *, crashes: str = "0"
+) -> None:
+    """Update locked holds. ``crashes`` is a SQL expression."""
+    if hashes:
+        retry_sql = "is_retry" if schedule.is_retry is None else str(schedule.is_retry)
+        sql = (
+            f"UPDATE {hold_table(connection)} SET due_at = {_due_sql(connection, schedule.delay)}, claim = ?,"
+            f" missing_handler = ?, crashes = {crashes}, scheduled_at = {dialect_of(connection).now},"
+            f" is_retry = {retry_sql} WHERE {match_holds(connection, hashes)}"
+        )
+        execute(connection, sql, schedule.claim, schedule.missing_handler, consumer)
+
+
+def advance_holds(
+    connection: Connection, consumer: str, hashes: Collection[int], failures: Mapping[str, Failure] | None = None
+) -> float:
+    """End the claims on locked holds, and schedule each hold for its first event. Delete the holds that are empty.
+
+    A hold is due immediately, unless its first event is a dead letter or is among the ``failures`` (by event ID).
+    Return the seconds until the first of the holds is due, or infinity.
+    """
+    # This must be a separate statement after the lock. Within one DELETE ... WHERE NOT EXISTS, PostgreSQL would not
+    # see an event that was parked while the DELETE waited for the lock, and that event would lose its hold.
+    heads = read_first_events(connection, consumer, hashes, "p.event_id, p.state, p.attempts")
+    if empty := [key_hash for key_hash in hashes if key_hash not in heads]:
+        _delete(connection, "pillarbox_inbox_hold", "PRIMARY", match_holds(connection, empty), consumer)
+    by_schedule: dict[Schedule, list[int]] = {}
+    for key_hash, (event_id, state, attempts) in heads.items():
+        schedule = Schedule(None) if state == "DEAD" else Schedule.after((failures or {}).get(event_id))
+        by_schedule.setdefault(schedule._replace(is_retry=is_retry(state, attempts)), []).append(key_hash)
+    for schedule, group in by_schedule.items():
+        schedule_holds(connection, consumer, group, schedule)
+    return min((schedule.delay for schedule in by_schedule if schedule.delay is not None), default=inf)
+
+
+def read_first_events(
+    connection: Connection, consumer: str, hashes: Collection[int], columns: str
+) -> dict[int, Sequence[Any]]:
+    """Return ``columns`` of each hold's first event. The alias of ``pillarbox_inbox_parked`` is ``p``."""
+    if hashes and dialect_of(connection) is POSTGRES:  # With keys combined by OR, it would read all parked events.
+        sql = (
+            "SELECT v.key_hash, head.* FROM unnest(CAST(? AS bigint[])) AS v(key_hash) CROSS JOIN LATERAL"
+            f" (SELECT {columns} FROM pillarbox_inbox_parked AS p WHERE p.key_hash = v.key_hash AND p.consumer = ?"
+            " ORDER BY p.key_position LIMIT 1) AS head"
+        )
+        return {row[0]: row[1:] for row in execute(connection, sql, [*hashes], consumer)}
+    positions = read_positions(connection, consumer, hashes, "ASC")
+    rows: dict[int, Sequence[Any]] = {}
+    for chunk in chunked([*positions.items()], _EVENTS_PER_INSERT):
+        matches = " OR ".join(f"(p.key_hash = {key:d} AND p.key_position = {position:d})" for key, position in chunk)
+        sql = (
+            f"SELECT p.key_hash, {columns} FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}"
+            f" WHERE p.consumer = ? AND ({matches}) LIMIT {len(chunk)}"
+        )
+        rows |= {row[0]: row[1:] for row in execute(connection, sql, consumer)}
+    return rows
+
+
+def read_positions(
+    connection: Connection, consumer: str, hashes: Collection[int], order: Literal["ASC", "DESC"]
+) -> dict[int, int]:
+    """Return the first or last position of each hold that has events. The cost does not depend on their number."""
+    if not hashes:
+        return {}
+    # MySQL reads only one row if the ORDER BY lists the whole primary key.
+    position = (
+        f"SELECT key_position FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}"
+        " WHERE p.key_hash = pillarbox_inbox_hold.key_hash AND p.consumer = pillarbox_inbox_hold.consumer"
+        f" ORDER BY p.key_hash {order}, p.consumer {order}, p.key_position {order} LIMIT 1"
+    )
+    sql = (
+        f"SELECT key_hash, ({position}) FROM {hold_table(connection)}"
+        f" WHERE {match_holds(connection, hashes)} LIMIT {len(hashes)}"
+    )
+    return {key_hash: position for key_hash, position in execute(connection, sql, consumer) if position is not None}
+
+
+def delete_events(connection: Connection, consumer: str, event_ids: Sequence[str]) -> None:
+    """Delete parked events whose holds are locked. The caller must then advance those holds."""
+    for ids in chunked(event_ids, ROWS_PER_STATEMENT):
+        condition = f"event_id IN ({placeholders(ids)}) AND consumer = ?"
+        _delete(connection, "pillarbox_inbox_parked", "pillarbox_inbox_parked_event", condition, *ids, consumer)
+
+
+def finish_events(connection: Connection, consumer: str, event_ids: Sequence[str], hashes: set[int]) -> set[int]:
+    """Delete events of locked holds, and return those of the ``hashes`` that the caller must still advance.
+
+    On PostgreSQL, the same statement deletes the holds that become empty, which saves two round trips.
+    """
+    if dialect_of(connection) is not POSTGRES or not event_ids:
+        delete_events(connection, consumer, event_ids)
+        return hashes
+    # ORDER BY forces the primary key. Without it, each hold scans all parked events if one key has most of them.
+    sql = (
+        "WITH deleted AS (DELETE FROM pillarbox_inbox_parked WHERE event_id = ANY(CAST(? AS varchar[]))"
+        " AND consumer = ?"
+        f" RETURNING event_id) DELETE FROM pillarbox_inbox_hold h WHERE {match_holds(connection, hashes)} AND"
+        " (SELECT 1 FROM pillarbox_inbox_parked p WHERE p.key_hash = h.key_hash AND p.consumer = h.consumer"
+        " AND p.event_id NOT IN (SELECT event_id FROM deleted) ORDER BY p.key_position LIMIT 1) IS NULL"
+        " RETURNING key_hash"
+    )
+    return hashes.difference(execute(connection, sql, [*event_ids], consumer, consumer).scalars())
+
+
+def _delete(connection: Connection, table: str, index: str, condition: str, *parameters: object) -> None:
+    # MySQL scans a small table and waits for each locked row. Only its multiple-table syntax accepts an index hint.
+    hint = dialect_of(connection).force_index(index)
+    execute(connection, f"DELETE {table if hint else ''} FROM {table}{hint} WHERE {condition}", *parameters)
+
+
+def hold_table(connection: Connection) -> str:
+    return f"pillarbox_inbox_hold{dialect_of(connection).force_index()}"
+
+
+def match_holds(connection: Connection, hashes: Iterable[int]) -> str:
+    """Return a condition for these holds. Its only parameter is the consumer's name."""
+    return f"{dialect_of(connection).id_in(hashes, 'key_hash')} AND consumer = ?"
+
+
+def _due_sql(connection: Connection, delay: float | None) -> str:
+    return "NULL" if delay is None else dialect_of(connection).now_plus(f"{delay:.3f}")
+
+
+# Limits
+
+
+class Usage(NamedTuple):
+    """The number of a consumer's parked events, and their total size in bytes."""
+
+    events: int = 0
+    size: int = 0
+
+
+def read_usage(connection: Connection, consumer: str) -> Usage:
+    """Count a consumer's parked events. This reads only the index ``pillarbox_inbox_parked_state``."""
+    sql = f"SELECT COUNT(*), SUM(size) FROM pillarbox_inbox_parked WHERE state IN {STATES} AND consumer = ?"
+    events, size = execute(connection, sql, consumer).one()
+    return Usage(events, int(size or 0))

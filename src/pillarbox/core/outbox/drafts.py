@@ -1,0 +1,90 @@
+"""The steps of ``Outbox.add`` that need no database: route, validate and encode events, and assign their IDs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from pillarbox.core import tracing
+from pillarbox.core.outbox.sql.insert import Row, build_row
+from pillarbox.errors import InvalidEventError, NoDestinationError
+from pillarbox.events.destination import Destination, To, destinations
+from pillarbox.events.event import Event, get_event_type, to_message
+from pillarbox.events.ids import EventIdGenerator
+from pillarbox.events.message import Message
+from pillarbox.events.types import declared_type
+from pillarbox.support.process.clock import Clock
+
+# The keys are names or classes. With `str | type`, type checkers would reject a dict that has only one of the two.
+Routes = Mapping[Any, To]
+
+
+class Draft(NamedTuple):
+    """A validated and encoded event that is not written yet. ``message`` is addressed to the first destination."""
+
+    id: UUID
+    message: Message
+    other_destinations: Sequence[Destination]
+    ordered: bool
+
+    def row(self, partitions: int, due: datetime | None) -> Row:
+        """Return the row to insert. ``partitions`` is the outbox's partition count. A ``due`` time delays the event."""
+        return build_row(self.message, self.other_destinations, ordered=self.ordered, partitions=partitions, due=due)
+
+
+class Drafter:
+    """Turns events into drafts, using the routes and the size limit of one outbox."""
+
+    def __init__(self, routes: Routes, max_payload_bytes: int, clock: Clock) -> None:
+        self._routes = _normalize_routes(routes)
+        self._max_payload_bytes = max_payload_bytes
+        self._clock = clock
+        self._ids = EventIdGenerator()
+
+    def drafts(self, events: Iterable[Event[Any]], to: To | None) -> list[Draft]:
+        """Return a draft for each event, or raise an EventError for the first invalid one (PB-010 to PB-015)."""
+        drafts = [self._draft(event, to) for event in events]
+        _check_unique_ids(drafts)
+        return drafts
+
+    def _draft(self, event: Event[Any], to: To | None) -> Draft:
+        first_destination, *other_destinations = self._route(event) if to is None else destinations(to)
+        new_id = self._ids.new()
+        message = to_message(
+            event,
+            first_destination,
+            event_id=new_id,
+            occurred_at=self._clock.now(),
+            max_payload_bytes=self._max_payload_bytes,
+        )
+        if tracing.is_enabled():
+            from pillarbox.core.tracing.spans import with_current_trace
+
+            message = with_current_trace(message, event.headers or {})
+        return Draft(event.id or new_id, message, other_destinations, event.ordered)
+
+    def _route(self, event: Event[Any]) -> tuple[Destination, ...]:
+        name = get_event_type(event).name if isinstance(event, Event) else type(event).__name__
+        if name not in self._routes:
+            raise NoDestinationError(
+                f"The event {name!r} has no destination: `to` is missing and its type has no route."
+            )
+        return self._routes[name]
+
+
+def _check_unique_ids(drafts: Sequence[Draft]) -> None:
+    if len({draft.id for draft in drafts}) == len(drafts):
+        return
+    ((duplicate_id, _),) = Counter(draft.id for draft in drafts).most_common(1)
+    raise InvalidEventError(
+        f"An event ID is in the list twice: {duplicate_id}.", fix="Omit the IDs, or give each event a unique ID."
+    )
+
+
+def _normalize_routes(routes: Routes) -> dict[str, tuple[Destination, ...]]:
+    return {
+        name if isinstance(name, str) else declared_type(name).name: destinations(to) for name, to in routes.items()
+    }

@@ -1,0 +1,386 @@
+"""The Outbox and AsyncOutbox classes, which store events in the caller's transaction."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Coroutine, Iterable
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final, NamedTuple, cast
+from uuid import UUID
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.engine import Dialect
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from pillarbox.core.outbox import guards
+from pillarbox.core.outbox.cancel import CANCELED_IN_KEY, CancelResult, cancel_scheduled
+from pillarbox.core.outbox.drafts import Drafter, Routes
+from pillarbox.core.outbox.sql.insert import ConnectionExecutor
+from pillarbox.core.outbox.tracking import check_process, install_listeners
+from pillarbox.db.application.borrowing import is_borrowing
+from pillarbox.db.application.multi_engine import track_multi_engine_sessions
+from pillarbox.db.application.sessions import (
+    ApiClass,
+    AsyncTarget,
+    Target,
+    connection_of,
+    is_async_target,
+    plain_connection_of,
+    run_when_awaited,
+    sync_engine,
+)
+from pillarbox.db.application.transaction_state import DRIVERS, is_autocommit
+from pillarbox.db.naming import Naming
+from pillarbox.db.notify import disable_notify_if_two_phase
+from pillarbox.errors import NoTransactionError, PillarboxWarning
+from pillarbox.events.destination import To
+from pillarbox.events.event import Event, to_utc
+from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
+from pillarbox.support.process.clock import SystemClock
+
+MAX_EVENTS: Final = 1_000
+MAX_BYTES: Final = 16 * 1024 * 1024
+
+# For error messages: the class that was called, and the class to suggest for the other kind of session.
+_SYNC_API: Final = ApiClass("Outbox", "AsyncOutbox")
+_ASYNC_API: Final = ApiClass("AsyncOutbox", "Outbox")
+
+
+@dataclass(frozen=True, slots=True)
+class Queued:
+    """The result of adding an event. A relay publishes the event after its transaction commits.
+
+    Attributes:
+        id: The event's ID, which consumers also see. Log it to trace the event later.
+
+    Example:
+        Log the ID of a new event:
+
+            queued = outbox.add(session, Event(OrderCreated(order.total)), to="orders")
+            log.info("order %s added event %s", order.id, queued.id)
+    """
+
+    id: UUID
+
+
+class Outbox:
+    """Stores events in the caller's transaction, so that they exist only if that transaction commits.
+
+    Most applications use `pillarbox.Pillarbox`, which contains an Outbox and also runs the relay. An Outbox is
+    thread-safe.
+
+    Args:
+        bind: The engine of the sessions that add events. Sessions of any other engine are rejected. By default, any
+            engine is accepted.
+        routes: Maps an event type (its name or its class) to the destinations to use when ``to`` is omitted.
+        max_payload_bytes: The maximum size of one encoded payload, in bytes. Defaults to 1,000,000.
+        max_events: The maximum number of events in one transaction. Defaults to 1,000.
+        max_bytes: The maximum size of all payloads and headers in one transaction, in bytes. Defaults to 16 MiB.
+        table_prefix: A prefix for the table names, so that one schema can contain several outboxes. A transaction can
+            add events to more than one. Defaults to no prefix.
+        schema: The schema that contains the tables (on MySQL and MariaDB, the database). Defaults to the session's
+            ``search_path`` or current database.
+
+    Raises:
+        SetupError: ``table_prefix`` is invalid (PB-033).
+
+    Example:
+        >>> from sqlalchemy.orm import Session
+        >>> from pillarbox import install, sqlite_engine
+        >>> engine = sqlite_engine("sqlite://")
+        >>> applied = install(engine)
+        >>> outbox = Outbox(bind=engine)
+        >>> with Session(engine) as session, session.begin():
+        ...     queued = outbox.add(session, Event({"total": "19.90"}, type="order.created"), to="orders")
+    """
+
+    def __init__(
+        self,
+        bind: Engine | AsyncEngine | None = None,
+        *,
+        routes: Routes | None = None,
+        max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES,
+        max_events: int = MAX_EVENTS,
+        max_bytes: int = MAX_BYTES,
+        table_prefix: str = "",
+        schema: str = "",
+    ) -> None:
+        self._naming = Naming(table_prefix, schema)
+        self._bind = sync_engine(bind)
+        self._limits = guards.Limits(max_payload_bytes, max_events, max_bytes)
+        # The Pillarbox class sets this callback to find out which engines the application uses to add events.
+        self._on_engine: Callable[[Engine], None] | None = None
+        self._clock = SystemClock()
+        self._drafter = Drafter(routes or {}, max_payload_bytes, self._clock)
+        # The key is the engine's dialect object, because an engine shares it with its execution_options() copies.
+        self._table_info: WeakKeyDictionary[Dialect, guards.TableInfo] = WeakKeyDictionary()
+        # Garbage collection of a connection inherited through a fork would end the parent process's database session,
+        # so this list keeps a reference to each one.
+        self._inherited_connections: list[object] = []
+        if self._bind is not None:
+            install_listeners(self._bind)
+        track_multi_engine_sessions()
+
+    def add(
+        self, session: Target, event: Event[Any], to: To | None = None, *, available_at: datetime | None = None
+    ) -> Queued:
+        """Store an event in the caller's transaction, beginning the transaction if necessary.
+
+        Nothing is published here. A relay publishes the event after the transaction commits. If the transaction rolls
+        back, the event is rolled back with it.
+
+        Args:
+            session: The Session, scoped_session or Connection that writes your business data. It may also be a plain
+                psycopg or PyMySQL connection; the limits on a transaction's events then apply to each call.
+            event: The event to store.
+            to: A topic name, a destination, or a list of them. Defaults to the route for the event's type.
+            available_at: Do not publish before this time (timezone-aware, compared with the database's clock). Until
+                then, the event does not block later events with the same key. Defaults to no delay.
+
+        Returns:
+            The stored event's ID.
+
+        Raises:
+            EventError: The event is invalid, too large or has no destination (PB-010 to PB-015).
+            TransactionError: The event would not commit together with your data, for example in AUTOCOMMIT mode, or
+                the transaction is too large (PB-020 to PB-029).
+            DatabaseError: The tables are missing or have another schema version (PB-006, PB-007).
+            SetupError: The connection was opened before ``os.fork()`` (PB-028).
+        """
+        return self.add_all(session, (event,), to, available_at=available_at)[0]
+
+    def add_all(
+        self,
+        session: Target,
+        events: Iterable[Event[Any]],
+        to: To | None = None,
+        *,
+        available_at: datetime | None = None,
+    ) -> list[Queued]:
+        """Store several events in the given order, either all of them or none.
+
+        The number of SQL statements does not depend on the number of events.
+
+        Args:
+            session: The session or connection that writes your business data.
+            events: The events to store.
+            to: The destinations of every event. Defaults to the route for each event's type.
+            available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
+
+        Returns:
+            The IDs of the stored events, in the same order.
+
+        Raises:
+            PillarboxError: For the same reasons as `add`.
+        """
+        due = None if available_at is None else to_utc("available_at", available_at)
+        drafts = self._drafter.drafts(events, to)  # Validate and encode the events before using the database.
+        # may_be_due makes write() query the database's clock, so set it only if the events are due by the local clock.
+        may_be_due = due is not None and due <= self._clock.now()
+        if (plain := plain_connection_of(session, self._bind, _SYNC_API)) is not None:
+            with plain.borrow() as connection:
+                tables = self._table_info.get(connection.dialect) or self._set_up_engine(connection)
+                if self._on_engine is not None:
+                    self._on_engine(connection.engine)
+                rows = [draft.row(tables.partitions, due) for draft in drafts]
+                guards.write_plain(connection, rows, tables, self._limits, may_be_due=may_be_due)
+            return [Queued(draft.id) for draft in drafts]
+        connection = connection_of(session, self._bind, _SYNC_API)
+        check_process(connection, self._inherited_connections)
+        tables = self._table_info.get(connection.dialect) or self._set_up_engine(connection)
+        if self._on_engine is not None:
+            self._on_engine(connection.engine)
+        rows = [draft.row(tables.partitions, due) for draft in drafts]
+        disable_notify_if_two_phase(connection)
+        guards.write(connection, rows, tables, self._limits, may_be_due=may_be_due)
+        return [Queued(draft.id) for draft in drafts]
+
+    def cancel(self, session: Target, event_id: UUID | str) -> CancelResult:
+        """Cancel an event that was added with ``available_at``, in the caller's transaction.
+
+        If the result is ``CANCELED`` and the transaction commits, the event is never published to any destination. If
+        the transaction rolls back, the event stays scheduled. You can cancel an event until a relay queues it.
+
+        Args:
+            session: The session or connection that writes your business data. Its database user needs the
+                UPDATE privilege on ``pillarbox_parked``.
+            event_id: The ``id`` that `add` returned.
+
+        Returns:
+            Whether the event was canceled, and if not, why.
+
+        Raises:
+            EventError: ``event_id`` is not a UUID (PB-077).
+            TransactionError: The connection is in AUTOCOMMIT mode (PB-020).
+            EventError: Debezium publishes this outbox (PB-114).
+
+        Example:
+            with Session(engine) as session, session.begin():
+                invoice.paid = True
+                outbox.cancel(session, invoice.reminder_id)
+        """
+        if (plain := plain_connection_of(session, self._bind, _SYNC_API)) is not None:
+            with plain.borrow() as connection:
+                tables = self._table_info.get(connection.dialect) or self._set_up_engine(connection)
+                executor = ConnectionExecutor(connection, tables.naming)
+                return cancel_scheduled(executor, connection.dialect.name, event_id)
+        connection = connection_of(session, self._bind, _SYNC_API)
+        check_process(connection, self._inherited_connections)
+        tables = self._table_info.get(connection.dialect) or self._set_up_engine(connection)
+        if not connection.in_transaction():
+            connection.begin()  # Until then, a connection of `sqlite_engine` appears to be in autocommit mode.
+        if is_autocommit(connection):
+            raise NoTransactionError("The connection is in AUTOCOMMIT mode, so the cancellation could not roll back.")
+        connection.info.setdefault(CANCELED_IN_KEY, {})[tables.naming.qualifier] = tables.naming
+        return cancel_scheduled(ConnectionExecutor(connection, tables.naming), connection.dialect.name, event_id)
+
+    def _set_up_engine(self, connection: Connection) -> guards.TableInfo:
+        """Install the listeners, check the tables and cache the result. This runs for an engine's first event."""
+        if not is_borrowing(connection.engine):
+            install_listeners(connection.engine)
+        if connection.dialect.driver not in DRIVERS:
+            warnings.warn(
+                f"Pillarbox is not tested with the database driver {connection.dialect.driver!r}, only with "
+                f"{', '.join(DRIVERS)}. It may fail to detect AUTOCOMMIT and implicit commits.",
+                PillarboxWarning,
+                stacklevel=4,
+            )
+        tables = guards.inspect_tables(connection, self._naming)
+        self._table_info[connection.dialect] = tables
+        return tables
+
+
+class AsyncOutbox:
+    """The `Outbox` for AsyncSession, async_scoped_session, AsyncConnection, and plain asyncpg or psycopg connections.
+
+    If a call is never awaited, SQLAlchemy's commit fails with the error PB-026. With a plain connection, Python
+    only prints a warning.
+
+    Args:
+        bind: The engine of the sessions that add events. By default, any engine is accepted.
+        routes: Maps an event type (its name or its class) to the destinations to use when ``to`` is omitted.
+        max_payload_bytes: The maximum size of one encoded payload, in bytes. Defaults to 1,000,000.
+        max_events: The maximum number of events in one transaction. Defaults to 1,000.
+        max_bytes: The maximum size of all payloads and headers in one transaction, in bytes. Defaults to 16 MiB.
+        table_prefix: A prefix for the table names. Defaults to no prefix.
+        schema: The schema that contains the tables. Defaults to the session's ``search_path`` or current database.
+
+    Attributes:
+        sync: An `Outbox` with the same settings, for synchronous sessions.
+
+    Raises:
+        SetupError: ``table_prefix`` is invalid (PB-033).
+
+    Example:
+        >>> outbox = AsyncOutbox(routes={"order.created": "orders"})
+        >>> async def create_order(session: AsyncSession) -> None:
+        ...     async with session.begin():
+        ...         await outbox.add(session, Event({"total": "19.90"}, type="order.created"))
+    """
+
+    def __init__(
+        self,
+        bind: Engine | AsyncEngine | None = None,
+        *,
+        routes: Routes | None = None,
+        max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES,
+        max_events: int = MAX_EVENTS,
+        max_bytes: int = MAX_BYTES,
+        table_prefix: str = "",
+        schema: str = "",
+    ) -> None:
+        self.sync = Outbox(
+            bind,
+            routes=routes,
+            max_payload_bytes=max_payload_bytes,
+            max_events=max_events,
+            max_bytes=max_bytes,
+            table_prefix=table_prefix,
+            schema=schema,
+        )
+
+    def add(
+        self, session: AsyncTarget, event: Event[Any], to: To | None = None, *, available_at: datetime | None = None
+    ) -> Coroutine[Any, Any, Queued]:
+        """Store an event in the caller's transaction, like `Outbox.add`.
+
+        Args:
+            session: The async session or connection that writes your business data.
+            event: The event to store.
+            to: A topic name, a destination, or a list of them. Defaults to the route for the event's type.
+            available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
+
+        Returns:
+            A coroutine that you must await. Its result has the stored event's ID.
+
+        Raises:
+            PillarboxError: For the same reasons as `Outbox.add`.
+        """
+        return run_when_awaited(
+            session, _ASYNC_API, "add()", lambda sync: self.sync.add(sync, event, to, available_at=available_at)
+        )
+
+    def add_all(
+        self,
+        session: AsyncTarget,
+        events: Iterable[Event[Any]],
+        to: To | None = None,
+        *,
+        available_at: datetime | None = None,
+    ) -> Coroutine[Any, Any, list[Queued]]:
+        """Store several events in the given order, like `Outbox.add_all`.
+
+        Args:
+            session: The async session or connection that writes your business data.
+            events: The events to store.
+            to: The destinations of every event. Defaults to the route for each event's type.
+            available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
+
+        Returns:
+            A coroutine that you must await. Its result has the IDs of the stored events, in the same order.
+
+        Raises:
+            PillarboxError: For the same reasons as `Outbox.add`.
+        """
+        return run_when_awaited(
+            session,
+            _ASYNC_API,
+            "add_all()",
+            lambda sync: self.sync.add_all(sync, events, to, available_at=available_at),
+        )
+
+    def cancel(self, session: AsyncTarget, event_id: UUID | str) -> Coroutine[Any, Any, CancelResult]:
+        """Cancel a scheduled event in the caller's transaction, like `Outbox.cancel`.
+
+        Args:
+            session: The async session or connection that writes your business data.
+            event_id: The ``id`` that `add` returned.
+
+        Returns:
+            A coroutine that you must await. Its result says whether the event was canceled.
+
+        Raises:
+            PillarboxError: For the same reasons as `Outbox.cancel`.
+        """
+        return run_when_awaited(session, _ASYNC_API, "cancel()", lambda sync: self.sync.cancel(sync, event_id))
+
+
+class OutgoingEvent(NamedTuple):
+    """The arguments for ``add``, as the Celery and Dramatiq integrations build them from a task call."""
+
+    event: Event[Any]
+    to: To
+    available_at: datetime | None = None
+
+
+def run_in_session(session: Target | AsyncTarget, call_name: str, write: Callable[[Any], object]) -> Any:
+    """Call ``write`` with a synchronous session, whether ``session`` is synchronous or async.
+
+    For an async session, return an awaitable. If it is never awaited, the commit fails with an error that names
+    ``call_name`` (PB-026).
+    """
+    if not is_async_target(session):
+        return write(session)
+    return run_when_awaited(cast("AsyncTarget", session), _ASYNC_API, call_name, write)

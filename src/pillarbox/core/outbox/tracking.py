@@ -1,0 +1,347 @@
+"""Track the events in a connection's current transaction, and whether that transaction can still commit.
+
+SQLAlchemy event listeners follow each transaction, and refuse the commit if an event was only partly written or the
+server has already ended the transaction. They are never removed. All their state is in ``Connection.info``, so they
+keep no reference to an Outbox.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.exc import DBAPIError
+
+from pillarbox.core.outbox.sql.insert import ConnectionExecutor, find_stored_ids
+from pillarbox.db.application import sessions
+from pillarbox.db.application.transaction_state import DRIVERS, driver_of
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry, get_root_engine, listen_while_in_use
+from pillarbox.db.errors import ErrorKind, classify_error, is_mysql_rollback_error, sqlstate_of
+from pillarbox.db.naming import PLAIN, Naming
+from pillarbox.errors import ImplicitCommitError, PillarboxError, TransactionAbortedError, UsedAfterForkError
+from pillarbox.support import faultpoints
+from pillarbox.support.text.logs import get_logger
+
+log = get_logger("pillarbox.outbox")
+
+_AFTER_COMMIT_KEY: Final = "pillarbox.committed"
+_STATE_KEY: Final = "pillarbox.transaction_state"
+_PROCESS_KEY: Final = "pillarbox.process"
+
+
+class _Savepoint(NamedTuple):
+    event_count: int
+    size: int
+    partially_written: bool
+
+
+@dataclass(slots=True)
+class TransactionState:
+    """The state of one transaction. It is stored in ``Connection.info``, which belongs to the DBAPI connection.
+
+    Attributes:
+        tracked_from_begin: False if the listeners were installed after this transaction had begun.
+        event_ids: The IDs of the events added so far.
+        namings: For each event, the table names of the outbox that it was added to.
+        size: The total size of the payloads and headers, in bytes.
+        partially_written: ``add()`` failed after its first statement, so an event may lack the rows that queue it for
+            publishing. Also set if the failure aborted the transaction (on PostgreSQL, or on SQLite with a full disk).
+        ended_by: A description of the statement after which the server reported that no transaction was open.
+        was_still_open: The server reported the transaction as ended, but it was open until Pillarbox rolled it back.
+        maybe_aborted: A statement failed in a way that may have aborted the transaction: any error on PostgreSQL, or a
+            lock conflict on MySQL.
+        rolled_back_by_server: MySQL rolled the transaction back and silently continues in a new one.
+        unsafe_savepoint: On SQLite, a SAVEPOINT was set before BEGIN, so releasing it would commit.
+    """
+
+    tracked_from_begin: bool = True
+    event_ids: list[str] = field(default_factory=list)
+    namings: list[Naming] = field(default_factory=list)
+    size: int = 0
+    partially_written: bool = False
+    ended_by: str | None = None
+    was_still_open: bool = False
+    maybe_aborted: bool = False
+    rolled_back_by_server: bool = False
+    unsafe_savepoint: bool = False
+    _savepoints: list[_Savepoint] = field(default_factory=list)
+
+    @property
+    def has_pending_events(self) -> bool:
+        """True if the transaction contains events and is not yet known to have failed."""
+        return bool(self.event_ids) and self.ended_by is None and not self.partially_written
+
+    def record_events(self, event_ids: Sequence[str], size: int, naming: Naming = PLAIN) -> None:
+        self.event_ids.extend(event_ids)
+        self.namings.extend([naming] * len(event_ids))
+        self.size += size
+
+    def push_savepoint(self) -> None:
+        self._savepoints.append(_Savepoint(len(self.event_ids), self.size, self.partially_written))
+
+    def release_savepoint(self) -> None:
+        if self._savepoints:
+            self._savepoints.pop()
+
+    def roll_back_to_savepoint(self) -> None:
+        """Forget the events since the last savepoint, or all events if it was set before tracking began."""
+        savepoint = self._savepoints.pop() if self._savepoints else _Savepoint(0, 0, False)
+        count, self.size, self.partially_written = savepoint
+        del self.event_ids[count:], self.namings[count:]
+
+    def find_error(self) -> PillarboxError | None:
+        """Return the error that prevents the transaction from continuing, or None."""
+        if self.partially_written:
+            return TransactionAbortedError("This transaction cannot be committed, because an earlier add() failed.")
+        if self.was_still_open:
+            return ImplicitCommitError(
+                "The server reported that no transaction was open, although one was. Pillarbox cannot detect implicit "
+                f"commits on this connection, so it rolled the transaction back; {len(self.event_ids)} of its events "
+                "were committed.",
+                fix="Connect directly to the database, or through a proxy that forwards the transaction status flag.",
+            )
+        if self.ended_by is not None:
+            return ImplicitCommitError(self._describe_early_end())
+        return None
+
+    def roll_back_and_mark_ended(self, statement: str, connection: Connection) -> None:
+        """Roll back and record which events were committed. Call this if the server reports no open transaction.
+
+        The report can be wrong, for example behind a proxy, and a connection sees its own uncommitted rows. So only
+        the events that still exist after a rollback count as committed. The commit is refused in either case.
+        """
+        self.ended_by = statement
+        visible_ids = self.find_stored_events(connection)
+        connection.dialect.do_rollback(connection.connection)
+        self.event_ids = self.find_stored_events(connection)
+        self.was_still_open = len(self.event_ids) < len(visible_ids)
+        self.namings.clear()
+
+    def find_stored_events(self, connection: Connection) -> list[str]:
+        """Return the IDs of this transaction's events that currently exist, grouped by outbox."""
+        stored: list[str] = []
+        for naming in dict.fromkeys(self.namings):
+            ids = [event_id for event_id, target in zip(self.event_ids, self.namings, strict=True) if target is naming]
+            # This query raises if PostgreSQL has aborted the transaction.
+            stored += find_stored_ids(ConnectionExecutor(connection, naming), ids)
+        return stored
+
+    def _describe_early_end(self) -> str:
+        if not self.event_ids:
+            return f"{self.ended_by} ended the transaction. None of its events were committed."
+        ids = ", ".join(self.event_ids[:5]) + (", …" if len(self.event_ids) > 5 else "")
+        return (
+            f"{self.ended_by} ended the transaction. The earlier writes are committed, including "
+            f"{len(self.event_ids)} event(s) ({ids}). Later writes are not part of that transaction."
+        )
+
+
+def get_transaction_state(connection: Connection) -> TransactionState:
+    """Return the state of the current transaction, creating it if the transaction began before tracking did."""
+    state: TransactionState | None = connection.info.get(_STATE_KEY)
+    if state is None:
+        state = connection.info[_STATE_KEY] = TransactionState(tracked_from_begin=False)
+    return state
+
+
+def find_transaction_state(connection: Connection) -> TransactionState | None:
+    """Return the state of the current transaction, or None if there is none or the connection is unusable."""
+    return None if connection.closed or connection.invalidated else connection.info.get(_STATE_KEY)
+
+
+def _stop_tracking(connection: Connection) -> None:
+    if not (connection.closed or connection.invalidated):
+        connection.info.pop(_STATE_KEY, None)
+
+
+# Detecting use after a fork
+
+
+def check_process(connection: Connection, inherited: list[object]) -> None:
+    """Raise UsedAfterForkError (PB-028) if another process opened or used this connection.
+
+    Before raising, append the DBAPI connection to ``inherited``. The caller must keep that list, so that the garbage
+    collector never closes the connection.
+    """
+    opened_by = connection.info.setdefault(_PROCESS_KEY, os.getpid())
+    if opened_by != os.getpid():
+        inherited.append(_detach_silently(connection))
+        raise UsedAfterForkError(f"The connection was opened by process {opened_by}, this is process {os.getpid()}.")
+
+
+def _detach_silently(connection: Connection) -> object:
+    """Take the DBAPI connection away from SQLAlchemy without writing to its socket, which the parent process shares.
+
+    Otherwise the rollback at the end of the caller's block would end the parent's transaction, and closing the
+    connection would end the parent's session.
+    """
+    dbapi_connection = connection.connection.dbapi_connection
+    pool_entry: Any = get_pool_entry(connection)
+    pool_entry.dbapi_connection = None  # As in SQLAlchemy's recipe for pools and fork().
+    connection.invalidate()
+    return dbapi_connection
+
+
+# The listeners
+
+
+def install_listeners(engine: Engine) -> None:
+    """Install the listeners on an engine and its ``execution_options()`` copies, unless they are already installed."""
+    engine = get_root_engine(engine)
+    listeners = dict(_LISTENERS)
+    if not dialect_of(engine).has_transactional_ddl and engine.dialect.driver in DRIVERS:
+        listeners["after_cursor_execute"] = _after_statement
+    for name, listener in listeners.items():
+        listen_while_in_use(engine, name, listener)
+
+
+def _on_begin(connection: Connection, *_xid: object) -> None:
+    _run_after_commit(connection.info)
+    connection.info[_STATE_KEY] = TransactionState()
+
+
+def _on_commit(connection: Connection) -> None:
+    """Check the transaction before it commits. If the check fails, roll back, so that nothing can commit it later."""
+    try:
+        _before_commit(connection)
+    except BaseException:
+        _on_rollback(connection)
+        connection.dialect.do_rollback(connection.connection)
+        raise
+
+
+def _before_commit(connection: Connection, *_xid: object) -> None:
+    """Raise if the transaction must not commit. Otherwise stop tracking it.
+
+    If this raises in a two-phase commit, SQLAlchemy rolls back by itself.
+    """
+    state = find_transaction_state(connection)
+    if state is not None and state.has_pending_events and not _has_transaction(connection):
+        state.roll_back_and_mark_ended("A statement before this commit", connection)
+    if state is not None and state.has_pending_events and state.maybe_aborted:
+        _check_events_exist(connection, state)
+    error = sessions.not_awaited_error(connection.info) or (state.find_error() if state is not None else None)
+    if error is not None:
+        raise error
+    if state is not None and state.event_ids:
+        faultpoints.reach("outbox.before-commit")
+        connection.info[_AFTER_COMMIT_KEY] = True
+    _stop_tracking(connection)
+
+
+def _check_events_exist(connection: Connection, state: TransactionState) -> None:
+    """Check that the events still exist after a database error that the caller caught."""
+    try:
+        lost_count = len(state.event_ids) - len(state.find_stored_events(connection))
+    except DBAPIError:  # In an aborted transaction, PostgreSQL rejects all queries and turns COMMIT into ROLLBACK.
+        lost_count = len(state.event_ids)
+    if lost_count:
+        raise TransactionAbortedError(
+            f"A statement failed in this transaction and its error was caught. The server has rolled back {lost_count} "
+            "event(s) and the data that was written with them.",
+            fix="Let that error end the transaction, or wrap the statement in session.begin_nested().",
+        )
+
+
+def _on_error(context: ExceptionContext) -> None:
+    """Record errors that may have aborted the transaction without SQLAlchemy noticing.
+
+    Also close the pool's connections if the server has become read-only.
+    """
+    connection, error = context.connection, context.original_exception
+    if classify_error(error) is ErrorKind.READ_ONLY and not context.is_disconnect:
+        # After a failover, the pool is full of working connections to a server that no longer accepts writes.
+        context.is_disconnect = True
+    state = None if connection is None else find_transaction_state(connection)
+    if state is None:
+        return
+    state.rolled_back_by_server |= is_mysql_rollback_error(error)
+    aborts_transaction = sqlstate_of(error) is not None and dialect_of(context.dialect.name).error_aborts_transaction
+    state.maybe_aborted |= aborts_transaction or classify_error(error) is ErrorKind.LOCK_CONFLICT
+
+
+def _on_rollback(connection: Connection, *_xid: object) -> None:
+    if not (connection.closed or connection.invalidated):
+        sessions.discard_pending_calls(connection.info)
+        connection.info.pop(_AFTER_COMMIT_KEY, None)
+    _stop_tracking(connection)
+
+
+def _on_savepoint(connection: Connection, _name: str | None) -> None:
+    if state := find_transaction_state(connection):
+        # SQLite's driver does not send BEGIN before SAVEPOINT. The savepoint then acts as a transaction of its own,
+        # which RELEASE commits.
+        if dialect_of(connection).driver_delays_begin and not _has_transaction(connection):
+            state.unsafe_savepoint = True
+        state.push_savepoint()
+
+
+def _on_rollback_savepoint(connection: Connection, _name: str, _context: None) -> None:
+    if state := find_transaction_state(connection):
+        state.roll_back_to_savepoint()
+
+
+def _on_release_savepoint(connection: Connection, _name: str, _context: None) -> None:
+    if state := find_transaction_state(connection):
+        state.release_savepoint()
+
+
+def _after_statement(connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
+    """On MySQL, detect implicit commits from the status flag in the server's response."""
+    state = find_transaction_state(connection)
+    if state is None or not state.has_pending_events or _has_transaction(connection):
+        return
+    state.roll_back_and_mark_ended(" ".join(statement.split()[:2]), connection)
+    if (error := state.find_error()) is not None:
+        raise error
+
+
+def _has_transaction(connection: Connection) -> bool:
+    """Return False only if the driver reports that no transaction is open. Some drivers cannot report this."""
+    return driver_of(connection).in_transaction(connection) is not False
+
+
+def _on_connect(_dbapi_connection: Any, record: Any) -> None:
+    record.info[_PROCESS_KEY] = os.getpid()
+
+
+def _on_reset(_dbapi_connection: Any, record: Any, _state: Any) -> None:
+    if record is not None:  # None means that the connection was detached from its pool.
+        _run_after_commit(record.info)
+
+
+def _on_checkin(_dbapi_connection: Any, record: Any) -> None:
+    # Forget async calls that were never awaited. A rollback normally does that, but there may have been no transaction.
+    sessions.discard_pending_calls(record.info)
+    _run_after_commit(record.info)
+
+
+def _run_after_commit(info: dict[str, Any]) -> None:
+    """Reach the fault point after a commit that contained events.
+
+    SQLAlchemy has no event after a connection's commit, so the "begin", "reset" and "checkin" listeners call this.
+    """
+    if info.pop(_AFTER_COMMIT_KEY, False):
+        faultpoints.reach("outbox.after-commit")
+
+
+_LISTENERS: Final[Mapping[str, Callable[..., None]]] = {
+    "begin": _on_begin,
+    "begin_twophase": _on_begin,
+    "commit": _on_commit,
+    "prepare_twophase": _before_commit,
+    "rollback": _on_rollback,
+    "rollback_twophase": _on_rollback,
+    "savepoint": _on_savepoint,
+    "rollback_savepoint": _on_rollback_savepoint,
+    "release_savepoint": _on_release_savepoint,
+    "connect": _on_connect,
+    "reset": _on_reset,
+    "checkin": _on_checkin,
+    "handle_error": _on_error,
+}

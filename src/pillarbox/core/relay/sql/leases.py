@@ -1,0 +1,388 @@
+"""Queries on relays and partitions: registering relays, and acquiring, renewing and ending leases.
+
+Only the database's clock is used. A partition is free if it has no owner or if its lease has expired.
+
+A lease is identified by its fencing `token` and its `nonce` (a random number). A partition's row also stores progress:
+
+* `low_watermark`: reads start above this event row ID.
+* `in_flight_max_id`: an upper bound on the row IDs that are being published, or 0 if nothing is in flight.
+* `crashes`: how many owners in a row crashed with events in flight.
+* `recovery_max_id`: an upper bound on the row IDs that were in flight during those crashes.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import Connection, text
+from sqlalchemy.exc import OperationalError
+
+from pillarbox.core.relay.election import Role
+from pillarbox.core.relay.sql.parked import find_key_hash, load_holds
+from pillarbox.core.relay.sql.statements import LeaseTerms, Statements, sql_list
+from pillarbox.core.relay.store import (
+    ISOLATION_THRESHOLD,
+    DeliveryKey,
+    Lease,
+    Members,
+    Partition,
+    PartitionState,
+    Progress,
+)
+from pillarbox.db import clock
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.inspection import check_schema
+from pillarbox.db.schema import MAX_ATTEMPTS, NEVER
+
+NO_OWNER: Final = f"owner = '', leased_until = '{NEVER}'"
+"""The SQL assignments that end a partition's lease."""
+
+_HAS_LEASE: Final = "partition_no = :partition_no AND owner = :owner AND token = :token AND nonce = :nonce"
+_REGISTRATION_RETENTION: Final = 86_400.0  # Seconds for which an expired registration is kept.
+_NONCE_BITS: Final = 62
+_MAX_LOCK_TIMEOUTS: Final = 2
+_MAX_STORED_CRASHES: Final = 32_767
+
+
+@dataclass(slots=True)
+class Registration:
+    """One relay's row in ``pillarbox_relay``."""
+
+    relay_id: str
+    version: str = ""
+    host: str = ""
+    role: Role = "standalone"
+    is_registered: bool = False
+
+    def register(self, connection: Connection, seconds: float) -> None:
+        """Register the relay for ``seconds``, and delete registrations that expired long ago."""
+        add_missing_partitions(connection)
+        # An earlier process with this ID may have left its lock number. Its leases have expired with its registration.
+        is_expired = f"relay_id = :relay AND NOT {clock.is_leased(connection, 'alive_until')}"
+        forget_lock = text(f"UPDATE pillarbox_relay SET session_lock = NULL WHERE {is_expired}")
+        connection.execute(forget_lock, {"relay": self.relay_id})
+        self.renew(connection, seconds)
+        set_role = text("UPDATE pillarbox_relay SET role = :role, wants_partitions = :wants WHERE relay_id = :relay")
+        connection.execute(set_role, self._role_parameters())
+        # Select the IDs first. A DELETE by time would wait for the row lock of any relay that hangs during a renewal.
+        cutoff = dialect_of(connection).now_plus(str(-_REGISTRATION_RETENTION))
+        expired_ids = connection.scalars(text(f"SELECT relay_id FROM pillarbox_relay WHERE alive_until < {cutoff}"))
+        if expired := [{"relay": relay_id} for relay_id in expired_ids]:
+            connection.execute(text("DELETE FROM pillarbox_relay WHERE relay_id = :relay"), expired)
+        self.is_registered = True
+
+    def renew(self, connection: Connection, seconds: float) -> None:
+        """Extend the registration, or insert it if it is missing."""
+        if self.renew_existing(connection, seconds):
+            return
+        dialect = dialect_of(connection)
+        sql = (
+            "INSERT INTO pillarbox_relay"
+            " (relay_id, alive_until, lease_ms, role, wants_partitions, version, host, started_at)"
+            f" VALUES (:relay, {dialect.now_plus(f'{seconds:f}')}, {seconds * 1000:.0f}, :role, :wants,"
+            f" :version, :host, {dialect.now})"
+        )
+        connection.execute(text(sql), self._role_parameters() | {"version": self.version[:64], "host": self.host[:255]})
+
+    def _role_parameters(self) -> dict[str, Any]:
+        return {"relay": self.relay_id, "role": self.role, "wants": self.role != "standby"}
+
+    def renew_existing(self, connection: Connection, seconds: float) -> bool:
+        """Extend the registration with one statement, which needs no transaction. Return False if it is missing."""
+        lease = f"alive_until = {clock.after(connection, f'{seconds:f}')}, lease_ms = {seconds * 1000:.0f}"
+        sql = f"UPDATE pillarbox_relay SET {lease} WHERE relay_id = :relay"
+        return connection.execute(text(sql), {"relay": self.relay_id}).rowcount == 1
+
+    def set_standby(self, connection: Connection, *, standby: bool) -> None:
+        """Record whether the other relays should leave this one out when they divide the partitions."""
+        sql = (
+            "UPDATE pillarbox_relay SET wants_partitions = :wants WHERE relay_id = :relay"
+            " AND wants_partitions <> :wants"
+        )
+        connection.execute(text(sql), {"relay": self.relay_id, "wants": not standby})
+
+    def record_publish(self, connection: Connection) -> None:
+        sql = "UPDATE pillarbox_relay SET has_published = TRUE WHERE relay_id = :relay"
+        connection.execute(text(sql), {"relay": self.relay_id})
+
+    def deregister(self, connection: Connection) -> None:
+        self.is_registered = False
+        connection.execute(text("DELETE FROM pillarbox_relay WHERE relay_id = :relay"), {"relay": self.relay_id})
+
+
+def add_missing_partitions(connection: Connection) -> None:
+    """Restore the rows of ``pillarbox_partition`` that were deleted by hand.
+
+    This must not lock ``pillarbox_meta``. At SERIALIZABLE, every application transaction that adds an event holds a
+    lock on that table until it commits.
+    """
+    partition_count = connection.scalar(text("SELECT partitions FROM pillarbox_meta WHERE singleton = 1"))
+    if partition_count is None:  # The row was deleted, or row-level security hides it.
+        check_schema(connection)
+        return
+    existing = set(connection.scalars(text("SELECT partition_no FROM pillarbox_partition")).all())
+    if missing := [{"partition_no": number} for number in range(partition_count) if number not in existing]:
+        on_conflict = dialect_of(connection).on_conflict_ignore("partition_no")  # Other relays may insert them too.
+        sql = f"INSERT INTO pillarbox_partition (partition_no) VALUES (:partition_no){on_conflict}"
+        connection.execute(text(sql), missing)
+
+
+def read_members(connection: Connection) -> Members:
+    """Read the running relays and the state of all partitions with one query. A relay's row has `partition_no` -1."""
+    dialect = dialect_of(connection)
+    sql = (
+        "SELECT -1 AS partition_no, relay_id, 0 AS free, 0 AS free_in FROM pillarbox_relay"
+        f" WHERE wants_partitions AND {clock.is_leased(connection, 'alive_until')}"
+        f" UNION ALL SELECT partition_no, owner, CASE WHEN {_is_free_sql(connection)} THEN 1 ELSE 0 END,"
+        f" -{dialect.seconds_since('leased_until')} FROM pillarbox_partition"
+    )
+    rows = connection.execute(text(sql)).all()
+    states = [
+        PartitionState(partition_no, owner, bool(free), 0.0 if free else max(0.0, float(free_in)))
+        for partition_no, owner, free, free_in in rows
+        if partition_no >= 0
+    ]
+    return Members(sorted(row.relay_id for row in rows if row.partition_no < 0), sorted(states))
+
+
+def read_owners(connection: Connection, partition_nos: Sequence[int]) -> dict[int, tuple[str, int]]:
+    """Return the owner (empty if there is none) and the fencing token of each partition."""
+    sql = (
+        f"SELECT partition_no, owner, token FROM pillarbox_partition WHERE partition_no IN ({sql_list(partition_nos)})"
+    )
+    return {partition_no: (owner, token) for partition_no, owner, token in connection.execute(text(sql))}
+
+
+def read_low_watermarks(connection: Connection, partition_nos: Sequence[int]) -> dict[int, int]:
+    sql = (
+        f"SELECT partition_no, low_watermark FROM pillarbox_partition WHERE partition_no IN ({sql_list(partition_nos)})"
+    )
+    return {row.partition_no: row.low_watermark for row in connection.execute(text(sql))}
+
+
+# Acquiring
+
+
+class Claim(NamedTuple):
+    """A request for partitions.
+
+    `nonces` maps each partition number to the nonce of its new lease, which is chosen in advance. If a commit succeeds
+    but its reply is lost, the retry uses the nonces to recognize the partitions that it has already acquired.
+    """
+
+    nonces: Mapping[int, int]
+    terms: LeaseTerms
+
+    @classmethod
+    def for_partitions(cls, partition_nos: Sequence[int], terms: LeaseTerms) -> Claim:
+        return cls({number: secrets.randbits(_NONCE_BITS) for number in sorted(set(partition_nos))}, terms)
+
+
+class _PartitionRow(NamedTuple):
+    partition_no: int
+    owner: str
+    token: int
+    nonce: int
+    low_watermark: int
+    in_flight_max_id: int
+    recovery_max_id: int
+    crashes: int
+
+
+def acquire(
+    connection: Connection, statements: Statements, claim: Claim, timed_out: set[int], *, skip_locked: bool
+) -> list[Partition]:
+    """Acquire the free partitions of a claim, in ascending order, in the caller's transaction.
+
+    Args:
+        connection: A connection with an open transaction.
+        statements: The SQL for this database.
+        claim: The partitions to acquire.
+        timed_out: The partitions whose row lock timed out in earlier calls. This function updates the set.
+        skip_locked: Whether the server supports ``FOR UPDATE SKIP LOCKED``. Without it, the rows are read without a
+            lock, and only the condition of the UPDATE decides which relay gets a partition.
+    """
+    max_event_id = connection.scalar(text("SELECT MAX(id) FROM pillarbox_event")) or 0
+    rows = _without_unrelated_crashes(connection, _select_acquirable(connection, claim, skip_locked=skip_locked))
+    if skip_locked or not statements.dialect.has_row_locks:
+        results = [_acquire_row(connection, claim, row, max_event_id) for row in rows]
+    else:
+        results = _acquire_with_lock_timeout(connection, statements, claim, rows, max_event_id, timed_out)
+    acquired = [partition for partition in results if partition is not None]
+    holds = load_holds(connection, [partition.lease.partition_no for partition in acquired])
+    return [
+        partition._replace(
+            holds=[hold for hold in holds if hold.ordering_key.partition_no == partition.lease.partition_no]
+        )
+        for partition in acquired
+    ]
+
+
+def _select_acquirable(connection: Connection, claim: Claim, *, skip_locked: bool) -> list[_PartitionRow]:
+    """Select the free partitions, and those that an earlier attempt may have acquired already."""
+    dialect = dialect_of(connection)
+    sql = (
+        f"SELECT {', '.join(_PartitionRow._fields)} FROM pillarbox_partition"
+        f" WHERE partition_no IN ({sql_list(claim.nonces)}) AND ({_is_free_sql(connection)} OR owner = :owner)"
+        f" ORDER BY partition_no{dialect.for_update(skip_locked=True) if skip_locked else ''}"
+    )
+    return [_PartitionRow(*row) for row in connection.execute(text(sql), {"owner": claim.terms.owner})]
+
+
+def _without_unrelated_crashes(connection: Connection, rows: list[_PartitionRow]) -> list[_PartitionRow]:
+    """Return the rows, with the crash count reset where no event can have caused the last crash. Write nothing.
+
+    A count is reset if it has reached `ISOLATION_THRESHOLD` and the last owner had nothing in flight in any partition.
+    """
+    if not any(row.crashes >= ISOLATION_THRESHOLD for row in rows):
+        return rows
+    publishing_owners = set(
+        connection.scalars(text("SELECT owner FROM pillarbox_partition WHERE in_flight_max_id > 0"))
+    )
+    return [
+        row._replace(recovery_max_id=0, crashes=0)
+        if row.crashes >= ISOLATION_THRESHOLD and row.owner and row.owner not in publishing_owners
+        else row
+        for row in rows
+    ]
+
+
+def _acquire_with_lock_timeout(
+    connection: Connection,
+    statements: Statements,
+    claim: Claim,
+    rows: Sequence[_PartitionRow],
+    max_event_id: int,
+    timed_out: set[int],
+) -> list[Partition | None]:
+    """Acquire partitions on a server without SKIP LOCKED.
+
+    A relay that hangs may have locked any of the rows. Waiting for that lock would stall the partitions that this relay
+    already owns. So each lock wait is short, the attempt ends after two timeouts, and the next attempt skips the rows
+    that timed out. The rows must be in ascending order, or two relays could deadlock.
+    """
+    if all(row.partition_no in timed_out for row in rows):
+        timed_out.clear()
+    timeouts = 0
+    results = []
+    with statements.short_lock_timeout(connection):
+        for row in [row for row in rows if row.partition_no not in timed_out]:
+            try:
+                results.append(_acquire_row(connection, claim, row, max_event_id))
+            except OperationalError as error:
+                if not statements.is_lock_timeout(error):
+                    raise
+                timed_out.add(row.partition_no)
+                timeouts += 1
+                if timeouts == _MAX_LOCK_TIMEOUTS:
+                    break
+    return results
+
+
+def _acquire_row(connection: Connection, claim: Claim, row: _PartitionRow, max_event_id: int) -> Partition | None:
+    """Acquire one partition with a compare-and-set. Return None if another relay was faster."""
+    partition_no, owner, token, nonce, low_watermark, in_flight_max_id, recovery_max_id, crashes = row
+    old_lease = Lease(partition_no, token, nonce)
+    if owner == claim.terms.owner and nonce == claim.nonces[partition_no]:  # An earlier attempt succeeded.
+        return Partition(old_lease, low_watermark, recovery_max_id, crashes, ())
+    if owner and in_flight_max_id:  # The previous owner crashed with events in flight.
+        crashes, recovery_max_id = crashes + 1, max(recovery_max_id, min(in_flight_max_id, max_event_id))
+    if low_watermark > max_event_id:  # The database was restored and will reuse row IDs.
+        low_watermark = 0
+    dialect = dialect_of(connection)
+    sql = (
+        "UPDATE pillarbox_partition SET owner = :new_owner, token = token + 1, nonce = :new_nonce,"
+        " lease_ms = :lease_ms,"
+        f" leased_until = {dialect.now_plus(f'{claim.terms.seconds:f}')}, low_watermark = :low_watermark,"
+        " in_flight_max_id = 0, recovery_max_id = :recovery_max_id, crashes = :crashes"
+        f" WHERE {_HAS_LEASE} AND {_is_free_sql(connection)}"
+    )
+    parameters = {
+        **_lease_parameters(old_lease, owner),
+        "new_owner": claim.terms.owner,
+        "new_nonce": claim.nonces[partition_no],
+        "lease_ms": claim.terms.milliseconds,
+        "low_watermark": low_watermark,
+        "recovery_max_id": recovery_max_id,
+        "crashes": min(crashes, _MAX_STORED_CRASHES),
+    }
+    if not connection.execute(text(sql), parameters).rowcount:
+        return None
+    new_lease = Lease(partition_no, token + 1, claim.nonces[partition_no])
+    return Partition(new_lease, low_watermark, recovery_max_id, crashes, ())
+
+
+# Using and ending leases
+
+
+def renew(connection: Connection, statements: Statements, terms: LeaseTerms, leases: Sequence[Lease]) -> list[Lease]:
+    """Renew leases, and return those that are lost."""
+    if not leases or statements.renew_all(connection, terms, leases):
+        return []
+    sql = text(
+        f"UPDATE pillarbox_partition SET leased_until = {statements.dialect.now_plus(f'{terms.seconds:f}')},"
+        f" lease_ms = :lease_ms WHERE {_HAS_LEASE}"
+    )
+    return [
+        lease
+        for lease in sorted(leases)
+        if not connection.execute(
+            sql, {**_lease_parameters(lease, terms.owner), "lease_ms": terms.milliseconds}
+        ).rowcount
+    ]
+
+
+def lock_lease(connection: Connection, owner: str, lease: Lease) -> bool:
+    """Lock the partition so that it cannot be taken over during the transaction. Return False if the lease is lost."""
+    sql = f"SELECT 1 FROM pillarbox_partition WHERE {_HAS_LEASE}{dialect_of(connection).for_update()}"
+    return connection.execute(text(sql), _lease_parameters(lease, owner)).first() is not None
+
+
+def count_isolated_attempt(connection: Connection, owner: str, lease: Lease, key: DeliveryKey, *, parked: bool) -> int:
+    """Count an attempt to publish an event in isolation. A relay isolates events to find the one that causes crashes.
+
+    `parked` selects the table of the event's row. Return the new count, or 0 if the lease or the row is gone.
+    """
+    if not lock_lease(connection, owner, lease):
+        return 0
+    table, parameters = "pillarbox_ready", key._asdict()
+    if parked:
+        table, parameters["key_hash"] = "pillarbox_parked", find_key_hash(connection, key)
+    row_condition = " AND ".join(f"{column} = :{column}" for column in parameters)
+    update = (
+        f"UPDATE {table} SET isolated_attempts = isolated_attempts + 1"
+        f" WHERE {row_condition} AND isolated_attempts < {MAX_ATTEMPTS}"
+    )
+    connection.execute(text(update), parameters)
+    return connection.scalar(text(f"SELECT isolated_attempts FROM {table} WHERE {row_condition}"), parameters) or 0
+
+
+def release(connection: Connection, owner: str, progress: Sequence[Progress]) -> None:
+    """Store the progress of partitions and end their leases. Stale leases change nothing."""
+    sql = text(
+        f"UPDATE pillarbox_partition SET {NO_OWNER}, low_watermark = :low_watermark, in_flight_max_id ="
+        f" :in_flight_max_id, recovery_max_id = :recovery_max_id, crashes = :crashes WHERE {_HAS_LEASE}"
+    )
+    for state in sorted(progress):
+        parameters = state._asdict()
+        connection.execute(sql, {**_lease_parameters(parameters.pop("lease"), owner), **parameters})
+
+
+def end_leases(connection: Connection, owner: str) -> None:
+    """End all leases of a relay whose in-memory progress cannot be trusted.
+
+    Unlike `release`, this does not store the relay's progress, so each partition keeps its stored `low_watermark`.
+    """
+    sql = f"UPDATE pillarbox_partition SET {NO_OWNER}, in_flight_max_id = 0 WHERE owner = :owner"
+    connection.execute(text(sql), {"owner": owner})
+
+
+def _lease_parameters(lease: Lease, owner: str) -> dict[str, Any]:
+    return {**lease._asdict(), "owner": owner}
+
+
+def _is_free_sql(connection: Connection) -> str:
+    return f"(owner = '' OR NOT {clock.is_leased(connection, 'leased_until')})"

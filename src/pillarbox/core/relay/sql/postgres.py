@@ -1,0 +1,248 @@
+"""The PostgreSQL statements of a relay that polls the outbox tables.
+
+Primary keys are passed as one array per column, and each key is resolved to a row address (`ctid`) with one index
+lookup. A plain join would let the planner scan the whole table. A LATERAL subquery with `OFFSET 0` prevents that,
+because the planner cannot reorder such a subquery.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Final
+
+from sqlalchemy import Connection, text
+
+from pillarbox.core.relay.sql.statements import (
+    ALWAYS,
+    INSERT_HOLDS,
+    INSERT_PARKED,
+    INSERT_RECEIPTS,
+    Condition,
+    Key,
+    LeaseTerms,
+    PrimaryKey,
+    Receipt,
+    Statements,
+    TransactionNames,
+    match_leases,
+)
+from pillarbox.core.relay.store import Hold, Lease, Parked, Progress, Sent, Span
+from pillarbox.db.connections.persistent_connection import Database
+from pillarbox.db.dialects import POSTGRES
+from pillarbox.db.raw_sql import array_literal, fetch, unnest_sql
+
+_DUE_AT: Final = "clock_timestamp() + k.due_in * interval '1 second'"
+
+# Renews leases and stores each partition's `Progress`. The token and the nonce (a random number) identify a lease.
+# Without the last line, the reused plan may read every partition, with all row versions that an old snapshot keeps.
+_WRITE_PROGRESS: Final = (
+    "UPDATE pillarbox_partition p SET leased_until = clock_timestamp() + %s::float8 * interval '1 second',"
+    " lease_ms = %s,"
+    " low_watermark = k.low_watermark, in_flight_max_id = k.in_flight_max_id, recovery_max_id = k.recovery_max_id,"
+    " crashes = k.crashes"
+    f" FROM {unnest_sql('smallint', 'bigint', 'bigint', 'bigint', 'bigint', 'bigint', 'smallint')}"
+    " AS k(partition_no, token, nonce, low_watermark, in_flight_max_id, recovery_max_id, crashes)"
+    " WHERE p.partition_no = k.partition_no AND p.token = k.token AND p.nonce = k.nonce AND p.owner = %s"
+    " AND p.partition_no = ANY((SELECT %s::smallint[])::smallint[])"
+)
+
+# Records a batch that the broker confirmed completely: renews the leases and replaces the deliveries with receipts.
+# If a lease is lost or a row is missing, the last line divides by zero on purpose. The error undoes the statement.
+_SETTLE_ALL_SENT: Final = (
+    f"WITH k AS MATERIALIZED (SELECT * FROM {unnest_sql('smallint', 'bigint', 'smallint', 'int', 'bigint')}"
+    " AS k(partition_no, id, destination_no, broker_partition, broker_offset)),"
+    f" renewed AS ({_WRITE_PROGRESS} RETURNING 1),"
+    " deleted AS (DELETE FROM pillarbox_ready WHERE ctid = ANY(ARRAY(SELECT located.ctid FROM k CROSS JOIN LATERAL"
+    " (SELECT r.ctid FROM pillarbox_ready r WHERE r.partition_no = k.partition_no AND r.id = k.id"
+    " AND r.destination_no = k.destination_no OFFSET 0) AS located)) RETURNING 1)"
+    f" {INSERT_RECEIPTS} SELECT k.id, k.destination_no, clock_timestamp(), %s, (%s::bigint[])[k.partition_no + 1],"
+    " k.broker_partition, k.broker_offset FROM k"
+    " WHERE 1 / ((SELECT count(*) FROM renewed) = %s AND (SELECT count(*) FROM deleted) = %s)::int = 1"
+)
+
+# An INSERT locks the table before it allocates a row ID, and holds that lock until its transaction ends, even if the
+# transaction is prepared (two-phase commit). The locks therefore show every transaction that has uncommitted events.
+# PREPARE changes the virtual transaction ID but not the real transaction ID, so the query lists both.
+_LIST_LOCKS: Final = (
+    "SELECT virtualtransaction, transactionid::text, locktype, pg_postmaster_start_time()::text"
+    " FROM pg_locks WHERE granted AND"
+    " ((locktype = 'transactionid' AND mode = 'ExclusiveLock') OR (locktype = 'relation'"
+    " AND mode = 'RowExclusiveLock' AND relation = 'pillarbox_event'::regclass"
+    " AND pid IS DISTINCT FROM pg_backend_pid()"
+    " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())))"
+)
+
+
+class PostgresStatements(Statements):
+    dialect = POSTGRES
+    renews_in_autocommit = True
+    empty_payload = "''::bytea"
+    # OFFSET 0 forces one index lookup per event. A plain join that was planned while the table was nearly empty reads
+    # the whole table for each row, and the server keeps that plan.
+    join_event = "LEFT JOIN LATERAL (SELECT * FROM pillarbox_event WHERE id = r.id OFFSET 0) e ON true"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._transaction_names = TransactionNames()
+
+    def ready_from_clause(
+        self, spans: Sequence[Span], limit: int, owner: str, only_if: Condition = ALWAYS
+    ) -> tuple[str, tuple[Any, ...]]:
+        """Return SQL and parameters that read the spans (ID ranges of a partition) in order, up to `limit` rows.
+
+        PostgreSQL has no index scan over several ordered ranges. A nested loop keeps the order of the spans, and the
+        planner has to use one, because the relay's connections disable all other join methods.
+
+        The limit is a literal. With a parameter, the server would plan the prepared statement again for every read.
+        """
+        return (
+            "unnest(%s::smallint[], %s::bigint[], %s::bigint[]) AS s(partition_no, after, last) CROSS JOIN LATERAL"
+            " (SELECT * FROM pillarbox_ready o WHERE o.partition_no = s.partition_no AND o.id > s.after"
+            f" AND o.id <= s.last ORDER BY o.partition_no, o.id, o.destination_no LIMIT {limit:d}) r"
+            f" {self.join_event}"
+            " WHERE s.partition_no = ANY(ARRAY(SELECT p.partition_no FROM pillarbox_partition p WHERE p.owner = %s))"
+            f" AND {only_if.sql} LIMIT {limit:d}",
+            (*_column_arrays(spans), owner, *only_if.parameters),
+        )
+
+    def binary_results(self, connection: Connection) -> AbstractContextManager[None]:
+        """Switch psycopg to binary results. The other drivers support only one format."""
+        if connection.dialect.driver != "psycopg":
+            return nullcontext()
+        from pillarbox.db.drivers.private_psycopg import binary_rows  # The driver is optional.
+
+        return binary_rows(connection)
+
+    def open_transactions(self, database: Database) -> frozenset[str]:
+        """List the transactions that hold a write lock on ``pillarbox_event``."""
+        locks = database.read(lambda connection: fetch(connection, _LIST_LOCKS))
+        virtual_ids = {virtual_id for virtual_id, _, lock_type, _ in locks if lock_type == "relation"}
+        real_ids = {f"xid {xid}" for virtual_id, xid, _, _ in locks if xid and virtual_id in virtual_ids}
+        server_start_time = locks[0][3] if locks else None
+        return self._transaction_names.update(server_start_time, frozenset(virtual_ids | real_ids))
+
+    def renew_all(self, connection: Connection, terms: LeaseTerms, leases: Sequence[Lease]) -> bool:
+        """Return True if all were renewed. UPDATE guarantees no lock order, so a subquery locks rows in key order."""
+        is_owned = f"owner = :owner AND ({match_leases(leases)})"
+        locked = (
+            f"SELECT partition_no FROM pillarbox_partition WHERE {is_owned} ORDER BY partition_no FOR NO KEY UPDATE"
+        )
+        sql = (
+            f"UPDATE pillarbox_partition SET leased_until = {self.dialect.now_plus(f'{terms.seconds:f}')},"
+            f" lease_ms = :lease_ms WHERE {is_owned} AND partition_no = ANY(ARRAY({locked}))"
+        )
+        parameters = {"lease_ms": terms.milliseconds, "owner": terms.owner}
+        return connection.execute(text(sql), parameters).rowcount == len(leases)
+
+    def write_progress(self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress]) -> int:
+        return connection.exec_driver_sql(_WRITE_PROGRESS, _progress_parameters(terms, progress)).rowcount
+
+    def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
+        if not keys:
+            return set()
+        columns = ", ".join(primary_key.columns)
+        sql = f"SELECT {columns} FROM {primary_key.table} WHERE {_match_keys(primary_key)} FOR UPDATE"
+        return set(fetch(connection, sql, _column_arrays(keys)))
+
+    def delete_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> int:
+        if not keys:
+            return 0
+        sql = f"DELETE FROM {primary_key.table} WHERE {_match_keys(primary_key)}"
+        return connection.exec_driver_sql(sql, _column_arrays(keys)).rowcount
+
+    def write_receipts(
+        self, connection: Connection, relay_id: str, receipts: Sequence[Receipt], *, overwrite: bool
+    ) -> None:
+        """Insert all receipts in one statement. `overwrite` replaces existing ones, but is about 50% slower."""
+        if not receipts:
+            return
+        connection.exec_driver_sql(
+            f"{INSERT_RECEIPTS}"
+            " SELECT k.id, k.destination_no, clock_timestamp(), %s, k.token, k.broker_partition, k.broker_offset"
+            " FROM unnest(%s::bigint[], %s::smallint[], %s::bigint[], %s::int[], %s::bigint[])"
+            " AS k(id, destination_no, token, broker_partition, broker_offset)"
+            f"{self.overwrite_receipts if overwrite else ''}",
+            (relay_id, *_column_arrays(receipts)),
+        )
+
+    def write_parked(self, connection: Connection, rows: Sequence[Parked]) -> None:
+        if not rows:
+            return
+        connection.exec_driver_sql(
+            f"{INSERT_PARKED} SELECT k.partition_no, k.key_hash, k.id, k.destination_no, k.state, {_DUE_AT},"
+            " k.attempts, 0, k.destination_hash, k.error, k.cause, clock_timestamp()"
+            " FROM unnest(%s::smallint[], %s::bigint[], %s::smallint[], %s::bigint[], %s::bigint[], %s::smallint[],"
+            " %s::text[], %s::float8[], %s::text[], %s::text[])"
+            " AS k(partition_no, id, destination_no, key_hash, destination_hash, attempts, state, due_in, error, cause)"
+            f"{self.overwrite_parked}",
+            (
+                *_column_arrays([(*row.key, *row.ordering_key[1:], row.attempts) for row in rows]),
+                [row.state for row in rows],
+                [row.due_in for row in rows],
+                [row.error for row in rows],
+                [row.cause for row in rows],
+            ),
+        )
+
+    def write_holds(self, connection: Connection, holds: Sequence[Hold]) -> None:
+        if not holds:
+            return
+        connection.exec_driver_sql(
+            f"{INSERT_HOLDS} SELECT k.partition_no, k.key_hash, k.destination_hash, k.mode, k.head_id, {_DUE_AT},"
+            " clock_timestamp(), k.destination, k.reason, k.cause"
+            " FROM unnest(%s::smallint[], %s::bigint[], %s::bigint[], %s::bigint[], %s::text[], %s::float8[],"
+            " %s::text[], %s::text[], %s::text[])"
+            " AS k(partition_no, key_hash, destination_hash, head_id, mode, due_in, destination, reason, cause)"
+            f"{self.overwrite_holds}",
+            (
+                *_column_arrays([(*hold.ordering_key, hold.head_id) for hold in holds]),
+                [hold.mode for hold in holds],
+                [hold.due_in for hold in holds],
+                [hold.destination for hold in holds],
+                [hold.reason for hold in holds],
+                [hold.cause for hold in holds],
+            ),
+        )
+
+    def settle_all_sent(
+        self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress], sent: Sequence[Sent]
+    ) -> bool:
+        """Record a fully confirmed batch in one round trip. Return True, because PostgreSQL always supports this."""
+        keys, broker_partitions, broker_offsets = zip(*sent, strict=True)
+        tokens = [0] * (max(lease.partition_no for lease, *_ in progress) + 1)  # Indexed by partition number.
+        for lease, *_ in progress:
+            tokens[lease.partition_no] = lease.token
+        parameters = (
+            *_column_arrays(keys),
+            array_literal(broker_partitions),
+            array_literal(broker_offsets),
+            *_progress_parameters(terms, progress),
+            terms.owner,
+            array_literal(tokens),
+            len(progress),
+            len(sent),
+        )
+        connection.exec_driver_sql(_SETTLE_ALL_SENT, parameters)
+        return True
+
+
+def _match_keys(primary_key: PrimaryKey) -> str:
+    """Return a condition that takes one array parameter for each column of the key."""
+    types = {"partition_no": "smallint", "destination_no": "smallint"}
+    arrays = ", ".join(f"%s::{types.get(name, 'bigint')}[]" for name in primary_key.columns)
+    join_condition = " AND ".join(f"r.{name} = k.{name}" for name in primary_key.columns)
+    return (
+        f"ctid = ANY(ARRAY(SELECT located.ctid FROM unnest({arrays}) AS k({', '.join(primary_key.columns)})"
+        f" CROSS JOIN LATERAL (SELECT r.ctid FROM {primary_key.table} r WHERE {join_condition} OFFSET 0) AS located))"
+    )
+
+
+def _progress_parameters(terms: LeaseTerms, progress: Sequence[Progress]) -> tuple[object, ...]:
+    """Return the parameters of `_WRITE_PROGRESS`."""
+    columns = _column_arrays([(*lease, *state) for lease, *state in progress])
+    return (terms.seconds, terms.milliseconds, *columns, terms.owner, columns[0])
+
+
+def _column_arrays(rows: Sequence[tuple[int | None, ...]]) -> tuple[str, ...]:
+    return tuple([array_literal(column) for column in zip(*rows, strict=True)])

@@ -1,0 +1,251 @@
+"""Settling a batch: writing its outcomes in one transaction, for each partition whose lease is still valid.
+
+The fast path assumes that every lease is valid, every row exists and no delivery has a receipt yet. If a row count or a
+constraint shows otherwise, the transaction is rolled back. The slow path then checks each row.
+
+Tables are locked in this order: partitions, holds, ready and parked rows, receipts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import DataError, IntegrityError
+
+from pillarbox.core.relay.sql.parked import remove_empty_holds
+from pillarbox.core.relay.sql.statements import HOLDS, PARKED, READY, Key, LeaseTerms, Receipt, Statements
+from pillarbox.core.relay.store import DeliveryKey, OrderingKey, Parked, SentParked, Settlement, SettleResult
+from pillarbox.db.connections.persistent_connection import Database
+from pillarbox.db.raw_sql import chunked, fetch
+from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_error
+
+T = TypeVar("T")
+_IDS_PER_STATEMENT: Final = 1_000
+
+
+class _FastPathError(Exception):
+    """An assumption of the fast path is false, so its transaction must be rolled back."""
+
+
+@dataclass(frozen=True, slots=True)
+class SettlementWriter:
+    """Writes the settlements of one relay."""
+
+    statements: Statements
+    terms: LeaseTerms
+
+    def settle(self, database: Database, settlement: Settlement) -> SettleResult:
+        """Write a settlement. See ``Store.settle``."""
+        settlement = _normalize(settlement)
+        try:
+            # read() uses autocommit mode, so it can also run a single write.
+            if _has_only_sent_rows(settlement) and database.read(
+                lambda connection: _run_fast_path(self._write_in_one_statement, connection, settlement)
+            ):
+                return SettleResult(len(settlement.sent), 0)
+            return database.write(lambda connection: _run_fast_path(self._write_fast_path, connection, settlement))
+        except _FastPathError:
+            return database.write(lambda connection: self._write_slow_path(connection, settlement))
+
+    def _write_in_one_statement(self, connection: Connection, settlement: Settlement) -> bool:
+        return self.statements.settle_all_sent(connection, self.terms, settlement.progress, settlement.sent)
+
+    def _write_fast_path(self, connection: Connection, settlement: Settlement) -> SettleResult:
+        """Run the fast path, which compares only row counts."""
+        statements = self.statements
+        _require_row_count(
+            statements.write_progress(connection, self.terms, settlement.progress), len(settlement.progress)
+        )
+        self._lock_holds(connection, settlement.freed)
+        statements.write_holds(connection, settlement.holds)
+        ready_keys, parked_keys = _ready_keys(settlement), _parked_keys(settlement)
+        _require_row_count(len(self._find_discarded(connection, settlement)), 0)
+        _require_row_count(statements.delete_rows(connection, READY, ready_keys), len(ready_keys))
+        _require_row_count(statements.delete_rows(connection, PARKED, parked_keys), len(parked_keys))
+        parked_rows = [*settlement.parked, *settlement.parked_again]
+        statements.write_parked(connection, parked_rows)
+        statements.write_receipts(connection, self.terms.owner, _receipts(settlement), overwrite=False)
+        kept = remove_empty_holds(connection, statements, settlement.freed)
+        return SettleResult(len(settlement.sent) + len(settlement.sent_parked), len(parked_rows), kept=tuple(kept))
+
+    def _write_slow_path(self, connection: Connection, settlement: Settlement) -> SettleResult:
+        """Run the slow path, which skips lost partitions and finds out which rows still exist."""
+        statements = self.statements
+        lost_leases = [
+            state.lease
+            for state in settlement.progress
+            if not statements.write_progress(connection, self.terms, [state])
+        ]
+        settlement = _without_partitions(settlement, {lease.partition_no for lease in lost_leases})
+        self._lock_holds(connection, [*settlement.freed, *(hold.ordering_key for hold in settlement.holds)])
+        ready_keys = statements.lock_rows(connection, READY, _ready_keys(settlement))
+        parked_keys = statements.lock_rows(connection, PARKED, _parked_keys(settlement))
+        parked_keys -= self._find_discarded(connection, settlement)
+
+        missing_sent = [row.key for row in settlement.sent if row.key not in ready_keys]
+        missing_sent += [row.key for row in settlement.sent_parked if _parked_key(row) not in parked_keys]
+        missing_parked = [row for row in settlement.parked if row.key not in ready_keys]
+        missing_parked_again = [row for row in settlement.parked_again if _parked_key(row) not in parked_keys]
+        missing_parked_keys = {row.key for row in (*missing_parked, *missing_parked_again)}
+
+        # Skip a hold if the failed event that caused it (`head_id`) is missing. An earlier run of this transaction
+        # may have committed the hold, and an operator may have released the hold since. Writing it again would block
+        # the key for no reason.
+        missing_heads = {(key.partition_no, key.id) for key in missing_parked_keys}
+        holds = [
+            hold for hold in settlement.holds if (hold.ordering_key.partition_no, hold.head_id) not in missing_heads
+        ]
+        statements.write_holds(connection, holds)
+
+        # `already_settled` contains (row ID, destination number) pairs, as do `receipt[:2]` and `key[1:]` below.
+        already_settled = self._find_already_settled(connection, settlement, missing_sent, missing_parked)
+        statements.delete_rows(connection, READY, sorted(ready_keys))
+        statements.delete_rows(connection, PARKED, sorted(parked_keys))
+        parked_rows = [*settlement.parked, *settlement.parked_again]
+        statements.write_parked(connection, [row for row in parked_rows if row.key not in missing_parked_keys])
+        receipts = [receipt for receipt in _receipts(settlement) if receipt[:2] not in already_settled]
+        statements.write_receipts(connection, self.terms.owner, receipts, overwrite=True)
+        kept = remove_empty_holds(connection, statements, settlement.freed)
+
+        # A row has vanished if it is missing although no earlier run of this transaction has settled it.
+        vanished_sent = [key for key in missing_sent if key[1:] not in already_settled]
+        vanished_parked = [key for key in missing_parked_keys if key[1:] not in already_settled]
+        return SettleResult(
+            sent=len(settlement.sent) + len(settlement.sent_parked) - len(vanished_sent),
+            parked=len(parked_rows) - len(vanished_parked),
+            lost=tuple(lost_leases),
+            vanished=tuple(sorted([*vanished_sent, *vanished_parked])),
+            kept=tuple(kept),
+        )
+
+    def _lock_holds(self, connection: Connection, ordering_keys: Sequence[OrderingKey]) -> None:
+        """Lock holds before their parked rows, as the operators' commands do, to avoid deadlocks."""
+        if ordering_keys:
+            self.statements.lock_rows(connection, HOLDS, sorted({tuple(key) for key in ordering_keys}))
+
+    def _find_discarded(self, connection: Connection, settlement: Settlement) -> set[Key]:
+        """Lock the rows to park again, and return those that an operator has discarded. They must stay discarded."""
+        keys = {_parked_key(row) for row in settlement.parked_again}
+        if not keys:
+            return set()
+        self.statements.lock_rows(connection, PARKED, sorted(keys))  # From here on, they cannot be discarded.
+        sql = (
+            "SELECT partition_no, key_hash, id, destination_no"
+            f" FROM pillarbox_parked{self.statements.dialect.force_index('pillarbox_parked_state')}"
+            " WHERE state = 'DISCARDED'"
+        )
+        return _fetch_for_events(connection, sql, [row.key for row in settlement.parked_again]) & keys
+
+    def _find_already_settled(
+        self, connection: Connection, settlement: Settlement, sent: Sequence[DeliveryKey], parked: Sequence[Parked]
+    ) -> set[tuple[int, int]]:
+        """Return the ID and destination number of the missing rows that an earlier run of this transaction settled.
+
+        That happens if a commit succeeds but its reply is lost. Such a row has a receipt with this relay's fencing
+        token, or is parked with exactly the same values.
+        """
+        tokens = _tokens(settlement)
+        force_index = self.statements.dialect.force_index
+        sql = f"SELECT id, destination_no, relay, token FROM pillarbox_receipt{force_index()} WHERE 1 = 1"
+        receipts = _fetch_for_events(connection, sql, sent)
+        settled = {key[1:] for key in sent if (*key[1:], self.terms.owner, tokens[key.partition_no]) in receipts}
+        sql = (
+            "SELECT id, destination_no, state, attempts, error"
+            f" FROM pillarbox_parked{force_index('pillarbox_parked_state')} WHERE state IN ('RETRY', 'HELD', 'DEAD')"
+        )
+        stored = _fetch_for_events(connection, sql, [row.key for row in parked])
+        return settled | {row.key[1:] for row in parked if (*row.key[1:], row.state, row.attempts, row.error) in stored}
+
+
+def _run_fast_path(write: Callable[[Connection, Settlement], T], connection: Connection, settlement: Settlement) -> T:
+    """Run ``write``, and raise _FastPathError if the database reports that an assumption of the fast path is false.
+
+    A duplicate receipt causes an IntegrityError. If a row count is wrong, the PostgreSQL statement aborts itself by
+    dividing by zero, which causes a DataError.
+    """
+    try:
+        return write(connection, settlement)
+    except (DataError, IntegrityError) as error:
+        raise _FastPathError from error
+
+
+def _require_row_count(row_count: int, expected: int) -> None:
+    if row_count != expected:
+        raise _FastPathError
+
+
+def _normalize(settlement: Settlement) -> Settlement:
+    """Sort all rows by key, which is the lock order, and make their values fit the columns."""
+    holds = sorted(settlement.holds, key=lambda hold: hold.ordering_key)
+    return Settlement(
+        sorted(settlement.progress),
+        sorted(settlement.sent),
+        _normalize_parked(settlement.parked),
+        sorted(settlement.sent_parked),
+        _normalize_parked(settlement.parked_again),
+        [hold._replace(reason=sanitize_error(hold.reason)) for hold in holds],
+        sorted(set(settlement.freed)),
+    )
+
+
+def _normalize_parked(rows: Sequence[Parked]) -> list[Parked]:
+    rows = sorted(rows, key=lambda row: row.key)
+    return [row._replace(error=sanitize_error(row.error), attempts=min(row.attempts, MAX_ATTEMPTS)) for row in rows]
+
+
+def _without_partitions(settlement: Settlement, partition_nos: set[int]) -> Settlement:
+    return Settlement(
+        [state for state in settlement.progress if state.lease.partition_no not in partition_nos],
+        [row for row in settlement.sent if row.key.partition_no not in partition_nos],
+        [row for row in settlement.parked if row.key.partition_no not in partition_nos],
+        [row for row in settlement.sent_parked if row.key.partition_no not in partition_nos],
+        [row for row in settlement.parked_again if row.key.partition_no not in partition_nos],
+        [hold for hold in settlement.holds if hold.ordering_key.partition_no not in partition_nos],
+        [key for key in settlement.freed if key.partition_no not in partition_nos],
+    )
+
+
+def _has_only_sent_rows(settlement: Settlement) -> bool:
+    others = (settlement.parked, settlement.sent_parked, settlement.parked_again, settlement.holds, settlement.freed)
+    return bool(settlement.sent) and not any(others)
+
+
+def _ready_keys(settlement: Settlement) -> list[Key]:
+    keys: list[Key] = [row.key for row in settlement.sent]
+    return sorted([*keys, *(row.key for row in settlement.parked)]) if settlement.parked else keys
+
+
+def _parked_keys(settlement: Settlement) -> list[Key]:
+    return sorted([*map(_parked_key, settlement.sent_parked), *map(_parked_key, settlement.parked_again)])
+
+
+def _parked_key(row: SentParked | Parked) -> Key:
+    key_hash = row.key_hash if isinstance(row, SentParked) else row.ordering_key.key_hash
+    return (row.key.partition_no, key_hash, row.key.id, row.key.destination_no)
+
+
+def _tokens(settlement: Settlement) -> dict[int, int]:
+    return {state.lease.partition_no: state.lease.token for state in settlement.progress}
+
+
+def _receipts(settlement: Settlement) -> list[Receipt]:
+    tokens = _tokens(settlement)
+    receipts: list[Receipt] = [
+        (row_id, destination_no, tokens[partition_no], broker_partition, broker_offset)
+        for (partition_no, row_id, destination_no), broker_partition, broker_offset in settlement.sent
+    ]
+    return receipts + [
+        (row.key.id, row.key.destination_no, tokens[row.key.partition_no], row.partition, row.offset)
+        for row in settlement.sent_parked
+    ]
+
+
+def _fetch_for_events(connection: Connection, sql: str, keys: Sequence[DeliveryKey]) -> set[tuple[Any, ...]]:
+    """Run ``sql``, which must end in a WHERE clause, restricted to the events of these deliveries."""
+    rows: set[tuple[Any, ...]] = set()
+    for row_ids in chunked(sorted({key.id for key in keys}), _IDS_PER_STATEMENT):
+        rows.update(map(tuple, fetch(connection, f"{sql} AND id IN ({','.join(map(str, row_ids))})")))
+    return rows

@@ -1,0 +1,374 @@
+"""``SqlStore``, which implements the relay's ``Store`` protocol by querying the outbox tables."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Final
+
+from sqlalchemy import Connection, Engine, select
+
+from pillarbox.core.relay.journal import RelayState
+from pillarbox.core.relay.sql import leases as lease_sql
+from pillarbox.core.relay.sql import parked as parked_sql
+from pillarbox.core.relay.sql import reading
+from pillarbox.core.relay.sql.broker_registry import DatabaseBrokerRegistry
+from pillarbox.core.relay.sql.crash_detector import SessionLockDetector
+from pillarbox.core.relay.sql.election import DatabaseElection
+from pillarbox.core.relay.sql.journal import DatabaseJournal
+from pillarbox.core.relay.sql.lost_commits import RewindDetector
+from pillarbox.core.relay.sql.mysql import MysqlStatements
+from pillarbox.core.relay.sql.postgres import PostgresStatements
+from pillarbox.core.relay.sql.settling import SettlementWriter
+from pillarbox.core.relay.sql.sqlite import SqliteStatements
+from pillarbox.core.relay.sql.statements import LeaseTerms, Statements
+from pillarbox.core.relay.store import (
+    DeliveryKey,
+    Hold,
+    Lease,
+    Members,
+    OrderingKey,
+    Partition,
+    PendingWork,
+    Progress,
+    ReadResult,
+    Settlement,
+    SettleResult,
+    Span,
+)
+from pillarbox.db import modes
+from pillarbox.db.connections.persistent_connection import Database, PersistentConnection, RunStatement
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.errors import mask_database_url
+from pillarbox.db.inspection import Capabilities, check_id_allocation, check_server
+from pillarbox.db.queries.event_rows import read_partition_count
+from pillarbox.db.schema import outbox_meta
+from pillarbox.errors import ConfigError, DatabaseUnavailableError, PublisherMismatchError
+from pillarbox.support.text.logs import get_logger
+
+log = get_logger("pillarbox.db")
+
+MAX_RELAY_ID_LENGTH: Final = 64
+
+_STATEMENT_CLASSES: Final[Mapping[str, Callable[[], Statements]]] = {
+    "mysql": MysqlStatements,
+    "postgresql": PostgresStatements,
+    "sqlite": SqliteStatements,
+}
+
+
+def statements_for(source: Connection | Engine) -> Statements:
+    return _STATEMENT_CLASSES[dialect_of(source).name]()
+
+
+class SqlStore:
+    """The store of one relay. See the ``Store`` protocol for the contract of each method.
+
+    The store does not connect until the first call. That call also checks the tables and the isolation level, and may
+    raise TablesMissingError (PB-006), SchemaMismatchError (PB-007) or ConfigError (PB-001). From then on, the store
+    keeps two connections: one for the heartbeat thread, which renews the leases, and one for the main thread.
+
+    Every call may raise a DatabaseError. It is then safe to repeat the call.
+
+    Args:
+        engine: An engine from ``relay_engine``.
+        relay_id: 1 to 64 printable ASCII characters. No two running relays may have the same ID.
+        lease: The duration of a lease in seconds, measured by the database's clock. Settling a batch renews the lease.
+        host: The host name to show to operators.
+        version: The Pillarbox version to show to operators.
+        pause: Sleeps between the retries of a failed transaction.
+
+    Attributes:
+        database: The connection of the relay's main thread.
+        journal: Records the relay's state, failed attempts and statistics for operators.
+        broker_registry: The record of the broker that the outbox publishes to.
+        crash_detector: Revokes the leases of crashed relays. Once started, it keeps a connection of its own.
+        election: Keeps an embedded relay on standby while another relay publishes.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        *,
+        relay_id: str,
+        lease: float,
+        host: str = "",
+        version: str = "",
+        pause: Callable[[float], None] = time.sleep,
+    ) -> None:
+        if not (relay_id.isascii() and relay_id.isprintable() and 0 < len(relay_id) <= MAX_RELAY_ID_LENGTH):
+            raise ConfigError(
+                f"A relay ID must have 1 to {MAX_RELAY_ID_LENGTH} printable ASCII characters, got {relay_id!r}."
+            )
+        if not 0 < lease <= 86_400:
+            raise ConfigError(f"A lease must last more than 0 and at most 86,400 seconds, got {lease!r}.")
+        self.relay_id = relay_id
+        self._engine = engine
+        self._terms = LeaseTerms(relay_id, lease)
+        self._statements = statements_for(engine)
+        self._registration = lease_sql.Registration(relay_id, version, host)
+        self._rewind_detector = RewindDetector(relay_id)
+
+        transactions = Transactions(engine, sleep=pause)
+        self.database: Database = transactions
+        self._heartbeat_database: Database = transactions
+        run_journal = transactions.write
+        if self._statements.has_server:
+            self.database = PersistentConnection(
+                engine, transactions, self._check_connection, self._record_access_denied
+            )
+            self._heartbeat_database = PersistentConnection(engine, transactions)
+            run_journal = self._heartbeat_database.read  # Autocommit, so each statement releases its locks at once.
+        self.journal = DatabaseJournal(run_journal, relay_id, self._rewind_detector)
+        self.broker_registry = DatabaseBrokerRegistry(self.database, self._registration)
+        self.crash_detector = SessionLockDetector(engine, relay_id)
+        self.election = DatabaseElection(
+            engine, self._registration, lease, self.crash_detector, self._heartbeat_database, self._inspect_server
+        )
+
+        self._reader = reading.DeliveryReader(self._statements, relay_id)
+        self._writer = SettlementWriter(self._statements, self._terms)
+        self._lost_hold_scanner = parked_sql.LostHoldScanner()
+        self._is_idle = False  # The latest poll found no ready rows, and no read has found any since.
+        self._server_info: tuple[Capabilities, int] | None = None
+        self._timed_out_partitions: set[int] = set()
+        self._blocked_acquire_count = 0  # Consecutive acquire() calls that failed to get a free partition.
+
+    # Registration and leases
+
+    def register(self, seconds: float) -> None:
+        self._inspect_server()
+        # Open the second connection now, so that a connection limit causes an error before the first renewal.
+        self._heartbeat_database.read(lambda connection: None)
+        self.database.write(lambda connection: self._registration.register(connection, seconds))
+        self.journal.invalidate_state()
+
+    def renew(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
+        def renew_in_autocommit(connection: Connection) -> bool:  # The fast path, which needs no BEGIN or COMMIT.
+            is_registered = self._registration.renew_existing(connection, seconds)
+            return is_registered and bool(leases) and self._statements.renew_all(connection, self._terms, leases)
+
+        def renew_in_transaction(connection: Connection) -> list[Lease]:
+            self._registration.renew(connection, seconds)
+            return lease_sql.renew(connection, self._statements, self._terms, leases)
+
+        if self._statements.renews_in_autocommit and self._heartbeat_database.read(renew_in_autocommit):
+            return []  # No lease was lost.
+        lost = self._heartbeat_database.write(renew_in_transaction)
+        self._log_lost_leases(self._heartbeat_database, lost, "its lease was not renewed")
+        return lost
+
+    def deregister(self) -> None:
+        self.database.write(self._registration.deregister)
+
+    def members(self) -> Members:
+        """Return the running relays and the partitions, restoring partition rows that were deleted by hand."""
+        self._check_for_rewind()
+        members = self.database.read(lease_sql.read_members)
+        _, partition_count = self._inspect_server()
+        missing_count = partition_count - len(members.partitions)
+        if missing_count <= 0:
+            return members
+        log.warning("%d of %d rows of pillarbox_partition are missing", missing_count, partition_count)
+        self.database.write(lease_sql.add_missing_partitions)
+        return self.database.read(lease_sql.read_members)
+
+    def acquire(self, partition_nos: Sequence[int]) -> Sequence[Partition]:
+        """Acquire free partitions. While Debezium publishes the outbox, raise PublisherMismatchError (PB-103)."""
+        if not partition_nos:
+            return []
+        claim = lease_sql.Claim.for_partitions(partition_nos, self._terms)
+        capabilities, _ = self._inspect_server()
+
+        def run_claim(connection: Connection) -> list[Partition]:
+            partitions = lease_sql.acquire(
+                connection, self._statements, claim, self._timed_out_partitions, skip_locked=capabilities.skip_locked
+            )
+            if connection.scalar(select(outbox_meta.c.mode)) == modes.DEBEZIUM:
+                raise PublisherMismatchError(
+                    "Debezium publishes this outbox.", fix="Stop this relay, or run `pillarbox debezium remove`."
+                )
+            return partitions
+
+        acquired = self.database.write(run_claim)
+        self._warn_if_locked(set(partition_nos) - {partition.lease.partition_no for partition in acquired})
+        return acquired
+
+    def release(self, progress: Sequence[Progress]) -> None:
+        if progress:
+            self.database.write(lambda connection: lease_sql.release(connection, self.relay_id, progress))
+
+    # Reading and settling
+
+    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
+        """Read ready rows. An idle relay that is woken reads before it polls, so this read checks for lost commits.
+
+        After a rewind, the read returns nothing, and the next call of `has_work` or `members` raises the error.
+        """
+        only_if = self._rewind_detector.not_rewound(self._statements.dialect.placeholder, enabled=self._is_idle)
+        result = self.database.read(
+            lambda connection: self._reader.read(connection, spans, limit, max_bytes, held, only_if)
+        )
+        self._rewind_detector.note_read(result)
+        self._is_idle = self._is_idle and not (result.deliveries or result.dangling)
+        return result
+
+    def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
+        return self.database.read(
+            lambda connection: self._reader.read_parked(connection, ordering_key, limit, max_bytes)
+        )
+
+    def holds(self, partition_nos: Sequence[int], *, drain_only: bool) -> Sequence[Hold]:
+        return self.database.read(
+            lambda connection: parked_sql.load_holds(connection, partition_nos, drain_only=drain_only)
+        )
+
+    def has_work(self, spans: Sequence[Span]) -> PendingWork:
+        """Check for work. Raise DatabaseUnavailableError if the server has lost commits or shows no running relay."""
+        is_rewound_sql = self._rewind_detector.is_rewound_sql
+        pending, is_rewound = self.database.read(
+            lambda connection: reading.poll(connection, self._statements, spans, is_rewound_sql)
+        )
+        self._is_idle = not pending.ready
+        if is_rewound:
+            self._check_for_rewind()
+        if self._registration.is_registered and not pending.relays:  # An up-to-date server would count this relay.
+            self._engine.dispose()  # This replaces both persistent connections.
+            raise DatabaseUnavailableError(
+                f"{mask_database_url(self._engine.url)} does not show this relay's registration.",
+                fix="Either that server no longer receives writes, or the relay was frozen. The relay will reconnect.",
+            )
+        return pending
+
+    def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
+        """Return the partitions that have unpublished rows at or below their low watermark, where reads miss them.
+
+        Also unblock the parked rows whose hold no longer exists, and the retries from before the clock was set back.
+        """
+        partition_nos = [span.partition_no for span in spans]
+        if keys := self.database.read(lambda connection: self._lost_hold_scanner.scan(connection, partition_nos)):
+            released = self.database.write(lambda connection: parked_sql.release_unheld_rows(connection, keys))
+            log.warning("%d held rows had no hold (deleted by hand?) and will be published", released)
+        if self.database.read(parked_sql.has_retries_from_the_future) and partition_nos:
+            self.database.write(lambda connection: parked_sql.reset_retries_from_the_future(connection, partition_nos))
+        return self.database.read(lambda connection: reading.find_stragglers(connection, spans))
+
+    def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
+        partition_nos = [lease.partition_no for lease in leases]
+        if limit < 1 or not leases:
+            return {}
+        if not self.database.read(lambda connection: parked_sql.any_due(connection, partition_nos)):
+            return {}
+        attempts = 0
+
+        def move(connection: Connection) -> dict[int, int]:
+            nonlocal attempts
+            attempts += 1
+            valid_leases = [lease for lease in sorted(leases) if lease_sql.lock_lease(connection, self.relay_id, lease)]
+            lowest_ids = parked_sql.move_due(
+                connection, self._statements, [lease.partition_no for lease in valid_leases], limit
+            )
+            if attempts == 1:
+                return lowest_ids
+            # This is a retry, and the earlier attempt may have committed although its reply was lost. The rows that it
+            # moved are unknown, but it lowered each partition's stored low watermark to just below them.
+            watermarks = lease_sql.read_low_watermarks(connection, partition_nos)
+            return {partition_no: watermark + 1 for partition_no, watermark in watermarks.items()} | lowest_ids
+
+        return self.database.write(move)
+
+    def open_transactions(self) -> frozenset[str] | None:
+        return self._statements.open_transactions(self.database)
+
+    def count_isolated_attempt(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
+        """Count an attempt to publish a delivery alone, and return the new count (0 if the lease or row is gone).
+
+        Relays publish deliveries one at a time to find the delivery that makes them crash.
+        """
+        return self.database.write(
+            lambda connection: lease_sql.count_isolated_attempt(connection, self.relay_id, lease, key, parked=parked)
+        )
+
+    def settle(self, settlement: Settlement) -> SettleResult:
+        """Record a batch's results. It is safe to repeat the call after an error, even if the first one committed."""
+        if not settlement.progress:
+            return SettleResult(0, 0)
+        result = self._writer.settle(self.database, settlement)
+        if settlement.sent and not result.lost:
+            self._rewind_detector.last_receipt = settlement.sent[-1].key
+        self._log_lost_leases(self.database, result.lost, "its batch was not settled")
+        return result
+
+    def close(self) -> None:
+        self.database.close()
+        self._heartbeat_database.close()
+        self._engine.dispose()
+
+    # Checks and logging
+
+    def _inspect_server(self) -> tuple[Capabilities, int]:
+        """Return the server's capabilities and the number of partitions. They are queried only once."""
+        if self._server_info is None:
+            self._server_info = Transactions(self._engine).read(_read_server_info)
+        return self._server_info
+
+    def _check_connection(self, run: RunStatement, after_error: bool) -> None:
+        """Check that no commits were lost and that the database allocates row IDs in order.
+
+        The main thread's connection is replaced once a minute, and each new connection is checked.
+        """
+        self._rewind_detector.check(run, after_error)
+        run(check_id_allocation)
+
+    def _check_for_rewind(self) -> None:
+        """Check for lost commits without reconnecting. A connection can stay open through a failover or a restore."""
+        if self._rewind_detector.check(self.database.read, after_error=False):
+            raise DatabaseUnavailableError(
+                f"{mask_database_url(self._engine.url)} has lost commits.",
+                fix="The relay continues automatically. Run `pillarbox status` to see which events were lost.",
+            )
+
+    def _record_access_denied(self, connection: Connection, reason: str) -> None:
+        self.journal.write_state(connection, RelayState("refused", reason, "access-denied"))
+
+    def _warn_if_locked(self, not_acquired: set[int]) -> None:
+        """Warn once if two consecutive ``acquire`` calls failed to get free partitions, whose rows must be locked."""
+        states = self.database.read(lease_sql.read_members).partitions if not_acquired else ()
+        locked = [state.partition_no for state in states if state.free and state.partition_no in not_acquired]
+        self._blocked_acquire_count = self._blocked_acquire_count + 1 if locked else 0
+        if self._blocked_acquire_count == 2:
+            dialect = self._statements.dialect
+            holder = self.database.read(
+                lambda connection: dialect.describe_lock_holder(connection, "pillarbox_partition")
+            )
+            log.warning(
+                "partitions %s are free, but locked by %s; waiting for them", ", ".join(map(str, locked)), holder
+            )
+
+    def _log_lost_leases(self, database: Database, lost: Sequence[Lease], consequence: str) -> None:
+        if not lost:
+            return
+        partition_nos = [lease.partition_no for lease in lost]
+        owners = database.read(lambda connection: lease_sql.read_owners(connection, partition_nos))
+        if unowned := sorted(number for number in partition_nos if not owners.get(number, ("", 0))[0]):
+            log.warning(
+                "partitions %s no longer have an owner; this is expected after redirect, erase or a switch to Debezium,"
+                " or if another relay took them over and has already released them",
+                ", ".join(map(str, unowned)),
+            )
+        for lease in lost:
+            if lease.partition_no not in unowned:
+                log.warning(
+                    "partition %d was lost: this relay had token %d, and %s now has token %d; %s",
+                    lease.partition_no,
+                    lease.token,
+                    *owners[lease.partition_no],
+                    consequence,
+                )
+
+
+def _read_server_info(connection: Connection) -> tuple[Capabilities, int]:
+    capabilities = check_server(connection)
+    log.info("outbox on %s", capabilities)
+    return capabilities, read_partition_count(connection)

@@ -1,0 +1,154 @@
+"""The thread in which a relay prunes its outbox."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from datetime import UTC, datetime
+from functools import partial
+from typing import Final
+
+from sqlalchemy import Connection, Engine
+
+from pillarbox.core.relay.health import RelayStats
+from pillarbox.core.relay.sql.journal import prune_journal
+from pillarbox.core.retention.pruner import PruneBroker, Pruner, PruneSettings, prune_messages, record_retention
+from pillarbox.db import clock
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries.audit_log import Action
+from pillarbox.db.raw_sql import fetch
+from pillarbox.errors import (
+    AccessDeniedError,
+    ArchiveFailedError,
+    DatabaseError,
+    PillarboxError,
+)
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.cpu_budget import UNLIMITED, CpuBudget
+from pillarbox.support.text.logs import get_logger
+from pillarbox.support.text.masking import mask_text
+from pillarbox.support.text.wording import age
+
+log = get_logger("pillarbox.retention")
+
+_STOP_TIMEOUT: Final = 0.2  # Seconds to wait for the current batch. It is safe to abandon the batch.
+
+
+class BackgroundPruner:
+    """Prunes an outbox every `settings.interval` seconds. An error is reported, and does not affect publishing.
+
+    Of the relays of an outbox, only the leader (the owner of partition 0) prunes, and it is connected only during a
+    run. It therefore does not need the lock that `pillarbox prune` takes, and never makes that command fail.
+
+    Args:
+        create_engine: Creates an engine with a short lock timeout.
+        settings: What to delete, and how fast.
+        relay_id: The name for the audit log.
+        prune_broker: With the database broker, the function that deletes its old messages.
+    """
+
+    def __init__(
+        self,
+        create_engine: Callable[[], Engine],
+        settings: PruneSettings,
+        relay_id: str,
+        prune_broker: PruneBroker | None = None,
+    ) -> None:
+        self._prune_broker = prune_broker
+        self._create_engine = create_engine
+        self._settings = settings
+        self._relay_id = relay_id
+        self._budget = UNLIMITED
+        self._recorded_error: str | None = None  # None until this relay has recorded its settings as the leader.
+
+    @contextmanager
+    def running(
+        self, is_leader: Callable[[], bool], stats: RelayStats, budget: CpuBudget = UNLIMITED
+    ) -> Iterator[None]:
+        """Prune until the `with` block ends. The CPU time of pruning is charged to ``budget``."""
+        self._budget = budget
+        log.info("pruning is enabled: published events are deleted after %s", age(self._settings.keep.sent))
+        stopping = threading.Event()
+        thread = create_thread(
+            target=self._run, args=(is_leader, stats, stopping), name="pillarbox-pruner", daemon=True
+        )
+        thread.start()
+        try:
+            yield
+        finally:
+            stopping.set()
+            thread.join(_STOP_TIMEOUT)
+
+    def _run(self, is_leader: Callable[[], bool], stats: RelayStats, stopping: threading.Event) -> None:
+        engine = self._create_engine()  # Its first connection costs several statements, so all runs use it.
+        while not stopping.wait(self._settings.interval):
+            if not is_leader():
+                self._recorded_error = None
+                continue
+            self._prune_and_report(engine, is_leader, stats, stopping)
+
+    def prune_once(self, stats: RelayStats, stopping: threading.Event) -> None:
+        """Prune in the calling thread, after a relay has run for too short a time to do so."""
+        engine = self._create_engine()
+        try:
+            Transactions(engine, tries=2).write(prune_journal)
+        except DatabaseError as error:
+            log.warning("old statistics cannot be pruned: %s", error)
+        self._prune_and_report(engine, lambda: True, stats, stopping)
+
+    def _prune_and_report(
+        self, engine: Engine, is_leader: Callable[[], bool], stats: RelayStats, stopping: threading.Event
+    ) -> None:
+        error = ""
+        try:
+            self._prune(engine, is_leader, stats, stopping)
+            if self._prune_broker is not None:
+                prune_messages(self._prune_broker, self._settings, stopping, budget=self._budget)
+        except AccessDeniedError as denied:
+            error = f"[{denied.code}] {denied.message}"
+        except ArchiveFailedError as failure:
+            # The message may quote a payload, so it is not stored where every dashboard user can read it.
+            log.error("%s", failure)
+            error = f"[{failure.code}] The archive function raised {type(failure.__cause__).__name__}. See the log."
+        except Exception as failure:  # noqa: BLE001 - reported below; the thread must survive any error
+            error = str(failure) if isinstance(failure, PillarboxError) else mask_text(repr(failure))
+        if error != self._recorded_error:
+            self._report(engine, error)
+        engine.dispose()
+
+    def _prune(
+        self, engine: Engine, is_leader: Callable[[], bool], stats: RelayStats, stopping: threading.Event
+    ) -> None:
+        if not Transactions(engine, tries=2).read(self._has_old_event):
+            return
+        # All runs of a day share one entry in the audit log. Otherwise they would crowd out the operators' entries.
+        keep = self._settings.keep.sent
+        action = Action(
+            "prune", f"older than {age(keep)}", self._relay_id, "retention", f"prune-{datetime.now(UTC):%F}-{keep:g}"
+        )
+        with closing(Pruner(engine, self._settings, exclusive=False, action=action)) as pruner:
+            while is_leader():
+                with self._budget.charging():
+                    step = pruner.step()
+                stats.pruned += step.removed
+                if step.finished or stopping.wait(max(step.pause, self._budget.pause_seconds())):
+                    return
+
+    def _has_old_event(self, connection: Connection) -> bool:
+        """Check with one query whether a run is worthwhile. A time in the future comes from a wrong clock."""
+        keep = self._settings.keep
+        rows = fetch(
+            connection, f"SELECT {clock.age(connection, 'recorded_at')} FROM pillarbox_event ORDER BY id LIMIT 2"
+        )
+        return len(rows) == 2 and not 0 <= rows[0][0] < min(keep.sent, keep.sent if keep.dead is None else keep.dead)
+
+    def _report(self, engine: Engine, error: str) -> None:
+        """Log a new error, and store it or its absence for `pillarbox status`."""
+        if error:
+            log.error("old events cannot be pruned, but publishing continues: %s", error)
+        # If this write fails too, the next run repeats it. The relay's loop reports database outages.
+        with suppress(DatabaseError):
+            record = partial(record_retention, keep=self._settings.keep.sent, error=error)
+            Transactions(engine, tries=2).write(record)
+            self._recorded_error = error

@@ -1,0 +1,114 @@
+"""Find the inbox records and external effects that can be deleted, because the database cannot repeat their events."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection, String, column, inspect, select, table, text
+
+from pillarbox.db import clock
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.naming import strip_prefix
+from pillarbox.db.raw_sql import execute
+from pillarbox.db.schema import inbox_effect, inbox_event
+from pillarbox.errors import AccessDeniedError
+from pillarbox.support.text.logs import get_logger
+
+log = get_logger("pillarbox.retention")
+
+PAGE_SIZE: Final = 1_000
+_RECENT_EFFECT_SECONDS: Final = 21 * 86_400
+
+# Business keys start with "\x1f", so they sort before all printable event IDs. The empty string is not the lowest
+# value on MySQL, which pads it with spaces.
+BEFORE_BUSINESS_KEYS: Final = "\x01"
+AFTER_BUSINESS_KEYS: Final = " "
+
+
+class Page(NamedTuple):
+    """Consecutive records of one consumer: their number, the last event ID, and the IDs of the expired ones."""
+
+    size: int
+    last: str
+    expired: list[str]
+
+
+def read_page(connection: Connection, consumer: str, after: str, keep: float) -> Page:
+    """Scan the primary key after an event ID. The server sends no rows unless some have expired."""
+    page = (
+        "(SELECT event_id, applied_at FROM pillarbox_inbox_event WHERE consumer = ? AND event_id > ?"
+        f" ORDER BY event_id LIMIT {PAGE_SIZE}) page"
+    )
+    cutoff = clock.after(connection, f"{-keep:.3f}")
+    sql = f"SELECT COUNT(*), MAX(event_id), MIN(applied_at) < {cutoff} FROM {page}"
+    size, last, has_expired = execute(connection, sql, consumer, after).one()
+    if not has_expired:
+        return Page(size, last or after, [])
+    sql = f"SELECT event_id FROM {page} WHERE applied_at < {cutoff} ORDER BY event_id"
+    return Page(size, last, execute(connection, sql, consumer, after).scalars().all())
+
+
+def find_outbox_tables(database: Transactions) -> list[str]:
+    """Return the event tables, with any prefix, that the user may read in the inbox's schema."""
+    readable = []
+    for name in database.read(lambda connection: inspect(connection).get_table_names()):
+        if strip_prefix(name) == "pillarbox_event":
+            try:
+                database.read(partial(_check_readable, name=name))
+                readable.append(name)
+            except AccessDeniedError:
+                log.debug("cannot read %s, so it counts as an outbox in another database", name)
+    return readable
+
+
+def _check_readable(connection: Connection, name: str) -> None:
+    connection.execute(select("*").select_from(table(name)).limit(0)).close()
+
+
+def without_stored_events(connection: Connection, event_ids: Sequence[str], outboxes: Sequence[str]) -> list[str]:
+    """Leave out the events that are parked or in an outbox, because an operator can replay or requeue them."""
+    stored, event_id = set[str](), column("event_id", String)
+    ascii_ids = [*filter(str.isascii, event_ids)]  # MySQL cannot compare an outbox's IDs with other text.
+    for name, ids in (("pillarbox_inbox_parked", event_ids), *((name, ascii_ids) for name in outboxes)):
+        if ids:
+            stored.update(connection.scalars(select(event_id).select_from(table(name)).where(event_id.in_(ids))))
+    return [candidate for candidate in event_ids if candidate not in stored]
+
+
+def find_effects_of(connection: Connection, consumer: str, event_ids: Sequence[str]) -> list[str]:
+    """Return the IDs of the completed effects that are obsolete once the consumer has no records of these events.
+
+    An effect whose name is not that of a consumer may belong to any of them, so it stays until the last record is gone.
+    It also stays if it is recent: a consumer that is far behind may have run it, and have no record yet.
+    """
+    effect, record = inbox_effect.c, inbox_event.c
+    is_old = effect.started_at < text(clock.after(connection, str(-_RECENT_EFFECT_SECONDS)))
+    query = select(*effect["effect_id", "consumer", "event_id", "state"]).where(is_old | (effect.consumer == consumer))
+    if not (rows := connection.execute(query.where(effect.event_id.in_(event_ids))).all()):
+        return []
+    others = {*iter_consumers(connection)} - {consumer}
+    of_others = select(record.event_id).where(record.consumer.in_(others), record.event_id.in_(event_ids))
+    still_recorded = set(connection.scalars(of_others)) if others else set()
+    return [
+        effect_id
+        for effect_id, name, event_id, state in rows
+        if state == "done" and (name == consumer or (name not in others and event_id not in still_recorded))
+    ]
+
+
+def iter_consumers(connection: Connection) -> Iterator[str]:
+    """Yield the names that have inbox records, with one index lookup for each."""
+    name = next_consumer(connection, "")
+    while name is not None:
+        yield name
+        name = next_consumer(connection, name)
+
+
+def next_consumer(connection: Connection, after: str) -> str | None:
+    """Return the name of the first consumer in the inbox that sorts after ``after``, or None."""
+    name: str | None = execute(
+        connection, "SELECT MIN(consumer) FROM pillarbox_inbox_event WHERE consumer > ?", after
+    ).scalar()
+    return name

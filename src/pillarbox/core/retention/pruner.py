@@ -1,0 +1,343 @@
+"""Delete expired events in small batches.
+
+A run consists of *phases*, such as deleting published events and deleting dead letters. Each phase goes through the row
+IDs once, in ascending order. A run does not have to store its progress: the oldest events have the lowest IDs and are
+deleted first, so a new run automatically starts at the remaining events.
+
+Each batch finds candidates without taking locks and passes them to the archive function, if there is one. One
+transaction at READ COMMITTED then locks the candidates, checks them again, and deletes them by primary key.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection, Engine
+
+from pillarbox.core.retention.archive import ArchivedEvent, copy_to_archive, create_archive, load_for_archive
+from pillarbox.core.retention.lock import create_prune_lock
+from pillarbox.core.retention.policy import RetentionPeriods, Throttle
+from pillarbox.core.retention.selection import (
+    PruneScope,
+    ReceiptSummary,
+    delete_parked,
+    find_prunable_dead,
+    find_prunable_sent,
+    read_scope,
+    release_holds,
+    scan_dead_letters,
+    scan_receipts,
+)
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.queries.audit_log import Action
+from pillarbox.db.queries.event_rows import EventRow, count_within_bytes, delete_events, delete_receipts
+from pillarbox.db.queries.outbox_state import write_state
+from pillarbox.db.schema import sanitize_text
+from pillarbox.errors import ArchiveFailedError, DatabaseBusyError
+from pillarbox.support import faultpoints
+from pillarbox.support.process.background_work import application_work
+from pillarbox.support.process.cpu_budget import UNLIMITED, CpuBudget
+from pillarbox.support.text.logs import get_logger
+
+log = get_logger("pillarbox.retention")
+
+ARCHIVE_TO_TABLE: Final = "table"
+MAX_BYTES: Final = 16 * 1_048_576
+"""The maximum total size of the payloads that one transaction deletes.
+
+Deletes fill the undo log and the binary log. Group Replication and Galera also limit the size of a transaction.
+"""
+
+_PAGES_PER_STEP: Final = 20
+_PAGE_SIZE: Final = 1_000
+
+ArchiveFunction = Callable[[list[ArchivedEvent]], object]
+
+PruneBroker = Callable[[float, int], Iterator[int]]
+"""Takes the retention period and the batch size, deletes a broker's old messages, and yields each batch's size."""
+
+_BatchResult = tuple[int, int | None]
+"""The number of deleted events, and the row ID after which to continue, or None at the end of the phase."""
+
+
+@dataclass(frozen=True, slots=True)
+class PruneSettings:
+    """Settings for a `Pruner`.
+
+    Args:
+        keep: The retention periods. Defaults to 7 days for published events and forever for dead letters.
+        rate: The maximum number of events deleted per second. Defaults to 0, which means no limit.
+        batch: The maximum number of events per transaction. Defaults to 500.
+        share: The maximum fraction of the time spent deleting. Defaults to 0.5.
+        interval: Seconds between the end of a run and the start of the next. Defaults to 60.
+        archive: ``"table"`` to copy events to the archive tables, or a function that takes a list of
+            `ArchivedEvent`. The function runs outside any transaction and receives each event at least
+            once. If it raises, nothing in that batch is deleted. Defaults to no archive.
+        minimal_row_image: On MySQL and MariaDB, write only the primary keys of deleted rows to the binary log. MySQL
+            requires the SESSION_VARIABLES_ADMIN or SYSTEM_VARIABLES_ADMIN privilege for this. Defaults to False.
+    """
+
+    keep: RetentionPeriods = field(default_factory=RetentionPeriods)
+    rate: float = 0.0
+    batch: int = 500
+    share: float = 0.5
+    interval: float = 60.0
+    archive: str | ArchiveFunction | None = None
+    minimal_row_image: bool = False
+
+
+class StepResult(NamedTuple):
+    """The result of one pruning step.
+
+    Attributes:
+        removed: The number of deleted events or inbox records.
+        pause: Seconds to wait before the next step.
+        finished: Whether the run is complete.
+        locked_out: Whether the step did nothing because another pruner is running.
+    """
+
+    removed: int
+    pause: float
+    finished: bool = False
+    locked_out: bool = False
+
+
+class Pruner:
+    """Deletes expired events, one batch per call of `step`. It is not thread-safe.
+
+    A step is one short transaction. It never sleeps or waits for another pruner. The process can stop at any time, even
+    during a step, without losing data.
+
+    Args:
+        engine: An engine for the outbox's database, with a short lock timeout. Its pool needs two connections: one for
+            the batches and one for the lock.
+        settings: What to delete, and how fast.
+        exclusive: Take the lock that keeps other pruners from running. Defaults to True.
+        action: The entry in the audit log that counts the deleted events. Defaults to none.
+
+    Attributes:
+        removed: The number of events deleted so far.
+
+    Example:
+        engine = relay_engine(url, pool_size=2, timeouts=Timeouts(lock=1))
+        with closing(Pruner(engine, PruneSettings(RetentionPeriods(sent=86_400)))) as pruner:
+            while not stopping.is_set():
+                stopping.wait(pruner.step().pause)
+    """
+
+    def __init__(
+        self, engine: Engine, settings: PruneSettings, *, exclusive: bool = True, action: Action | None = None
+    ) -> None:
+        self._action = action
+        self.removed = 0
+        self._settings = settings
+        self._database = Transactions(engine, tries=2)
+        self._lock = create_prune_lock(engine) if exclusive else None
+        self._throttle = Throttle(batch=settings.batch, rate=settings.rate, share=settings.share)
+        self._must_create_archive = settings.archive == ARCHIVE_TO_TABLE
+        self._scope: PruneScope | None = None  # None between runs.
+        self._phases: list[Callable[[PruneScope, int], _BatchResult]] = []  # The remaining phases of this run.
+        self._after_row_id = 0  # The row ID that the current phase has reached.
+
+    def step(self) -> StepResult:
+        """Delete one batch, starting a new run if necessary. A lock conflict only results in a longer pause.
+
+        Raises:
+            ArchiveFailedError: The archive function raised an exception (PB-071).
+            DatabaseUnavailableError: The database cannot be reached (PB-004).
+            AccessDeniedError: The user lacks a privilege (PB-008).
+        """
+        if self._lock is not None and not self._lock.try_acquire():
+            self._end_run()
+            return StepResult(0, self._settings.interval, locked_out=True)
+        try:
+            return self._run_batch()
+        except DatabaseBusyError as error:
+            log.info("the database is busy, pausing: %s", error.message)
+            return StepResult(0, self._throttle.record_conflict())
+        except Exception:
+            self._end_run()
+            raise
+
+    def close(self) -> None:
+        """End the current run and release the lock."""
+        self._end_run()
+
+    def _run_batch(self) -> StepResult:
+        started_at = time.monotonic()
+        scope = self._scope or self._start_run()
+        removed, next_after = self._phases[0](scope, self._after_row_id)
+        self.removed += removed
+        faultpoints.reach("prune.after-batch")
+        self._after_row_id = next_after or 0
+        if next_after is None:
+            del self._phases[0]
+        pause = self._throttle.record_batch(removed, time.monotonic() - started_at)
+        if self._phases:
+            return StepResult(removed, pause)
+        self._end_run()
+        return StepResult(removed, max(pause, self._settings.interval), finished=True)
+
+    def _start_run(self) -> PruneScope:
+        if self._must_create_archive:
+            self._database.write(create_archive)
+            self._must_create_archive = False
+        scope = self._database.read(partial(read_scope, keep=self._settings.keep))
+        self._scope, self._after_row_id = scope, 0
+        self._phases = [self._prune_sent]
+        self._phases += [partial(self._prune_dead, state) for state in scope.expiring_states]
+        return scope
+
+    def _end_run(self) -> None:
+        self._scope = None
+        if self._lock is not None:
+            self._lock.release()
+
+    def _prune_sent(self, scope: PruneScope, after: int) -> _BatchResult:
+        candidates, next_after = self._database.read(partial(self._find_candidates, scope=scope, after=after))
+        if not candidates:
+            return 0, next_after
+        if callable(self._settings.archive):
+            prunable = self._database.read(partial(find_prunable_sent, candidates=candidates, scope=scope, lock=False))
+            ids, next_after = _limit_bytes(prunable.events, next_after)
+            self._call_archive(self._settings.archive, ids)
+            # Delete only the archived events. Other candidates may have become prunable since the check.
+            allowed = {*ids, *prunable.dangling}
+            candidates = [candidate for candidate in candidates if candidate.id in allowed]
+        return self._database.write(
+            partial(self._delete_sent, candidates=candidates, scope=scope, next_after=next_after)
+        )
+
+    def _find_candidates(
+        self, connection: Connection, scope: PruneScope, after: int
+    ) -> tuple[list[ReceiptSummary], int | None]:
+        """Return up to one batch of expired receipts, and the row ID after which to continue, or None at the end."""
+        candidates: list[ReceiptSummary] = []
+        for _ in range(_PAGES_PER_STEP):
+            page = scan_receipts(connection, after, scope, _PAGE_SIZE)
+            # is_contiguous is False if the receipts skip a destination number. That delivery is not published yet.
+            candidates += [summary for summary in page if summary.is_expired and summary.is_contiguous]
+            if len(candidates) >= self._throttle.batch:
+                del candidates[self._throttle.batch :]
+                return candidates, candidates[-1].id
+            if len(page) < _PAGE_SIZE:
+                return candidates, None
+            after = page[-1].id
+        return candidates, after
+
+    def _delete_sent(
+        self, connection: Connection, candidates: list[ReceiptSummary], scope: PruneScope, next_after: int | None
+    ) -> _BatchResult:
+        prunable = find_prunable_sent(connection, candidates, scope, lock=True)
+        ids, next_after = _limit_bytes(prunable.events, next_after)
+        receipts = {event.id: event.destinations for event in prunable.events[: len(ids)]}
+        receipts |= {
+            row_id: count for row_id, count in prunable.dangling.items() if next_after is None or row_id <= next_after
+        }
+        if self._settings.archive == ARCHIVE_TO_TABLE:
+            copy_to_archive(connection, ids)
+        with self._minimal_row_image(connection):
+            removed = delete_events(connection, ids)
+            faultpoints.reach("prune.before-commit")
+            delete_receipts(connection, receipts)
+        self._audit(connection, removed)
+        return removed, next_after
+
+    def _prune_dead(self, state: str, scope: PruneScope, after: int) -> _BatchResult:
+        limit = self._throttle.batch
+        rows = self._database.read(lambda connection: scan_dead_letters(connection, state, after, scope, limit))
+        next_after = rows[-1][0] if len(rows) >= limit else None
+        ids = sorted({row_id for row_id, is_expired in rows if is_expired})
+        if not ids:
+            return 0, next_after
+        if callable(self._settings.archive):
+            prunable = self._database.read(partial(find_prunable_dead, ids=ids, scope=scope, lock=False))
+            ids, next_after = _limit_bytes(prunable.events, next_after)
+            self._call_archive(self._settings.archive, ids)
+            ids = sorted([*ids, *prunable.dangling])
+        return self._database.write(partial(self._delete_dead, ids=ids, scope=scope, next_after=next_after))
+
+    def _delete_dead(
+        self, connection: Connection, ids: list[int], scope: PruneScope, next_after: int | None
+    ) -> _BatchResult:
+        """Delete dead letters and their events. Release the holds that block later events with the same keys."""
+        prunable = find_prunable_dead(connection, ids, scope, lock=True)
+        ids, next_after = _limit_bytes(prunable.events, next_after)
+        if self._settings.archive == ARCHIVE_TO_TABLE:
+            copy_to_archive(connection, ids)
+        to_delete = {*ids, *prunable.dangling}
+        receipts = {row_id: count for row_id, count in prunable.receipts.items() if row_id in to_delete}
+        with self._minimal_row_image(connection):
+            delete_parked(connection, [key for key in prunable.parked if key.id in to_delete])
+            removed = delete_events(connection, sorted(to_delete))
+            delete_receipts(connection, receipts)
+        release_holds(connection, [hold for hold, row_id in prunable.holds.items() if row_id in to_delete])
+        self._audit(connection, removed)
+        return removed, next_after
+
+    def _audit(self, connection: Connection, removed: int) -> None:
+        if removed and self._action is not None:
+            self._action.record(connection, removed)
+
+    def _call_archive(self, archive: ArchiveFunction, ids: list[int]) -> None:
+        if not ids:
+            return
+        events = self._database.read(partial(load_for_archive, ids=ids))
+        try:
+            with application_work():
+                archive(events)
+        except Exception as error:
+            raise ArchiveFailedError(
+                f"The archive function failed for {len(events)} events: {type(error).__name__}: {error}."
+            ) from error
+        faultpoints.reach("prune.after-archive")
+
+    @contextmanager
+    def _minimal_row_image(self, connection: Connection) -> Iterator[None]:
+        if not (self._settings.minimal_row_image and dialect_of(connection).has_binary_log):
+            yield
+            return
+        connection.exec_driver_sql("SET SESSION binlog_row_image = 'MINIMAL'")
+        try:
+            yield
+        finally:  # Other code may get this connection from the pool next.
+            connection.exec_driver_sql("SET SESSION binlog_row_image = DEFAULT")
+
+
+def prune_messages(
+    prune: PruneBroker,
+    settings: PruneSettings,
+    stopping: threading.Event,
+    *,
+    once: bool = False,
+    budget: CpuBudget = UNLIMITED,
+) -> tuple[int, bool]:
+    """Delete the old messages of the database broker. Return their number, and whether nothing is left to delete."""
+    throttle = Throttle(batch=settings.batch, rate=settings.rate, share=settings.share)
+    removed, started_at, cpu_before = 0, time.monotonic(), time.thread_time()
+    for count in prune(settings.keep.sent, settings.batch):
+        removed += count
+        budget.charge(time.thread_time() - cpu_before)
+        pause = max(throttle.record_batch(count, time.monotonic() - started_at), budget.pause_seconds())
+        if once or stopping.wait(pause):
+            return removed, False
+        started_at, cpu_before = time.monotonic(), time.thread_time()
+    return removed, True
+
+
+def record_retention(connection: Connection, keep: float, error: str = "") -> None:
+    """Store a pruner's retention period and error. `pillarbox status` cannot see the pruner's settings."""
+    write_state(connection, retention_seconds=keep, pruning_error=sanitize_text(error))
+
+
+def _limit_bytes(events: Sequence[EventRow], next_after: int | None) -> tuple[list[int], int | None]:
+    """Return the row IDs of the leading events that fit into MAX_BYTES, and the row ID after which to continue."""
+    ids = [event.id for event in events[: count_within_bytes([event.size for event in events], MAX_BYTES)]]
+    return ids, next_after if len(ids) == len(events) else ids[-1]

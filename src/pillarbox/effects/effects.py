@@ -1,0 +1,250 @@
+"""``Effects`` and ``Steps``: call external services from a handler without repeating the calls on a redelivery.
+
+A call is "in doubt" if it has started but its outcome is unknown, for example after a crash. It is "refused" if
+it had no effect and can never succeed, such as a declined payment. A "delivery" is one arrival of an event.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import TracebackType
+from typing import Any, Final, NamedTuple
+
+from pillarbox.db.connections.credentials import Database
+from pillarbox.effects.calls import (
+    INTERNAL_PREFIX,
+    MANUAL,
+    EffectCaller,
+    EventOrId,
+    InDoubt,
+    Lookup,
+    make_effect_key,
+)
+from pillarbox.effects.sql import EffectKey
+from pillarbox.errors import EffectRefusedError
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.inbox")
+
+_ABORTED_STEP: Final = f"{INTERNAL_PREFIX}aborted"
+_UNDO_PREFIX: Final = f"{INTERNAL_PREFIX}undo "
+
+Undo = Callable[[str, Any], object]
+"""Reverses a step. Its arguments are a separate idempotency key for the undo, and the result of the step."""
+
+
+class Effects:
+    """Records a consumer's external effects, such as payments and emails, which a database cannot roll back.
+
+    One instance can be shared between threads.
+
+    Args:
+        consumer: The consumer's name, which becomes part of each idempotency key.
+        database: The Engine, AsyncEngine or URL of a database with the inbox tables. The records are written on a
+            separate connection, so that they survive a rollback of the handler. On SQLite, use a separate file
+            (``pillarbox init --part inbox``): a file allows only one writer, and the handler is already writing.
+
+    Raises:
+        EventError: The name is empty or longer than 100 characters (PB-010).
+
+    Example:
+        >>> from pillarbox import install, sqlite_engine
+        >>> from pillarbox.effects import SAME_KEY, Effects
+        >>> engine = sqlite_engine("sqlite://")
+        >>> _ = install(engine, ["inbox"])
+        >>> effects = Effects("billing", engine)
+        >>> def charge(key: str) -> dict:
+        ...     print("charging the card")
+        ...     return {"receipt": 42}
+        >>> effects.call("event-1", "charge", charge, in_doubt=SAME_KEY)
+        charging the card
+        {'receipt': 42}
+        >>> effects.call("event-1", "charge", charge, in_doubt=SAME_KEY)  # the event is delivered again
+        {'receipt': 42}
+    """
+
+    def __init__(self, consumer: str, database: Database) -> None:
+        self._caller = EffectCaller(consumer, database)
+        self.consumer = self._caller.consumer
+
+    def call(
+        self,
+        event: EventOrId,
+        step: str,
+        function: Callable[[str], object],
+        *,
+        in_doubt: InDoubt = MANUAL,
+        not_done: tuple[type[Exception], ...] = (),
+        max_attempts: int | None = None,
+    ) -> Any:
+        """Call ``function`` and store its result, or return the stored result of an earlier delivery.
+
+        The exception that ``function`` raises determines what the next delivery does:
+
+        * ``EffectNotDoneError``, or a class in ``not_done``: the call had no effect, so it is repeated.
+        * ``EffectRefusedError``: the call had no effect and will never succeed. Every delivery raises this error.
+        * Any other exception, or a crash: the outcome is unknown, and the ``in_doubt`` strategy applies.
+
+        Args:
+            event: The event that the handler received, or its ID.
+            step: A name of up to 90 characters that distinguishes this call from the event's other calls.
+            function: A synchronous function that takes the idempotency key and returns a JSON-serializable result.
+            in_doubt: ``SAME_KEY`` repeats the call with the same key, ``Lookup(find)`` queries the service first,
+                and ``MANUAL`` (the default) waits for an operator.
+            not_done: Additional exception classes that show that the call had no effect, such as
+                ``ConnectionRefusedError``. Defaults to none.
+            max_attempts: Treat the call as refused after this many attempts without effect. Defaults to no limit.
+
+        Returns:
+            The result as plain JSON data.
+
+        Raises:
+            Exception: Any exception from ``function`` propagates.
+            EffectRefusedError: The call was refused (PB-046). By default, a consumer dead-letters the event.
+            EffectInDoubtError: An operator must resolve the effect (PB-044). By default, a consumer dead-letters
+                the event.
+            EffectPendingError: The outcome will be known later (PB-052). By default, a consumer waits and retries.
+            ConfigError: ``function`` or ``in_doubt`` is invalid (PB-001). Nothing was called.
+            DatabaseUnavailableError: The record could not be written (PB-004).
+
+        Example:
+            @consumer.on(OrderPlaced)
+            def pay(event: Received[OrderPlaced]) -> None:
+                charge = partial(bank.charge, event.payload.total)
+                effects.call(event, "charge", charge, in_doubt=SAME_KEY)
+        """
+        effect = make_effect_key(self.consumer, event, step)
+        return self._caller.call(effect, function, in_doubt, not_done=not_done, max_attempts=max_attempts)
+
+    def steps(self, event: EventOrId) -> Steps:
+        """Group several calls, so that the earlier ones are undone if a later one is refused.
+
+        Args:
+            event: The event that the handler received, or its ID.
+
+        Returns:
+            A ``Steps`` context manager.
+
+        Example:
+            with effects.steps(event) as steps:
+                steps.call("charge", charge, undo=refund)
+                steps.call("ship", book_carrier)
+        """
+        return Steps(self._caller, event)
+
+
+class _UndoableStep(NamedTuple):
+    name: str
+    result: Any
+    undo: Undo
+    undo_in_doubt: InDoubt
+
+    def run_undo(self, key: str) -> object:
+        try:
+            return self.undo(key, self.result)
+        except EffectRefusedError as error:
+            # A refused undo needs an operator's attention. Raise another error, so that the undo is left in doubt.
+            raise RuntimeError(f"the undo of {self.name!r} was refused: {error.message}") from error
+
+
+class Steps:
+    """A saga: a sequence of calls that is undone in reverse order if one of them is refused.
+
+    Create it with ``Effects.steps()``. To abort for another reason, raise ``EffectRefusedError`` inside the block.
+
+    The abort is recorded before the first undo, and each undo is an effect with its own key and record. After a crash,
+    the next delivery therefore finishes the undoing. It does not retry the refused step, even if that could now work.
+
+    Other exceptions do not undo anything: the event is retried, and completed steps return their stored results. While
+    a step is in doubt (its outcome is unknown), nothing is undone either.
+
+    Args:
+        caller: Makes and records the calls. ``Effects.steps()`` passes it.
+        event: The event that the steps belong to.
+
+    Example:
+        try:
+            with effects.steps(event) as steps:
+                steps.call("charge", charge, undo=lambda key, receipt: bank.refund(receipt["id"], key))
+                steps.call("ship", lambda key: carrier.book(address, key))
+        except EffectRefusedError as error:  # the charge has been refunded
+            outbox.add(session, Event(OrderRejected(reason=error.message)))
+    """
+
+    def __init__(self, caller: EffectCaller, event: EventOrId) -> None:
+        self._caller = caller
+        self._event = event
+        self._undoable_steps: list[_UndoableStep] = []
+        self._abort_reason: str | None = None
+
+    def __enter__(self) -> Steps:
+        record = self._caller.find(self._internal_key(_ABORTED_STEP))
+        self._abort_reason = None if record is None else record.refusal
+        return self
+
+    def call(
+        self,
+        step: str,
+        function: Callable[[str], object],
+        *,
+        undo: Undo | None = None,
+        in_doubt: InDoubt = MANUAL,
+        undo_in_doubt: InDoubt | None = None,
+        not_done: tuple[type[Exception], ...] = (),
+        max_attempts: int | None = None,
+    ) -> Any:
+        """Make a call as ``Effects.call()`` does, and register the function that reverses it.
+
+        Args:
+            step: A name of up to 90 characters that distinguishes this call from the event's other calls.
+            function: A synchronous function that takes the idempotency key and returns a JSON-serializable result.
+            undo: Takes its own idempotency key and the result of ``function``. After ``EffectNotDoneError``, the next
+                delivery repeats the undo. Any other exception, including ``EffectRefusedError``, leaves the undo in
+                doubt. By default, the step is not undone.
+            in_doubt: The strategy for ``function`` if its outcome is unknown. Defaults to ``MANUAL``.
+            undo_in_doubt: The strategy for ``undo``. Defaults to ``in_doubt``. If ``in_doubt`` is a ``Lookup``, the
+                default is ``MANUAL``, because that lookup would find the original call and not the undo.
+            not_done: Additional exception classes that show that the call had no effect. Defaults to none.
+            max_attempts: Treat the call as refused after this many attempts without effect. Defaults to no limit.
+
+        Returns:
+            The result as plain JSON data.
+
+        Raises:
+            EffectRefusedError: This step was refused, or the sequence was aborted in an earlier delivery (PB-046).
+            PillarboxError: The other errors of ``Effects.call()``.
+
+        Example:
+            steps.call("charge", charge, undo=lambda key, receipt: bank.refund(receipt["id"], key))
+        """
+        effect = make_effect_key(self._caller.consumer, self._event, step)
+        if self._abort_reason is not None and not self._has_succeeded(effect):
+            raise EffectRefusedError(self._abort_reason)
+        result = self._caller.call(effect, function, in_doubt, not_done=not_done, max_attempts=max_attempts)
+        if undo is not None:
+            undo_in_doubt = undo_in_doubt or (MANUAL if isinstance(in_doubt, Lookup) else in_doubt)
+            self._undoable_steps.append(_UndoableStep(step, result, undo, undo_in_doubt))
+        return result
+
+    def __exit__(
+        self, error_class: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if isinstance(error, EffectRefusedError):
+            self._abort(self._abort_reason or error.message)
+        elif error is None and self._abort_reason is not None:
+            self._abort(self._abort_reason)
+            raise EffectRefusedError(self._abort_reason)
+
+    def _abort(self, reason: str) -> None:
+        self._caller.record_refusal(self._internal_key(_ABORTED_STEP), reason)
+        for step in reversed(self._undoable_steps):
+            effect = self._internal_key(_UNDO_PREFIX + step.name)
+            self._caller.call(effect, step.run_undo, step.undo_in_doubt)
+            _log.info("step %r of event %s was undone: %s", step.name, effect.event_id, reason)
+
+    def _has_succeeded(self, effect: EffectKey) -> bool:
+        record = self._caller.find(effect)
+        return record is not None and record.state == "done" and record.refusal is None
+
+    def _internal_key(self, step: str) -> EffectKey:
+        return make_effect_key(self._caller.consumer, self._event, step, internal=True)

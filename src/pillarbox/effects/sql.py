@@ -1,0 +1,300 @@
+"""The SQL for ``pillarbox_inbox_effect``, which records external effects.
+
+Each function runs in the caller's transaction.
+
+============  ========================================================================================================
+state         meaning
+============  ========================================================================================================
+``started``   The call is running, or its process has crashed.
+``done``      The call has a result (``answer``) or was permanently refused (``refusal``).
+``unknown``   The call failed or was interrupted, and may or may not have taken effect.
+``not_done``  The call certainly had no effect and may be repeated.
+============  ========================================================================================================
+
+Each attempt has a random token, the ``claim``. Only the attempt that holds the claim may update a row. There is one
+exception: any caller that knows the outcome may set the row to ``done``, and the first outcome is kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final, Literal, NamedTuple
+
+from sqlalchemy import Connection, Row, delete, func, insert, select, text, update
+from sqlalchemy.exc import IntegrityError
+
+from pillarbox.db import clock
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.queries.audit_log import Action
+from pillarbox.db.schema import inbox_audit, inbox_effect, inbox_parked
+from pillarbox.support.text.masking import mask_text
+
+EffectState = Literal["started", "done", "unknown", "not_done"]
+
+IN_DOUBT: Final = ("unknown", "started")  # the states in which the call may or may not have taken effect
+MAX_ERROR_LENGTH: Final = 4_000
+
+_columns: Final = inbox_effect.c
+
+
+@dataclass(frozen=True, slots=True)
+class EffectKey:
+    """Identifies a call that a consumer makes for an event. ``step`` names the call. ``id`` is its idempotency key."""
+
+    id: str
+    consumer: str
+    event_id: str
+    step: str
+
+    def as_row(self) -> dict[str, str]:
+        return {"effect_id": self.id, "consumer": self.consumer, "event_id": self.event_id, "step": self.step}
+
+
+class EffectRecord(NamedTuple):
+    """The stored state of an effect. ``age`` is the number of seconds since its last attempt started."""
+
+    state: str
+    attempts: int
+    claim: str
+    age: float
+    answer: str | None
+    refusal: str | None
+    error: str | None
+
+
+def _now_sql(connection: Connection) -> Any:
+    return text(dialect_of(connection).now)
+
+
+def _age_sql(connection: Connection) -> Any:
+    return text(dialect_of(connection).seconds_since("started_at"))
+
+
+def _seconds_ago_sql(connection: Connection, seconds: float) -> str:
+    return dialect_of(connection).now_plus(f"{-seconds:.3f}")
+
+
+# Calls
+
+
+def find_effect(connection: Connection, effect_id: str) -> EffectRecord | None:
+    """Return the effect's stored state, or None if the effect has never started."""
+    columns = _columns["state", "attempts", "claim", "answer", "refusal", "error"]
+    row = connection.execute(
+        select(*columns, _age_sql(connection)).where(_columns.effect_id == effect_id)
+    ).one_or_none()
+    if row is None:
+        return None
+    return EffectRecord(row.state, row.attempts, row.claim, float(row[-1]), row.answer, row.refusal, row.error)
+
+
+def start_effect(connection: Connection, effect: EffectKey, claim: str) -> EffectRecord | None:
+    """Insert the effect as ``started`` and return None, or return the row of an earlier attempt. Safe to retry."""
+    existing = find_effect(connection, effect.id)
+    if existing is not None:
+        return None if existing.claim == claim and existing.state == "started" else existing
+    values = {**effect.as_row(), "state": "started", "attempts": 1, "claim": claim, "started_at": _now_sql(connection)}
+    try:
+        with connection.begin_nested():
+            connection.execute(insert(inbox_effect).values(**values))
+    except IntegrityError:
+        existing = find_effect(connection, effect.id)
+        if existing is None:
+            raise
+        return existing
+    return None
+
+
+def restart_effect(connection: Connection, effect_id: str, previous_claim: str, claim: str) -> bool:
+    """Start another attempt. Return False if the effect is done or was claimed by someone else. Safe to retry."""
+    result = connection.execute(
+        update(inbox_effect)
+        .where(_columns.effect_id == effect_id, _columns.claim == previous_claim, _columns.state != "done")
+        .values(
+            state="started", claim=claim, attempts=_columns.attempts + 1, started_at=_now_sql(connection), error=None
+        )
+    )
+    if result.rowcount:
+        return True
+    record = find_effect(connection, effect_id)
+    return record is not None and record.claim == claim and record.state == "started"
+
+
+def reset_start_time(connection: Connection, effect_id: str) -> None:
+    """Replace a start time that is in the future, because the clock was set back, with the current time."""
+    is_in_future = text(clock.is_in_future(connection, "started_at"))
+    query = update(inbox_effect).where(_columns.effect_id == effect_id, is_in_future)
+    connection.execute(query.values(started_at=_now_sql(connection)))
+
+
+def complete_effect(
+    connection: Connection, effect_id: str, *, answer: str | None = None, refusal: str | None = None
+) -> EffectRecord:
+    """Store the outcome and its time (``finished_at``) unless the effect already has an outcome. Return the row."""
+    connection.execute(
+        update(inbox_effect)
+        .where(_columns.effect_id == effect_id, _columns.state != "done")
+        .values(state="done", answer=answer, refusal=refusal, error=None, finished_at=_now_sql(connection))
+    )
+    record = find_effect(connection, effect_id)
+    assert record is not None
+    return record
+
+
+def fail_attempt(connection: Connection, effect_id: str, claim: str, state: EffectState, error: str) -> None:
+    """Mark the effect as ``unknown`` or ``not_done``, unless it is done or this attempt has lost the claim."""
+    connection.execute(
+        update(inbox_effect)
+        .where(_columns.effect_id == effect_id, _columns.claim == claim, _columns.state != "done")
+        .values(state=state, error=mask_text(error, MAX_ERROR_LENGTH))
+    )
+
+
+# Inspection and manual resolution
+
+
+class Effect(NamedTuple):
+    """The summary of an effect. It omits the error's message, which may contain personal data."""
+
+    id: str
+    consumer: str
+    event_id: str
+    step: str
+    state: str
+    attempts: int
+    started_at: datetime
+    error_type: str
+
+
+class Resolution(NamedTuple):
+    """An operator's decision about an effect."""
+
+    resolved_at: datetime
+    resolved_by: str
+    reason: str
+    previous_state: str
+    verdict: str
+
+
+class EffectDetails(NamedTuple):
+    """An effect with its full error message, its result as JSON, and all decisions about it."""
+
+    effect: Effect
+    error: str | None
+    answer: str | None
+    refusal: str | None
+    resolutions: list[Resolution]
+
+
+def in_doubt(
+    connection: Connection,
+    *,
+    consumer: str | None = None,
+    older_than: float = 0.0,
+    limit: int = 50,
+    states: Sequence[str] = IN_DOUBT,
+) -> list[Effect]:
+    """Return the effects with an unknown outcome that started at least ``older_than`` seconds ago, oldest first.
+
+    An effect in the state "started" may still be running.
+    """
+    is_old = f"started_at <= {_seconds_ago_sql(connection, older_than)}"
+    query = select(inbox_effect).where(text(f"({is_old} OR {clock.is_in_future(connection, 'started_at')})"))
+    if consumer is not None:
+        query = query.where(_columns.consumer == consumer)
+    effects: list[Effect] = []
+    for state in states:  # one query for each state, so that each query reads a single range of the index
+        rows = connection.execute(query.where(_columns.state == state).order_by(_columns.started_at).limit(limit))
+        effects += map(_summarize, rows)
+    return sorted(effects, key=lambda effect: effect.started_at)[:limit]
+
+
+def read_effect_details(connection: Connection, effect_id: str) -> EffectDetails | None:
+    """Return an effect with its history, or None if it does not exist."""
+    row = connection.execute(select(inbox_effect).where(_columns.effect_id == effect_id)).one_or_none()
+    if row is None:
+        return None
+    history = connection.execute(
+        select(*inbox_audit.c["acted_at", "acted_by", "reason", "previous_state", "verdict"])
+        .where(inbox_audit.c.effect_id == effect_id)
+        .order_by(inbox_audit.c.acted_at)
+    )
+    resolutions = [Resolution(clock.aware(resolved_at), *other_values) for resolved_at, *other_values in history]
+    return EffectDetails(_summarize(row), row.error, row.answer, row.refusal, resolutions)
+
+
+def resolve(
+    connection: Connection,
+    effect_id: str,
+    expected_state: str,
+    verdict: str,
+    *,
+    claim: str,
+    answer: str | None,
+    refusal: str | None,
+    by: str,
+    reason: str,
+) -> bool:
+    """Apply an operator's verdict (``done``, ``refused`` or ``not_done``), and record it in ``pillarbox_inbox_audit``.
+
+    Return False, and change nothing, if the effect is no longer in ``expected_state``.
+    """
+    now = _now_sql(connection)
+    error = connection.execute(select(_columns.error).where(_columns.effect_id == effect_id)).scalar_one_or_none()
+    state, finished_at = ("not_done", None) if verdict == "not_done" else ("done", now)
+    result = connection.execute(
+        update(inbox_effect)
+        .where(_columns.effect_id == effect_id, _columns.state == expected_state)
+        .values(state=state, claim=claim, answer=answer, refusal=refusal, finished_at=finished_at)
+    )
+    if not result.rowcount:
+        return False
+    Action("resolve", effect_id, by, reason).insert(
+        connection,
+        inbox_audit,
+        affected=1,
+        effect_id=effect_id,
+        previous_state=expected_state,
+        verdict=verdict,
+        error=error,
+    )
+    return True
+
+
+def _summarize(row: Row[Any]) -> Effect:
+    started_at, error_type = clock.aware(row.started_at), (row.error or "").partition(":")[0]
+    return Effect(row.effect_id, row.consumer, row.event_id, row.step, row.state, row.attempts, started_at, error_type)
+
+
+# Pruning
+
+
+def delete_expired_effects(connection: Connection, keep: float, limit: int) -> int:
+    """Delete up to ``limit`` finished effects that started more than ``keep`` seconds ago. Return how many.
+
+    The effects of a parked event are kept. Otherwise a late replay would repeat its calls.
+    """
+    query = select(_columns.effect_id).where(*_expiry_conditions(connection, keep))
+    ids = connection.scalars(query.order_by(_columns.state, _columns.started_at).limit(limit)).all()
+    return delete_effects(connection, ids)
+
+
+def delete_effects(connection: Connection, ids: Sequence[str]) -> int:
+    """Delete these finished effects and their audit entries. Return their number."""
+    if ids:
+        connection.execute(delete(inbox_audit).where(inbox_audit.c.effect_id.in_(ids)))
+        connection.execute(delete(inbox_effect).where(_columns.effect_id.in_(ids), _columns.state == "done"))
+    return len(ids)
+
+
+def count_expired_effects(connection: Connection, keep: float) -> int:
+    """Return the number of effects that ``delete_expired_effects`` would delete without a limit."""
+    return connection.scalars(select(func.count()).where(*_expiry_conditions(connection, keep))).one()
+
+
+def _expiry_conditions(connection: Connection, keep: float) -> tuple[Any, ...]:
+    # Match the event ID alone, because `Effects` can have another name than the consumer that uses it.
+    is_parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id == _columns.event_id).exists()
+    return _columns.state == "done", text(f"started_at < {_seconds_ago_sql(connection, keep)}"), ~is_parked

@@ -1,0 +1,275 @@
+"""The actions that operators can perform.
+
+Each action has two functions. The first builds a preview for the confirmation form. The second performs the action when
+the form is submitted, on exactly the data that the preview showed.
+
+The links to the forms have these query fields: `id` is an event ID, `to` is a destination, and `why` identifies a group
+of failures with the same error. The button "Try one first" sets the form field `first`, to replay only one event.
+For a consumer's failures, `consumer` is its name, `inbox` its database, and `to` the source it reads.
+A form with checkboxes sends `selected`, and the checked event IDs as `id0`, `id1` and so on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import Connection
+
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.errors import PillarboxError
+from pillarbox.ops import effects, previews, requeue
+from pillarbox.ops.dashboard.http import NOT_FOUND, Fields, HttpError
+from pillarbox.ops.dashboard.sources import Sources
+from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES
+from pillarbox.ops.failures import actions
+from pillarbox.ops.failures.actions import ConsumerSnapshot, FailureSnapshot, RelaySnapshot
+from pillarbox.ops.failures.reading import EXAMPLES_PER_GROUP
+from pillarbox.ops.find import parse_event_id
+from pillarbox.ops.sql import repair
+from pillarbox.ops.sql.deliveries import read_deliveries
+from pillarbox.ops.sql.events import get_by_event_ids
+from pillarbox.ops.sql.relay_failures import FailureFilter
+from pillarbox.ops.status import acknowledge
+from pillarbox.ops.systems import InboxAccess
+from pillarbox.support.text.i18n import gettext
+
+CANARY_TIMEOUT: Final = 6.0
+"""After replaying a single event (a canary), wait this many seconds to see whether it succeeds."""
+
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """What an action would change.
+
+    Attributes:
+        subject: A description of the affected events, for the audit log.
+        count: The number of affected items. 0 means that there is nothing to do.
+        data: Identifies the affected items. The form carries this value in a signed hidden field (the ticket).
+        context: The values for the form's template.
+        event_id: The event that the operator selected, for the audit log.
+    """
+
+    subject: str
+    count: int
+    data: Any
+    context: Mapping[str, Any]
+    event_id: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Submission:
+    """A submitted form: the verified `data` of its preview, and the operator's input."""
+
+    data: Any
+    form: Fields
+    by: str
+    reason: str
+
+
+class Outcome(NamedTuple):
+    """The result of an action: the number of changed items, a short name such as "failed", and an optional message."""
+
+    changed: int
+    name: str = "done"
+    detail: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Action:
+    """An action and its settings.
+
+    Attributes:
+        screen: The dashboard page to show after the action. "now" is the home page.
+        subject_fields: The query fields that identify what the action changes. If two operators submit the same values
+            for these fields at the same time, only the first action is performed.
+        irreversible: If True, the operator must confirm by typing the number of events.
+    """
+
+    screen: str
+    subject_fields: tuple[str, ...]
+    preview: Callable[[Sources, Fields], Preview]
+    perform: Callable[[Sources, Submission], Outcome]
+    irreversible: bool = False
+
+
+_NOTHING_TO_DO: Final = Preview("", 0, None, {})
+
+# Findings
+
+
+def _preview_findings(sources: Sources, query: Fields) -> Preview:
+    findings = [finding for finding in sources.monitor.status().findings if finding.cause == query["cause"]]
+    event_counts = [finding.events for finding in findings]
+    return Preview(query["cause"], len(findings), [query["cause"], event_counts], {"findings": findings})
+
+
+def _acknowledge(sources: Sources, submission: Submission, resolved: bool = False) -> Outcome:
+    cause, by, reason = submission.data[0], submission.by, submission.reason
+    sources.transactions.write(partial(acknowledge, cause=cause, by=by, reason=reason, resolved=resolved))
+    return Outcome(1)
+
+
+def _preview_close(sources: Sources, query: Fields) -> Preview:
+    return _preview_findings(sources, query) if query["cause"] in MANUALLY_CLOSED_CAUSES else _NOTHING_TO_DO
+
+
+def _close(sources: Sources, submission: Submission) -> Outcome:
+    if _preview_findings(sources, Fields(cause=submission.data[0])).data != submission.data:
+        return Outcome(0)  # the finding has changed, and the operator has not seen the new version
+    return _acknowledge(sources, submission, resolved=True)
+
+
+# Failures and orphans
+
+
+def _get_database(sources: Sources, inbox: str, consumer: str | None) -> Transactions:
+    return _get_inbox(sources, inbox).transactions if consumer else sources.transactions
+
+
+def _select_failures(query: Fields) -> FailureFilter | list[str]:
+    if not (query["id"] or query["selected"]):
+        return FailureFilter(query.get("type"), query.get("to"), without_event=not query["to"])
+    event_ids = [query[name] for name in ("id", *_CHECKBOX_FIELDS) if query[name]]
+    if not event_ids:
+        raise HttpError(400, gettext("Select at least one event."))
+    # A consumer also receives the events of other producers, whose IDs need not be UUIDs.
+    return event_ids if query["consumer"] else [*map(parse_event_id, event_ids)]
+
+
+def _preview_failures(sources: Sources, query: Fields) -> Preview:
+    consumer, selection = query["consumer"] or None, _select_failures(query)
+    preview = _get_database(sources, query["inbox"], consumer).read(
+        lambda conn: previews.preview_failures(conn, selection, query["to"], query["why"], consumer)
+    )
+    snapshot = preview.snapshot
+    if isinstance(snapshot, ConsumerSnapshot):
+        ids: Any = snapshot.event_ids
+    else:
+        ids = [[*snapshot.row_ids], [*snapshot.destination_nos]]
+    subject = " → ".join(filter(None, (query["id"] or query["type"], query["to"], consumer)))
+    data = [query["inbox"], consumer, ids, [*snapshot.was_dead], snapshot.last_failed_at]
+    context = {"failures": preview, "status": sources.status().result()}
+    event_id = selection[0] if isinstance(selection, list) else None
+    return Preview(subject, len(snapshot), data, context, event_id=event_id)
+
+
+def _submitted_failures(sources: Sources, submission: Submission) -> tuple[Transactions, FailureSnapshot]:
+    inbox, consumer, ids, was_dead, failed_at = submission.data
+    transactions, last_failed_at = _get_database(sources, inbox, consumer), datetime.fromisoformat(failed_at)
+    if consumer:
+        return transactions, ConsumerSnapshot(consumer, ids, was_dead, last_failed_at)
+    return transactions, RelaySnapshot(ids[0], ids[1], was_dead, last_failed_at)
+
+
+def _replay(sources: Sources, submission: Submission) -> Outcome:
+    transactions, snapshot = _submitted_failures(sources, submission)
+    if len(snapshot) > 1 and not submission.form["first"]:
+        return _change_failures("replay", sources, submission, rate=actions.REPLAY_RATE)
+    by, reason = submission.by, submission.reason
+    replayed, unfinished = actions.replay_first(transactions, snapshot, CANARY_TIMEOUT, by=by, reason=reason)
+    if not replayed:
+        return Outcome(0)
+    is_consumer = isinstance(snapshot, ConsumerSnapshot)
+    if unfinished is None:
+        return Outcome(1, "applied" if is_consumer else "confirmed")
+    if unfinished.has_failed:
+        return Outcome(1, "handler_failed" if is_consumer else "failed_again", unfinished.error or "")
+    return Outcome(1, "unconfirmed")
+
+
+def _change_failures(action: actions.Action, sources: Sources, submission: Submission, rate: float = 0.0) -> Outcome:
+    transactions, snapshot = _submitted_failures(sources, submission)
+    batches = actions.apply(transactions, snapshot, action, by=submission.by, reason=submission.reason, rate=rate)
+    return Outcome(sum(batches))
+
+
+def _preview_orphans(sources: Sources, query: Fields) -> Preview:
+    if query["id"]:
+        batches = requeue.find_orphans_by_id(sources.transactions, [parse_event_id(query["id"])])
+        orphans = [orphan for batch in batches for orphan in batch]
+    else:
+        orphans = previews.preview_orphans(sources.transactions)
+    event_ids = [orphan.event.event_id for orphan in orphans]
+    context = {
+        "examples": orphans[: previews.MAX_EXAMPLES],
+        "old_events": requeue.count_old(sources.transactions, [orphans]),
+    }
+    return Preview(query["id"] or "orphans", len(orphans), event_ids, context, event_id=query["id"] or None)
+
+
+def _requeue(sources: Sources, submission: Submission) -> Outcome:
+    orphans = requeue.find_orphans_by_id(sources.transactions, submission.data)
+    return Outcome(requeue.requeue(sources.transactions, orphans, by=submission.by, reason=submission.reason).requeued)
+
+
+# Scheduled events
+
+
+def _preview_scheduled(sources: Sources, query: Fields) -> Preview:
+    event_id = parse_event_id(query["id"])
+    deliveries = sources.transactions.read(lambda conn: read_deliveries(conn, get_by_event_ids(conn, [event_id])))
+    if {delivery.state for delivery in deliveries} != {"SCHEDULED"}:
+        return _NOTHING_TO_DO
+    return Preview(event_id, 1, event_id, {"deliveries": deliveries}, event_id=event_id)
+
+
+def _cancel(sources: Sources, submission: Submission) -> Outcome:
+    cancel = partial(repair.cancel, event_id=submission.data, by=submission.by, reason=submission.reason)
+    return Outcome(1) if sources.transactions.write(cancel) else Outcome(0, "too_late")
+
+
+# Consumers
+
+
+def _get_inbox(sources: Sources, name: str) -> InboxAccess:
+    for inbox in sources.systems.inboxes:
+        if inbox.name == name:
+            return inbox
+    raise HttpError(404, NOT_FOUND)
+
+
+def _preview_effect(sources: Sources, query: Fields) -> Preview:
+    """Preview an in-doubt effect: an external action, such as a handler's API call, that may or may not have run."""
+    inbox = _get_inbox(sources, query["inbox"])
+    if not any(effect.id == query["effect"] for effect in sources.read_inbox(inbox).in_doubt):
+        return _NOTHING_TO_DO
+    details = inbox.transactions.read(partial(effects.read_details, effect_id=query["effect"]))
+    return Preview(details.effect.id, 1, [inbox.name, details.effect.id, details.effect.attempts], {"details": details})
+
+
+def _resolve(sources: Sources, submission: Submission) -> Outcome:
+    inbox_name, effect_id, attempts = submission.data
+    verdict: Any = submission.form["verdict"]
+    try:
+        decision = effects.Decision(verdict, submission.by, submission.reason, submission.form.get("answer"))
+    except PillarboxError as error:
+        return Outcome(0, "invalid", str(error))
+
+    def resolve_unless_retried(connection: Connection) -> Outcome:
+        if effects.read_details(connection, effect_id).effect.attempts != attempts:
+            return Outcome(0)
+        effects.resolve(connection, effect_id, decision, started=True)
+        return Outcome(1, detail=verdict)
+
+    return _get_inbox(sources, inbox_name).transactions.write(resolve_unless_retried)
+
+
+_CHECKBOX_FIELDS: Final = tuple(f"id{number}" for number in range(EXAMPLES_PER_GROUP))
+_FAILURE_FIELDS: Final = ("type", "to", "why", "id", "consumer", *_CHECKBOX_FIELDS)
+
+ACTIONS: Final = {
+    "ack": Action("now", ("cause",), _preview_findings, _acknowledge),
+    "close": Action("now", ("cause",), _preview_close, _close),
+    "requeue": Action("now", ("id",), _preview_orphans, _requeue),
+    "replay": Action("failures", _FAILURE_FIELDS, _preview_failures, _replay),
+    "discard": Action(
+        "failures", _FAILURE_FIELDS, _preview_failures, partial(_change_failures, "discard"), irreversible=True
+    ),
+    "release": Action("waiting", _FAILURE_FIELDS, _preview_failures, partial(_change_failures, "release")),
+    "cancel": Action("waiting", ("id",), _preview_scheduled, _cancel),
+    "resolve": Action("consumers", ("effect",), _preview_effect, _resolve),
+}

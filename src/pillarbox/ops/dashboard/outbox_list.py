@@ -1,0 +1,85 @@
+"""The dashboard of several outboxes: a list of all of them, and each outbox's own dashboard under its name."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+from pillarbox.errors import InvalidEventIdError, PillarboxError
+from pillarbox.ops.dashboard.cache import CachedQuery
+from pillarbox.ops.dashboard.http import NOT_FOUND, Fields, HttpError, Request, Response
+from pillarbox.ops.dashboard.options import DashboardOptions
+from pillarbox.ops.dashboard.rendering import static_files
+from pillarbox.ops.dashboard.site import Site
+from pillarbox.ops.find import parse_event_id
+from pillarbox.ops.outboxes import OutboxHealth, sort_worst_first
+from pillarbox.ops.sql.events import EventFilter
+from pillarbox.ops.status import Status
+from pillarbox.support.config import Config
+
+
+class OutboxList:
+    """Handles requests like a `Site`. The path `NAME/SCREEN` leads to a screen of the outbox `NAME`."""
+
+    def __init__(
+        self, outboxes: Mapping[str, Config], options: DashboardOptions, secret: str, login_hint: str = ""
+    ) -> None:
+        self.sites = {
+            name: Site(config, options, secret, login_hint, name, outboxes) for name, config in outboxes.items()
+        }
+        self._root = Site(Config(), options, secret, login_hint)  # It renders pages, but never connects.
+
+    def close(self) -> None:
+        for site in self.sites.values():
+            site.close()
+
+    def handle(self, request: Request) -> Response:
+        name, _, screen = request.path.partition("/")
+        if name in self.sites:
+            return self.sites[name].handle(replace(request, path=screen))
+        if request.user is None or request.path in static_files():
+            return self._root.handle(request)
+        try:
+            if request.path or request.method not in ("GET", "HEAD"):
+                raise HttpError(404, NOT_FOUND)
+            return self._list_outboxes(request, Fields.parse(request.query))
+        except HttpError as error:
+            return self._root.render(request, "error", error.status, message=error.message, detail="", is_list=True)
+
+    def _list_outboxes(self, request: Request, query: Fields) -> Response:
+        # Start all queries before waiting for any, so that the page waits only once for the outboxes that are frozen.
+        statuses: dict[str, CachedQuery[Status]] = {}
+        rows = []
+        for name, site in self.sites.items():
+            try:
+                statuses[name] = site.sources.status()
+            except PillarboxError as error:
+                rows.append(OutboxHealth(name, None, error))
+        searches = {
+            name: [self.sites[name].sources.find(criteria, None) for criteria in _parse_search(query["q"].strip())]
+            for name in statuses
+        }
+        results = {name: status.result() for name, status in statuses.items()}
+        rows += [OutboxHealth(name, result.value, result.error) for name, result in results.items()]
+        matches = {name: [search.result().value for search in queries] for name, queries in searches.items()}
+        return self._root.render(
+            request, "outboxes", query=query, outboxes=sort_worst_first(rows), matches=matches, is_list=True
+        )
+
+
+def build_site(
+    outboxes: Mapping[str, Config], options: DashboardOptions, secret: str, login_hint: str = ""
+) -> Site | OutboxList:
+    """Return the dashboard of these outboxes. A single outbox has no list."""
+    if len(outboxes) == 1:
+        return Site(next(iter(outboxes.values())), options, secret, login_hint)
+    return OutboxList(outboxes, options, secret, login_hint)
+
+
+def _parse_search(term: str) -> list[EventFilter]:
+    """Return the searches for a term. A UUID can be an event ID as well as a key or an aggregate ID."""
+    filters = [EventFilter(search_term=term)] if term else []
+    with suppress(InvalidEventIdError):
+        filters.append(EventFilter(event_id=parse_event_id(term)))
+    return filters

@@ -1,0 +1,100 @@
+"""Compute the overview's pipeline: the stages from the application to the handlers. These functions do no I/O."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from pillarbox.ops.dashboard.overview import measure_handled_rate
+from pillarbox.ops.facts import LATE_SECONDS
+from pillarbox.ops.status import Status
+from pillarbox.support.text.i18n import gettext, ngettext
+
+# The stage that each cause stops. Any other cause, such as a dead letter, belongs to the outbox.
+_CAUSES_BY_STAGE: Final = {
+    "relays": {"no-relay", "relay-stalled", "crash-loop", "backlog", "wrong-broker", "debezium-unconfirmed"},
+    "broker": {
+        *("broker-unavailable", "broker-changed", "destination-missing", "destination-rejects", "too-few-replicas"),
+        *("destination-unconsumed", "queue-discards", "queue-unordered"),
+    },
+    "consumers": {"consumer-down", "consumer-shared", "consumer-behind", "consumer-missed-events"},
+    "handlers": {
+        *("handler-stuck", "effects-in-doubt", "consumer-failing", "consumer-retries"),
+        *("consumer-dead-letters", "consumer-held-keys", "consumer-parked-limit"),
+    },
+}
+_STAGE_BY_CAUSE: Final = {cause: stage for stage, causes in _CAUSES_BY_STAGE.items() for cause in causes}
+_CAUSES_THAT_LEAVE_EVENTS_IN_BROKER: Final = {
+    "consumer-down",
+    "consumer-behind",
+    "handler-stuck",
+    "destination-unconsumed",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """One step of the pipeline.
+
+    Attributes:
+        value: The stage's main number with its unit, or None if the stage is not visible.
+        severity: The severity of the stage's worst finding, or an empty string.
+        is_waiting: True if events are waiting here for longer than they should.
+    """
+
+    label: str
+    value: str | None
+    severity: str = ""
+    is_waiting: bool = False
+
+
+def build_pipeline(status: Status) -> list[Stage]:
+    facts, findings = status.facts, status.findings
+    severities = {_STAGE_BY_CAUSE.get(finding.cause, "outbox"): finding.severity for finding in reversed(findings)}
+    by_name = {consumer.name: consumer for consumer in facts.consumers}
+    lags = [consumer.in_broker for consumer in facts.consumers if consumer.in_broker is not None]
+    lags += [finding.events or 0 for finding in findings if finding.cause == "destination-unconsumed"]
+    instances = [consumer.instances for consumer in by_name.values() if consumer.instances is not None]
+    has_heartbeats = any(consumer.heartbeats for consumer in facts.consumers)
+    relays = "Debezium" if facts.mode == "debezium" else _running(len(facts.active_relays()))
+    producer = [
+        Stage(gettext("Application"), _per_second(facts.write_rate)),
+        Stage(
+            gettext("Outbox"),
+            _waiting(facts.count("READY", "RETRY", "HELD")) if facts.backlog else None,
+            severities.get("outbox", ""),
+            is_waiting=bool(findings) and (status.oldest_age or 0.0) > LATE_SECONDS,
+        ),
+        Stage(gettext("Relays"), relays, severities.get("relays", "")),
+    ]
+    return [
+        *(producer if facts.has_outbox else ()),
+        Stage(
+            gettext("Broker"),
+            _waiting(sum(lags)) if lags else None,
+            severities.get("broker", ""),
+            is_waiting=any(
+                finding.events and finding.cause in _CAUSES_THAT_LEAVE_EVENTS_IN_BROKER for finding in findings
+            ),
+        ),
+        Stage(gettext("Consumers"), _running(sum(instances)) if instances else None, severities.get("consumers", "")),
+        Stage(
+            gettext("Handlers"),
+            _per_second(measure_handled_rate(facts)) if has_heartbeats else None,
+            severities.get("handlers", ""),
+            is_waiting="handlers" in severities and facts.count_parked("RETRY", "HELD") > 0,
+        ),
+    ]
+
+
+def _waiting(events: int) -> str:
+    return ngettext("{n:,} event", "{n:,} events", events)
+
+
+def _running(processes: int) -> str:
+    return gettext("{count:,} running", count=processes)
+
+
+def _per_second(rate: float) -> str:
+    number = f"{rate:.1f}" if 0 < rate < 10 else f"{rate:,.0f}"
+    return gettext("{rate} per second", rate=number)

@@ -1,0 +1,166 @@
+"""Make untrusted event data safe to display: escape control characters, mask secrets, and hide payloads.
+
+An exception raised by a handler can quote the payload, so its message and traceback are hidden whenever the payload is.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import unicodedata
+from collections.abc import Sequence
+from dataclasses import fields, is_dataclass, replace
+from typing import Any, Final
+
+from pydantic_core import from_json
+
+from pillarbox.ops.audit import AuditEntry
+from pillarbox.ops.consumer_health import ParkedFacts
+from pillarbox.ops.dashboard.options import DashboardOptions, User
+from pillarbox.ops.diagnose.parked import CAUSES_QUOTING_HANDLERS
+from pillarbox.ops.effects import EffectDetails
+from pillarbox.ops.facts import Finding
+from pillarbox.ops.failures.reading import ConsumerMatches, FailedEvent, FailureGroup
+from pillarbox.ops.previews import ConsumerReasons, FailurePreview
+from pillarbox.ops.sql import parked_health
+from pillarbox.ops.sql.events import EventContent
+from pillarbox.ops.sql.holds import HeldKey
+from pillarbox.ops.sql.inbox import EffectRow
+from pillarbox.ops.trace import Trace
+from pillarbox.support.text.masking import MASK, mask_text
+
+SENSITIVE_NAMES: Final = (
+    *("passw", "passphrase", "pwd", "secret", "token", "apikey", "accesskey", "privatekey", "credential"),
+    *("authorization", "cookie", "session", "card", "cvv", "cvc", "iban", "email", "phone", "mobile", "address"),
+    *("birth", "passport", "密码", "手机", "身份证"),
+)
+"""The value of a field is always masked if its name contains one of these strings."""
+
+_MAX_TEXT_LENGTH: Final = 4_000
+_MAX_VALUE_LENGTH: Final = 200
+_ALLOWED_WHITESPACE: Final = "\n\u00a0\u3000"
+_EMBEDDED_FIELD_NAME: Final = re.compile(r"""([\w-]{1,60})[\\"' ]{0,8}[:=>]""")
+_ERROR_PREFIX: Final = re.compile(r"[\w.-]{1,80}(?:: \[PB-\d{3}\]|:|\Z)")
+
+
+def make_printable(text: str) -> str:
+    r"""Truncate the text, and escape control characters and changes of text direction.
+
+    >>> print(make_printable("gpj.\u202eexe\x1b"))
+    gpj.\u202eexe\x1b
+    """
+    text = text if len(text) <= _MAX_TEXT_LENGTH else f"{text[:_MAX_TEXT_LENGTH]}…"
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() or char in _ALLOWED_WHITESPACE else ascii(char)[1:-1] for char in text)
+
+
+def mask_json(data: bytes | str, extra_names: Sequence[str] = ()) -> str | None:
+    """Pretty-print a JSON object or array, which may be truncated, with its sensitive fields masked.
+
+    Return None for any other data, because secrets can only be recognized by their field names.
+
+    >>> print(mask_json(b'{"E-Mail": ["ann@example.org"], "note": "cut he'))
+    {
+      "E-Mail": "***",
+      "note": "cut he"
+    }
+    """
+    text = data.decode(errors="ignore") if isinstance(data, bytes) else data
+    try:
+        value = from_json(text[:_MAX_TEXT_LENGTH], allow_partial="trailing-strings")
+    except ValueError:
+        return None
+    if not isinstance(value, (dict, list)):
+        return None
+    sensitive = [_normalize(name) for name in (*SENSITIVE_NAMES, *extra_names)]
+    return json.dumps(_mask_value(value, sensitive), indent=2, ensure_ascii=False)
+
+
+def _mask_value(value: object, sensitive: Sequence[str]) -> object:
+    if isinstance(value, dict):
+        # In a pair such as {"name": "token", "value": "abc"}, the "name" or "key" tells whether "value" is sensitive.
+        pair_name = f"{value.get('name', '')} {value.get('key', '')}"
+        return {
+            name: MASK
+            if _is_sensitive(name + pair_name if name == "value" else name, sensitive)
+            else _mask_value(child, sensitive)
+            for name, child in value.items()
+        }
+    if isinstance(value, list):
+        return [_mask_value(child, sensitive) for child in value]
+    if isinstance(value, str):  # a string can itself contain fields, as JSON, XML or a query string
+        value = value if len(value) <= _MAX_VALUE_LENGTH else f"{mask_text(value)[:_MAX_VALUE_LENGTH]}…"
+        has_secret = any(_is_sensitive(name, sensitive) for name in _EMBEDDED_FIELD_NAME.findall(value))
+        return MASK if has_secret else mask_text(value)
+    return value
+
+
+def _is_sensitive(name: str, sensitive: Sequence[str]) -> bool:
+    normalized = _normalize(name)
+    return any(part in normalized for part in sensitive)
+
+
+def _normalize(name: str) -> str:
+    return "".join(filter(str.isalnum, unicodedata.normalize("NFKC", name).casefold()))
+
+
+def redact_for(user: User | None, options: DashboardOptions, context: dict[str, Any]) -> dict[str, Any]:
+    """Hide the payloads unless `options.payloads` lets this user see them. This is called for every template."""
+    allowed = user is not None and (
+        options.payloads == "everybody" or (options.payloads == "operators" and user.is_operator)
+    )
+    return {**(context if allowed else _redact(context)), "payloads_visible": allowed}
+
+
+def _redact(value: Any) -> Any:
+    """Return a redacted copy. The original is cached and shared with other users."""
+    match value:
+        case EventContent():
+            return value._replace(payload=b"", headers=None)
+        case FailureGroup(consumer=str()):
+            return replace(_redact_children(value), error=_hide_message(value.error))
+        case ConsumerMatches():  # Otherwise a user could guess a hidden message by searching for parts of it.
+            visible = [row for row in _redact(value.failures) if (value.criteria.error or "") in row.error]
+            return ConsumerMatches(value.criteria, visible, value.complete or len(visible) < len(value.failures))
+        case FailedEvent(consumer=str()):
+            return value._replace(error=_hide_message(value.error))
+        case HeldKey(consumer=str()):
+            return value._replace(reason=value.reason and _hide_message(value.reason))
+        case FailurePreview():
+            return replace(_redact_children(value), traceback="")
+        case ConsumerReasons():
+            return replace(_redact_children(value), tracebacks={})
+        case parked_health.ParkedRow() | parked_health.ActionRow():
+            return value._replace(error=_hide_message(value.error))
+        case EffectRow():
+            return value._replace(error=value.error and _hide_message(value.error))
+        case EffectDetails():
+            return value._replace(error=value.error and _hide_message(value.error), answer=None, refusal=None)
+        case ParkedFacts():
+            return replace(value, errors={state: _hide_message(error) for state, error in value.errors.items()})
+        case Finding() if value.cause in CAUSES_QUOTING_HANDLERS:
+            return replace(value, evidence=[_hide_message(line) for line in value.evidence])
+        case AuditEntry(outcome="handler_failed"):
+            return replace(value, detail=_hide_message(value.detail))
+        case Trace():  # A trace's summary and timeline quote the errors, so rebuild them from the redacted data.
+            return Trace.from_facts(_redact(value.facts))
+    return _redact_children(value)
+
+
+def _redact_children(value: Any) -> Any:
+    if type(value) is dict:
+        return {key: _redact(child) for key, child in value.items()}
+    if isinstance(value, (list, tuple)):
+        return getattr(value, "_make", type(value))(map(_redact, value))  # A named tuple is built with `_make`.
+    if is_dataclass(value) and not isinstance(value, type):
+        return replace(value, **{field.name: _redact(getattr(value, field.name)) for field in fields(value)})
+    return value
+
+
+def _hide_message(error: str) -> str:
+    """Keep only the exception's class and Pillarbox's error code."""
+    prefix = _ERROR_PREFIX.match(error)
+    if prefix and prefix[0] == error:
+        return error
+    return f"{prefix[0] if prefix else ''} (message hidden)".lstrip()

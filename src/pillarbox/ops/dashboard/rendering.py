@@ -1,0 +1,135 @@
+"""Render the templates. Every value that a template prints is escaped, truncated and made printable."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from datetime import UTC, datetime
+from functools import cache, partial
+from importlib.resources import files
+from typing import Any, Final
+
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markdown_it import MarkdownIt
+from markupsafe import Markup, escape
+
+from pillarbox.core.retention.inbox_pruner import OLD_EVENT_DAYS
+from pillarbox.errors import InvalidEventIdError
+from pillarbox.ops import previews
+from pillarbox.ops.dashboard.http import Response, link
+from pillarbox.ops.dashboard.overview import find_blocker
+from pillarbox.ops.dashboard.redaction import make_printable, mask_json
+from pillarbox.ops.dashboard.translation import Translator
+from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
+from pillarbox.ops.diagnose.relays import format_ranges, is_unresponsive
+from pillarbox.ops.facts import LATE_SECONDS
+from pillarbox.ops.find import parse_event_id
+from pillarbox.support.text.wording import adapt_commands
+
+_CONTENT_TYPES: Final = {
+    "css": "text/css; charset=utf-8",
+    "js": "text/javascript; charset=utf-8",
+    "svg": "image/svg+xml",
+}
+_TRACEPARENT: Final = re.compile(r'"traceparent": ?"[0-9a-f]{2}-([0-9a-f]{32})-')
+# Maps a screen to the other screen whose template it uses.
+_SHARED_TEMPLATES: Final = {"close": "ack", "discard": "replay", "release": "replay"}
+
+
+def render(screen: str, language: str, /, **context: Any) -> str:
+    """Render a screen with the template of the same name. The exceptions are listed in `_SHARED_TEMPLATES`."""
+    template = _environment(language).get_template(f"{_SHARED_TEMPLATES.get(screen, screen)}.html")
+    return template.render(screen=screen, **context)
+
+
+@cache
+def static_files() -> dict[str, Response]:
+    """Return the static files by name. Links to them include a content hash, so browsers can cache them for a year."""
+    return {
+        path.name: Response(200, path.read_bytes(), {"Content-Type": content_type, "Cache-Control": "max-age=31536000"})
+        for path in files(__package__).joinpath("static").iterdir()
+        if (content_type := _CONTENT_TYPES.get(path.name.rpartition(".")[2]))
+    }
+
+
+@cache
+def _environment(language: str) -> Environment:
+    translator = Translator(language)
+    environment = Environment(
+        loader=PackageLoader(__package__),
+        extensions=["jinja2.ext.i18n"],
+        autoescape=True,
+        finalize=_finalize,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    environment.install_gettext_callables(translator.gettext, translator.ngettext)  # type: ignore[attr-defined]
+    environment.filters.update(
+        translate=translator.translate,
+        duration=translator.duration,
+        time=_format_time,
+        number=_format_number,
+        mask_json=mask_json,
+        adapt_commands=adapt_commands,
+        trace_id=_extract_trace_id,
+        format_ranges=format_ranges,
+    )
+    environment.tests["event_id"] = _is_event_id
+    environment.globals.update(
+        language=language,
+        link=lambda screen, query={}, /, **overrides: escape(link(screen, **{**query, **overrides})),
+        version=hashlib.sha256(b"".join(file.body for _, file in sorted(static_files().items()))).hexdigest()[:8],
+        runbook=cache(partial(_render_runbook, translator)),
+        find_blocker=find_blocker,
+        is_unresponsive=is_unresponsive,
+        LATE_SECONDS=LATE_SECONDS,
+        MANUALLY_CLOSED_CAUSES=MANUALLY_CLOSED_CAUSES,
+        MAX_DELIVERIES=previews.MAX_DELIVERIES,
+        MAX_GROUPS_SHOWN=previews.MAX_GROUPS_SHOWN,
+        OLD_EVENT_DAYS=OLD_EVENT_DAYS,
+        MAX_HELD_COUNTED=previews.MAX_HELD_COUNTED,
+    )
+    return environment
+
+
+def _finalize(value: object) -> object:
+    return make_printable(value) if isinstance(value, str) and not isinstance(value, Markup) else value
+
+
+def _is_event_id(text: str) -> bool:
+    """Return whether the event screen accepts this ID. A consumer may also park the messages of other producers."""
+    try:
+        parse_event_id(text)
+    except InvalidEventIdError:
+        return False
+    return True
+
+
+def _extract_trace_id(headers: str | None) -> str | None:
+    match = _TRACEPARENT.search(headers or "")
+    return match[1] if match else None
+
+
+def _format_number(value: float) -> str:
+    if 0 < value < 0.1:
+        return "< 0.1"
+    return f"{value:.1f}" if isinstance(value, float) and 0 < value < 10 else f"{value:,.0f}"
+
+
+def _format_time(timestamp: datetime, exact: bool = False) -> Markup:
+    """Format a time in UTC. In the browser, page.js adds the reader's local time."""
+    iso = timestamp.astimezone(UTC).replace(tzinfo=None).isoformat(timespec="milliseconds" if exact else "seconds")
+    return Markup('<time datetime="{}Z">{} <small>UTC</small></time>').format(iso, iso.replace("T", " "))
+
+
+def _render_runbook(translator: Translator, name: str) -> tuple[str, Markup] | None:
+    """Return a runbook's title and body, or None if it does not exist. References to other runbooks become links."""
+    if name not in runbooks():
+        return None
+    text = translator.translations.gettext(english := runbook(name))
+    title, _, body = text.partition("\n")
+    body = re.sub(r"`pillarbox runbook ([a-z-]+)`", r"[\1](./runbook?name=\1)", body)
+    html = MarkdownIt("commonmark", {"html": False}).render(body)
+    return title.lstrip("# "), Markup(html if text != english else f'<div lang="en">{html}</div>')

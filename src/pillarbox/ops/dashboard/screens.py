@@ -1,0 +1,170 @@
+"""The read-only screens. Each function loads the context for the template with the same name."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from pillarbox.errors import InvalidEventIdError
+from pillarbox.ops import audit, coverage, holds, previews
+from pillarbox.ops.dashboard import overview
+from pillarbox.ops.dashboard.cache import SHORT_WAIT_SECONDS, CachedQuery, QueryResult
+from pillarbox.ops.dashboard.http import BAD_REQUEST, NOT_FOUND, Fields, HttpError
+from pillarbox.ops.dashboard.pipeline import build_pipeline
+from pillarbox.ops.dashboard.sources import Sources
+from pillarbox.ops.diagnose import runbooks
+from pillarbox.ops.diagnose.database import count_rewound_minutes, diagnose_database_error
+from pillarbox.ops.failures import reading
+from pillarbox.ops.find import parse_event_id
+from pillarbox.ops.sql.events import EventFilter
+from pillarbox.ops.sql.relay_failures import FailureFilter
+from pillarbox.support.text.i18n import gettext
+
+T = TypeVar("T")
+Context = dict[str, Any]
+
+
+def now(sources: Sources, query: Fields) -> Context:
+    """Load the overview: findings, graphs, destinations, relays and consumers."""
+    context = consumers(sources, query)
+    status = context["status"]
+    if status.value is None:
+        findings = [diagnose_database_error(status.error)] if status.error else []
+        return context | {"findings": findings}
+    return context | {
+        "findings": status.value.findings,
+        "pipeline": build_pipeline(status.value),
+        "history": overview.build_history(status.value),
+        "destinations": overview.build_destination_rows(status.value),
+    }
+
+
+def events(sources: Sources, query: Fields) -> Context:
+    if not re.fullmatch("[0-9]{0,18}", query["before"]):
+        raise HttpError(400, BAD_REQUEST)
+    criteria = EventFilter(
+        search_term=query["q"].strip() or None,
+        key=query.get("key"),
+        event_type=query.get("type"),
+        error=query.get("error"),
+        since=_parse_time(query["since"]),
+        until=_parse_time(query["until"]),
+    )
+    result = sources.find(criteria, int(query["before"]) if query["before"] else None).result()
+    # Without criteria, the screen refreshes itself. It must not scan the parked events each time.
+    inboxes = () if query["before"] or criteria == EventFilter() else sources.systems.inboxes
+    return {
+        "result": result,
+        "inboxes": {inbox.name: sources.find_in_inbox(inbox, criteria).result() for inbox in inboxes},
+    }
+
+
+def event(sources: Sources, query: Fields) -> Context:
+    """Load an event's trace. If the broker or an inbox is slow, show only the outbox's part for now."""
+    try:
+        event_id = parse_event_id(query["id"])
+    except InvalidEventIdError as error:
+        raise HttpError(404, gettext("This is not a valid event ID.")) from error
+    full_trace = sources.trace(event_id).result(SHORT_WAIT_SECONDS)
+    if full_trace.value is None:
+        # The full trace may finish while the outbox is read, so check it again afterward, without waiting.
+        outbox_trace, full_trace = sources.trace_in_outbox(event_id).result(), sources.trace(event_id).result(0)
+    result = outbox_trace if full_trace.value is None else full_trace
+    return {"event_id": event_id, "full_trace": full_trace, "result": result}
+
+
+def failures(sources: Sources, query: Fields) -> Context:
+    read_groups = partial(reading.group_by_reason, criteria=FailureFilter(), limit=previews.MAX_GROUPED)
+    relay_groups = sources.outbox("failures", read_groups, reading.FailureGroups())
+    inboxes = _wait_for_results(sources.each_inbox("failures", previews.group_for_consumers))
+    by_consumer = [(name, reasons) for name, inbox in inboxes.items() for reasons in inbox.value or ()]
+    return {"relay_groups": relay_groups.result(), "inboxes": inboxes, "by_consumer": by_consumer}
+
+
+def waiting(sources: Sources, query: Fields) -> Context:
+    """Load the keys that a failed event blocks ("held"), and the scheduled events that are due next."""
+    key = query.get("key")
+    list_holds = partial(holds.list_holds, destination=None, limit=25, key=key)
+    no_holds = holds.HeldPage([], 0)
+    queries: dict[str, CachedQuery[Any]] = {
+        "held": sources.outbox("held", list_holds, no_holds)
+        if key is None
+        else sources.search(("held", key), list_holds, no_holds),
+        "scheduled": sources.outbox("scheduled", previews.list_scheduled, []),
+        "status": sources.status(),
+    }
+    inboxes = _wait_for_results(sources.each_inbox("held", partial(holds.list_consumer_holds, limit=25)))
+    return {**_wait_for_results(queries), "inboxes": inboxes}
+
+
+def consumers(sources: Sources, query: Fields) -> Context:
+    status_query = sources.status()  # start this first, so that it runs in parallel with the inbox queries
+    inboxes, status = _wait_for_results(sources.inboxes()), status_query.result()
+    facts = status.value.facts if status.value else None
+    rows = overview.build_consumer_rows([inbox.value for inbox in inboxes.values() if inbox.value], facts)
+    return {
+        "status": status,
+        "inboxes": inboxes,
+        "consumers": rows,
+        "checked": [*coverage.list_checked(facts)] if facts else [],
+        "not_checked": [*coverage.list_not_checked(facts)] if facts else [],
+    }
+
+
+def doctor(sources: Sources, query: Fields) -> Context:
+    return {"report": sources.doctor().result(SHORT_WAIT_SECONDS)}
+
+
+def log(sources: Sources, query: Fields) -> Context:
+    """Load the audit log."""
+    logs = _wait_for_results(sources.audit_logs())
+    entries = audit.merge_entries(entry for result in logs.values() for entry in result.value or ())
+    return {"logs": logs, "entries": entries}
+
+
+def ghosts(sources: Sources, query: Fields) -> Context:
+    """List the ghost messages: events that the broker has, but that are no longer in the outbox.
+
+    The finding "database-rewound" recommends a `pillarbox reconcile --since` command, and this screen makes the same
+    comparison. Reading every event in the period is expensive, so users cannot change the recommended period.
+    """
+    status = sources.status().result()
+    if status.value is None:
+        return {"result": status, "command": "pillarbox reconcile"}
+    for finding in status.value.findings:
+        if finding.cause == "database-rewound":
+            minutes = count_rewound_minutes(status.value.facts)
+            report = sources.ghosts(finding.since, timedelta(minutes=minutes))
+            return {"result": report.result(SHORT_WAIT_SECONDS), "command": f"pillarbox reconcile --since {minutes}m"}
+    raise HttpError(404, gettext("Nothing is left to do here"))
+
+
+def runbook(sources: Sources, query: Fields) -> Context:
+    if query["name"] not in runbooks():
+        raise HttpError(404, NOT_FOUND)
+    return {}
+
+
+SCREENS: Final[Mapping[str, Callable[[Sources, Fields], Context]]] = {
+    screen.__name__: screen
+    for screen in (now, events, event, failures, waiting, consumers, doctor, log, ghosts, runbook)
+}
+
+
+def _wait_for_results(queries: Mapping[str, CachedQuery[T]]) -> dict[str, QueryResult[T]]:
+    return {name: query.result() for name, query in queries.items()}
+
+
+def _parse_time(text: str) -> datetime | None:
+    if not text:
+        return None
+    try:
+        timestamp = datetime.fromisoformat(text)
+    except ValueError:
+        timestamp = None
+    if timestamp is None or not 1971 <= timestamp.year <= 9000:
+        raise HttpError(400, gettext("Write a time like 2026-03-01T14:00."))
+    return timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)

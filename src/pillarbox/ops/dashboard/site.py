@@ -1,0 +1,204 @@
+"""Route requests to screens and actions, and check permissions. The ASGI app and Django's admin share `Site`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final
+
+from pillarbox.db.inspection import is_inbox_only
+from pillarbox.db.queries import audit_log
+from pillarbox.errors import BrokerError, DatabaseError, InvalidEventIdError, PillarboxError
+from pillarbox.ops import audit
+from pillarbox.ops.dashboard.actions import ACTIONS, Outcome, Submission
+from pillarbox.ops.dashboard.cache import SHORT_WAIT_SECONDS
+from pillarbox.ops.dashboard.http import (
+    BAD_REQUEST,
+    INVALID_FORM,
+    MAX_FORM_BYTES,
+    NOT_FOUND,
+    Fields,
+    HttpError,
+    Request,
+    Response,
+    Ticket,
+    TicketSigner,
+    link,
+    redirect,
+)
+from pillarbox.ops.dashboard.options import DashboardOptions, User
+from pillarbox.ops.dashboard.redaction import redact_for
+from pillarbox.ops.dashboard.rendering import render as render_template
+from pillarbox.ops.dashboard.rendering import static_files
+from pillarbox.ops.dashboard.screens import SCREENS
+from pillarbox.ops.dashboard.sources import Sources
+from pillarbox.ops.dashboard.translation import preferred_language
+from pillarbox.ops.diagnose import group_related
+from pillarbox.ops.find import parse_event_id
+from pillarbox.ops.sql.events import EventFilter
+from pillarbox.support.config import Config
+from pillarbox.support.text.i18n import gettext
+from pillarbox.support.text.logs import get_logger
+
+log = get_logger("pillarbox.dashboard")
+
+_BANNER_FIELDS: Final = ("done", "conflict")
+"""Query parameters that contain the audit log ID of an action to show in a banner.
+
+`done` is the user's own action. `conflict` is an earlier action that prevented the user's action, because both have the
+same subject (the thing that an action changes, such as a group of dead letters).
+"""
+
+
+class Site:
+    """The dashboard of one outbox. It is thread-safe. `login_hint` is shown to users who are not logged in.
+
+    If the outbox is one of several, `outboxes` has all of them, and `name` is its key.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        options: DashboardOptions,
+        secret: str,
+        login_hint: str = "",
+        name: str = "",
+        outboxes: Mapping[str, Config] | None = None,
+    ) -> None:
+        self._name = name
+        self._other_outboxes = {key: other for key, other in (outboxes or {}).items() if key != name}
+        self._config, self._options, self._signer = config, options, TicketSigner(secret)
+        self._login_hint = login_hint or gettext("Log in to the application, then open this page again.")
+        self._lock = threading.Lock()
+        self._sources: Sources | None = None
+
+    @property
+    def sources(self) -> Sources:
+        """The data sources. They are created on first use, so that forked server workers do not share connections."""
+        with self._lock:
+            self._sources = self._sources or Sources(self._config, self._options, self._other_outboxes)
+            return self._sources
+
+    def close(self) -> None:
+        with self._lock:
+            if self._sources is not None:
+                self._sources.close()
+            self._sources = None
+
+    def handle(self, request: Request) -> Response:
+        try:
+            return self._route(request)
+        except HttpError as error:
+            return self.render(request, "error", error.status, message=error.message, detail="")
+        except PillarboxError as error:
+            status = 503 if isinstance(error, (DatabaseError, BrokerError)) else 400
+            return self.render(request, "error", status, message=gettext("The request failed."), detail=str(error))
+
+    def _route(self, request: Request) -> Response:
+        name = request.path or "now"  # "now" is the overview screen.
+        user, is_read = request.user, request.method in ("GET", "HEAD")
+        if is_read and name in static_files():
+            return static_files()[name]
+        if user is None:
+            raise HttpError(403, self._login_hint)
+        query = Fields.parse(request.query)
+        if request.method == "POST" and name in ACTIONS:
+            return self._perform_action(request, user, name, query)
+        if not is_read or name not in SCREENS.keys() | ACTIONS.keys():
+            raise HttpError(404 if is_read else 405, NOT_FOUND)
+        if name == "events" and (event_id := self._as_event_id(query["q"])):
+            return redirect(link("event", id=event_id))
+        banners = {field: query.pop(field) for field in _BANNER_FIELDS if field in query}
+        status_query = self.sources.status()
+        context = SCREENS[name](self.sources, query) if name in SCREENS else self._preview_action(user, name, query)
+        for field, action_id in banners.items():
+            context[field] = self.sources.transactions.read(partial(audit.get_entry, action_id=action_id))
+        # A banner means that an action has just cleared the cache. In that case, wait longer for the new status.
+        context.setdefault("status", status_query.result(None if banners else SHORT_WAIT_SECONDS))
+        status = context["status"].value
+        context["incidents"] = group_related(status.findings if status else context.get("findings", ()))
+        template = name if context.get("count", 1) else "nothing"  # A count of 0: the action would affect nothing.
+        return self.render(request, template, query=query, **context)
+
+    def _as_event_id(self, search_term: str) -> str | None:
+        """Return the search term as an event ID, or None if no event has that ID.
+
+        A UUID that is not an event ID can still be a key or an aggregate ID, so the caller then runs a normal search.
+        """
+        try:
+            event_id = parse_event_id(search_term)
+        except InvalidEventIdError:
+            return None
+        search = self.sources.find(EventFilter(event_id=event_id), None).result().value
+        # `search` is None if the lookup failed or has not finished. In that case, assume that the event exists.
+        may_exist = search is None or search.deliveries or self.sources.transactions.read(is_inbox_only)
+        return event_id if may_exist else None
+
+    def _preview_action(self, user: User, name: str, query: Fields) -> dict[str, Any]:
+        """Build the context of a confirmation form. Its "ticket" is a signed record of what the user confirms."""
+        _require_operator(user)
+        action = ACTIONS[name]
+        subject = link(action.screen, **{field: query[field] for field in action.subject_fields})
+        # Each action ID can be used only once. Read the subject's next ID before building the preview. If another
+        # action on this subject runs afterward, that action takes the same ID, so this outdated form will be rejected.
+        action_id, previous = self.sources.transactions.read(partial(audit.next_action_id, subject=subject))
+        preview = action.preview(self.sources, query)
+        ticket = Ticket(action_id, preview.subject, preview.count, preview.data, preview.event_id)
+        signed = self._signer.sign(ticket, self._name, self.sources.name, user.name, name)
+        return {**preview.context, "action": action, "count": preview.count, "ticket": signed, "previous": previous}
+
+    def _perform_action(self, request: Request, user: User, name: str, query: Fields) -> Response:
+        _require_operator(user)
+        action, form, transactions = ACTIONS[name], _parse_form(request), self.sources.transactions
+        ticket = self._signer.verify(form["ticket"], self._name, self.sources.name, user.name, name)
+        by, reason, action_id = user.name, form["reason"].strip(), ticket.action_id
+        if len(reason) > 500 or not any(map(str.isalnum, reason)):
+            raise HttpError(400, gettext("Give a reason, in at most 500 characters. Nothing was changed."))
+        if action.irreversible and form["number"].strip().replace(",", "") != str(ticket.count):
+            raise HttpError(
+                400, gettext("The number you typed does not match the number of events. Nothing was changed.")
+            )
+        entry = audit_log.Action(name, ticket.subject, by, reason, action_id, ticket.event_id)
+        if not audit.start_action(transactions, entry):
+            self.sources.clear_cache()
+            return redirect(link(action.screen, conflict=action_id))
+        outcome = Outcome(0, "failed")
+        try:
+            outcome = action.perform(self.sources, Submission(ticket.data, form, by, reason))
+        except PillarboxError as error:
+            outcome = Outcome(0, "failed", str(error))
+        finally:
+            log.info("%r: %s %r, for %r: %r", by, name, ticket.subject, reason, outcome)
+            transactions.write(lambda connection: audit.finish_action(connection, action_id, *outcome))
+            self.sources.clear_cache()
+        # Return to the form after a failure, or after the button "Try one first", which acts on only one event.
+        if form["first"] or outcome.name in ("failed", "invalid"):
+            return redirect(link(name, **{**query, "done": action_id}))
+        return redirect(link(action.screen, done=action_id))
+
+    def render(self, request: Request, screen: str, status: int = 200, /, **context: Any) -> Response:
+        language = preferred_language(request.headers.get("accept-language", ""))
+        options = self._options if request.user else DashboardOptions()
+        context = redact_for(request.user, options, context)
+        context["outbox_name"] = self._name if request.user else ""
+        is_action = request.method == "POST" and request.path in ACTIONS
+        form_url = f"./{request.path}?{request.query}" if is_action else None
+        html = render_template(screen, language, user=request.user, options=options, form_url=form_url, **context)
+        return Response(status, html.encode())
+
+
+def _require_operator(user: User) -> None:
+    if not user.is_operator:
+        raise HttpError(403, gettext("Only an operator may do this."))
+
+
+def _parse_form(request: Request) -> Fields:
+    """Parse a form, and reject it if it comes from another origin. Like the form's signature, this prevents CSRF."""
+    fetch_site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
+    hosts = (request.headers.get("host"), request.headers.get("x-forwarded-host"))
+    if fetch_site != "same-origin" and (fetch_site or (origin and origin.partition("://")[2] not in hosts)):
+        raise HttpError(403, INVALID_FORM)
+    if len(request.body) > MAX_FORM_BYTES:
+        raise HttpError(413, BAD_REQUEST)
+    return Fields.parse(request.body.decode(errors="replace"))

@@ -1,0 +1,150 @@
+"""The dashboard's data sources: cached queries on one outbox, its broker and its inboxes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Hashable, Mapping
+from contextlib import ExitStack
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Final, TypeVar
+
+from sqlalchemy import Connection
+
+from pillarbox.db.inspection import check_schema, is_inbox_only
+from pillarbox.errors import DeadlineExceededError
+from pillarbox.ops import audit, consumers, doctor
+from pillarbox.ops.dashboard.cache import WAIT_SECONDS, CachedQuery, QueryCache
+from pillarbox.ops.dashboard.options import DashboardOptions
+from pillarbox.ops.failures.reading import ConsumerMatches, search_consumers
+from pillarbox.ops.find import SearchResult, find
+from pillarbox.ops.reconcile import Report, Scope, reconcile
+from pillarbox.ops.sql.events import EventFilter
+from pillarbox.ops.status import Status
+from pillarbox.ops.systems import InboxAccess, Systems
+from pillarbox.ops.trace import Trace, trace
+from pillarbox.ops.wiring.monitoring import open_monitor
+from pillarbox.ops.wiring.systems import open_systems
+from pillarbox.support.config import Config
+from pillarbox.support.text.i18n import gettext
+
+T = TypeVar("T")
+
+_DOCTOR_CACHE_SECONDS: Final = 60.0
+_RECONCILE_TIMEOUT: Final = 30.0
+
+
+class Sources:
+    """The queries shared by all viewers. The constructor validates the URLs but does not connect."""
+
+    def __init__(self, config: Config, options: DashboardOptions, other_outboxes: Mapping[str, Config]) -> None:
+        self.config, self._options, self._other_outboxes = config, options, other_outboxes
+        with ExitStack() as stack:
+            self.monitor = stack.enter_context(open_monitor(config, options.inboxes))
+            outbox_systems = stack.enter_context(open_systems({gettext("outbox"): config}))
+            inbox_systems = stack.enter_context(open_systems({}, options.inboxes))
+            self._resources = stack.pop_all()
+        self.transactions = outbox_systems.outboxes[0].transactions
+        self.name = f"{outbox_systems.inboxes[0].name} {config.table_prefix}"
+        # Remove duplicates by name, so that the dashboard shows the same inboxes as `self.monitor` reads.
+        inboxes = {inbox.name: inbox for inbox in (*outbox_systems.inboxes, *inbox_systems.inboxes)}
+        self.systems = replace(outbox_systems, inboxes=tuple(inboxes.values()))
+        self._panels = QueryCache(max_running=64)  # for the queries that do not depend on user input
+        # Users can start any number of searches and traces. Limit them, so that they cannot use up the connection pool.
+        self._searches = QueryCache(max_running=2)
+        self._traces = QueryCache(max_running=2)
+
+    def status(self) -> CachedQuery[Status]:
+        return self._panels.get("status", self.monitor.status)
+
+    def outbox(self, name: str, read: Callable[[Connection], T], empty: T) -> CachedQuery[T]:
+        """Run a query on the outbox that does not depend on user input, and cache the result under `name`.
+
+        If the database has only an inbox, the result is `empty`.
+        """
+        return self._panels.get(name, partial(self._read_outbox, read, empty))
+
+    def search(self, key: Hashable, read: Callable[[Connection], T], empty: T) -> CachedQuery[T]:
+        """Like `outbox`, for a query that depends on user input."""
+        return self._searches.get(key, partial(self._read_outbox, read, empty))
+
+    def _read_outbox(self, read: Callable[[Connection], T], empty: T) -> T:
+        return self.transactions.read(lambda connection: empty if is_inbox_only(connection) else read(connection))
+
+    def inboxes(self) -> dict[str, CachedQuery[consumers.InboxFacts]]:
+        inboxes = self.systems.inboxes
+        return {inbox.name: self._panels.get(inbox.name, partial(self.read_inbox, inbox)) for inbox in inboxes}
+
+    def read_inbox(self, inbox: InboxAccess) -> consumers.InboxFacts:
+        return inbox.transactions.read(partial(consumers.read_inbox_facts, optional=inbox.optional))
+
+    def each_inbox(self, name: str, read: Callable[[Connection], T]) -> dict[str, CachedQuery[T]]:
+        """Like `outbox`, for every database that may have an inbox."""
+
+        def read_checked(inbox: InboxAccess) -> T:
+            if not inbox.optional:
+                inbox.transactions.read(partial(check_schema, part="inbox"))
+            return inbox.transactions.read(read)
+
+        inboxes = self.systems.inboxes
+        return {inbox.name: self._panels.get((name, inbox.name), partial(read_checked, inbox)) for inbox in inboxes}
+
+    def audit_logs(self) -> dict[str, CachedQuery[list[audit.AuditEntry]]]:
+        return {"outbox": self.outbox("log", audit.read_outbox_entries, list[audit.AuditEntry]())} | self.each_inbox(
+            "log", audit.read_inbox_entries
+        )
+
+    def doctor(self) -> CachedQuery[doctor.Report]:
+        options = doctor.Options(inbox=next(iter(self._options.inboxes), None), timeout=20.0)
+        return self._panels.get("doctor", partial(doctor.examine, self.config, options), _DOCTOR_CACHE_SECONDS)
+
+    def ghosts(self, detected_at: datetime | None, period: timedelta) -> CachedQuery[Report]:
+        """Find the ghost messages of the last `period`: events that the broker has, but the database has lost.
+
+        `detected_at` is when the loss was detected. It is only part of the cache key, so a new loss gets a new report.
+        """
+        deadline = time.monotonic() + _RECONCILE_TIMEOUT
+
+        def check_deadline(rows_read: int) -> None:
+            if time.monotonic() > deadline:
+                raise DeadlineExceededError(
+                    "There are too many events to compare here.", fix="Run the command instead."
+                )
+
+        def run() -> Report:
+            # The events of other outboxes are not ghosts, although they may be in the same topics.
+            with open_systems(self._other_outboxes) as others:
+                outboxes = (*self.systems.outboxes, *others.outboxes)
+                systems = replace(self.systems, outboxes=outboxes, unavailable=others.unavailable)
+                return reconcile(
+                    systems, Scope(period, outboxes=(outboxes[0].name,)), examples=20, on_progress=check_deadline
+                )
+
+        return self._panels.get(("ghosts", detected_at), run, cache_seconds=4 * _RECONCILE_TIMEOUT)
+
+    def find(self, criteria: EventFilter, before: int | None) -> CachedQuery[SearchResult]:
+        timeout = 0.1 if before is None else 1.5  # a user who asks for older events is willing to wait longer
+        search = partial(find, self.transactions, criteria, limit=30, before=before, timeout=timeout)
+        return self._searches.get((criteria, before), search)
+
+    def find_in_inbox(self, inbox: InboxAccess, criteria: EventFilter) -> CachedQuery[ConsumerMatches]:
+        search = partial(search_consumers, criteria=criteria, limit=30)
+        return self._searches.get((inbox.name, criteria), partial(inbox.transactions.read, search))
+
+    def trace(self, event_id: str) -> CachedQuery[Trace]:
+        return self._traces.get(event_id, partial(trace, self.systems, event_id))
+
+    def trace_in_outbox(self, event_id: str) -> CachedQuery[Trace]:
+        """Trace an event in the outbox only. This is shown while the full trace waits for a broker or an inbox."""
+        outbox_only = Systems((replace(self.systems.outboxes[0], broker=None),))
+        return self._searches.get(event_id, partial(trace, outbox_only, event_id))
+
+    def clear_cache(self) -> None:
+        for cache in (self._panels, self._searches, self._traces):
+            cache.clear()
+
+    def close(self) -> None:
+        for cache in (self._panels, self._searches, self._traces):
+            cache.wait(WAIT_SECONDS)
+        self._resources.close()

@@ -1,0 +1,310 @@
+"""Manage the Debezium connector of an outbox, and confirm its events. This implements `pillarbox debezium`.
+
+The connector's replication slot on PostgreSQL has the same name as the connector.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from sqlalchemy import Connection, Engine
+
+from pillarbox.brokers.consuming import TopicReader
+from pillarbox.db import clock
+from pillarbox.db.connections.tls import read_connection_tls
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.inspection import detect_capabilities
+from pillarbox.db.naming import add_prefix, naming_of
+from pillarbox.db.queries.backlog import oldest_age
+from pillarbox.db.queries.event_rows import read_highest_id, read_partition_count
+from pillarbox.db.queries.outbox_state import write_state
+from pillarbox.db.raw_sql import fetch
+from pillarbox.errors import (
+    ConfigError,
+    ConnectorFailedError,
+    DatabaseBusyError,
+    EventsSkippedError,
+    InvalidUrlError,
+    LogMisconfiguredError,
+    LogPositionLostError,
+    MigrationLockedError,
+    UnsupportedWithDebeziumError,
+)
+from pillarbox.ops.debezium import checks, receipts
+from pillarbox.ops.debezium.checks import ConnectorStatus, Problem
+from pillarbox.ops.debezium.connect import PLUGIN_CLASS, ConnectClient, Connector
+from pillarbox.ops.debezium.databases import CapturedTable, ConnectorLog, Offset, parse_offset
+from pillarbox.ops.debezium.mysql import Mariadb, Mysql
+from pillarbox.ops.debezium.postgres import Postgres
+from pillarbox.ops.debezium.settings import ConnectorOptions, connector_name, connector_settings, required_settings
+from pillarbox.ops.debezium.switching import read_connector, use_connector, use_relays
+
+SWITCH_TIMEOUT: Final = 60.0
+"""Seconds for which the switch to Debezium waits for open transactions."""
+
+_KINDS: Final = {"PostgreSQL": Postgres(), "MySQL": Mysql(), "MariaDB": Mariadb()}
+
+
+def locate_table(connection: Connection) -> CapturedTable:
+    """Describe the event table. Raise InvalidUrlError (PB-002) if Debezium does not support the database."""
+    server, naming = detect_capabilities(connection).server, naming_of(connection.engine)
+    if (kind := _KINDS.get(server)) is None:
+        raise InvalidUrlError(f"Debezium cannot read {server}.", fix="Run `pillarbox relay` instead.")
+    ((database, schema),) = fetch(connection, kind.location_query)
+    prefix = f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{naming.qualifier}"
+    snapshot = add_prefix(f"SELECT e.* FROM pillarbox_event e WHERE {receipts.IS_UNCONFIRMED} ORDER BY e.id", prefix)
+    return CapturedTable(
+        kind, database, schema, naming.name("pillarbox_event"), snapshot, read_connection_tls(connection)
+    )
+
+
+def identify_connector(connection: Connection, name: str | None) -> tuple[CapturedTable, str]:
+    """Return the event table and the connector's name. A registered connector keeps its name."""
+    table = locate_table(connection)
+    if (registered := read_connector(connection)) is not None:
+        if name not in (None, registered):
+            raise ConfigError(f"This outbox already has the connector {registered}.", fix="Omit --name.")
+        name = registered
+    return table, connector_name(table, connection.engine.url, name)
+
+
+def switch_to_relays(engine: Engine, name: str | None = None) -> None:
+    """Drop the replication slot of a connector that no longer runs, and let the relays publish."""
+    transactions = Transactions(engine)
+    table, name = transactions.read(partial(identify_connector, name=name))
+    _in_autocommit(engine).read(partial(table.kind.drop_slot, name=name))
+    transactions.write(use_relays)
+
+
+class ConnectorManager:
+    """Manages the Debezium connector of one outbox. Every method can be called again after a failure.
+
+    The methods raise KafkaConnectUnavailableError (PB-112), ConnectorFailedError (PB-113) and database errors.
+
+    Args:
+        engine: An engine from `pillarbox.db.connections.engines.relay_engine`.
+        connect: The Kafka Connect cluster.
+        name: The connector's name. Defaults to the registered name, or to a name derived from the table.
+    """
+
+    def __init__(self, engine: Engine, connect: ConnectClient, name: str | None = None) -> None:
+        self._engine = engine
+        self._transactions = Transactions(engine)
+        self._run_in_autocommit = _in_autocommit(engine).read
+        self.table, self.name = self._transactions.read(partial(identify_connector, name=name))
+        self.connector = Connector(connect, self.name)
+
+    def register(self, broker: str, options: ConnectorOptions, *, snapshot: bool = False) -> None:
+        """Switch the outbox from the relays to the connector, or restart the connector.
+
+        If the switch fails, the relays continue.
+
+        Args:
+            broker: The URL of the Kafka cluster.
+            options: Options for the connector's configuration.
+            snapshot: Discard the connector's offset, and start with all events that have no receipt.
+
+        Raises:
+            LogMisconfiguredError: The server's log cannot be read (PB-101).
+            LogPositionLostError: The connector's position is lost, and ``snapshot`` is False (PB-102).
+            MigrationLockedError: A transaction stayed open for too long (PB-009).
+            UnsupportedWithDebeziumError: Some events need a relay (PB-114).
+        """
+        settings = connector_settings(self.name, self.table, self._engine.url, broker, options)
+        is_switch = self._transactions.read(read_connector) is None
+        if is_switch:
+            self._transactions.read(_check_relays_can_stop)
+        self._run_in_autocommit(self.table.kind.check_server)
+        _check_can_register(self.status(), snapshot=snapshot or is_switch)
+        _check_plugins(self.connector.connect, settings)
+        if is_new := self.connector.settings() is None:
+            self.connector.create(settings)
+        else:
+            self.connector.configure(settings)
+        self.connector.stop()
+        if snapshot or is_switch or is_new:  # Kafka Connect may still have the offset of an earlier connector.
+            self.connector.reset_offset()
+            self._run_in_autocommit(partial(self.table.kind.drop_slot, name=self.name))
+        if is_switch:
+            self._switch_from_relays()
+        else:
+            self.connector.start()
+
+    def _switch_from_relays(self) -> None:
+        """Start the connector only when no transaction can commit an event that it would publish wrongly."""
+        wait = partial(self.table.kind.wait_for_open_transactions, timeout=SWITCH_TIMEOUT)
+        try:
+            self._run_in_autocommit(wait)  # The relays still publish while a long transaction delays the switch.
+            self._stop_relays()
+            self._run_in_autocommit(wait)
+            self._transactions.read(_check_relays_can_stop)
+            self.connector.start()
+        except BaseException:
+            self._transactions.write(use_relays)  # This comes first, because Kafka Connect may be unavailable.
+            self.remove()
+            raise
+
+    def _stop_relays(self) -> None:
+        deadline = time.monotonic() + SWITCH_TIMEOUT
+        while True:
+            try:
+                return self._transactions.write(partial(use_connector, name=self.name))
+            except DatabaseBusyError as error:
+                if time.monotonic() > deadline:
+                    raise MigrationLockedError(
+                        f"A transaction of an application or relay is still open after {SWITCH_TIMEOUT:g} s.",
+                        fix="End that transaction, and run the command again.",
+                    ) from error
+                time.sleep(1.0)  # Let the transactions run that have waited behind this one.
+
+    def status(self) -> ConnectorStatus:
+        """Query Kafka Connect and the database for the current status."""
+        settings = self.connector.settings()
+        state, offset = (None, None) if settings is None else (self.connector.state(), self.connector.offset())
+        required = required_settings(self.name, self.table)
+
+        def read_status(connection: Connection) -> ConnectorStatus:
+            misconfiguration = self._describe_misconfiguration(connection)
+            return ConnectorStatus(
+                name=self.name,
+                is_publisher=read_connector(connection) is not None,
+                state=state,
+                offset=offset,
+                log=ConnectorLog() if misconfiguration else self.table.kind.inspect_log(connection, self.name, offset),
+                unconfirmed_seconds=oldest_age(connection, read_partition_count(connection)),
+                changed_settings={
+                    key: value for key, value in required.items() if settings and settings.get(key) != value
+                },
+                needs_relay=_needs_relay(connection),
+                misconfiguration=misconfiguration,
+                skipped=receipts.read_skipped(connection),
+                counts_as_standby=self.table.kind.counts_as_standby(connection),
+            )
+
+        return self._run_in_autocommit(read_status)
+
+    def check(self, status: ConnectorStatus, reader: TopicReader) -> list[Problem]:
+        """Return the problems, fatal ones first. If none is fatal, also look for the newest events in Kafka."""
+        problems = checks.find_problems(status)
+        if not any(problem.fatal for problem in problems):
+            sample = self._transactions.read(partial(receipts.sample_overdue_events, seconds=checks.OVERDUE_SECONDS))
+            if missing := receipts.find_missing_in_kafka(reader, sample):
+                problems.append(checks.describe_overdue(missing))
+        return problems
+
+    def confirm(self, reader: TopicReader, timeout: float) -> int:
+        """Wait for the connector to read all events committed so far. Write a receipt for each event found in Kafka.
+
+        Returns:
+            The number of new receipts.
+
+        Raises:
+            ConnectorFailedError: The connector has a fatal problem, or has not caught up within ``timeout`` seconds.
+            EventsSkippedError: Some events are not in Kafka. Receipts were written for the others (PB-135).
+        """
+        self._read_offset_or_fail()  # Fail early if the connector has a fatal problem.
+        highest_id = self._transactions.read(read_highest_id)
+        written = self._catch_up_and_write_receipts(reader, timeout)
+        # An event that is still unconfirmed may have committed after the wait began. It is committed now, so after a
+        # second wait, it is either in Kafka or was skipped.
+        if missing := receipts.list_unconfirmed(self._transactions, highest_id):
+            written += self._catch_up_and_write_receipts(reader, timeout)
+        if skipped := self._transactions.write(partial(receipts.record_skipped, row_ids=missing)):
+            problem = checks.describe_skipped(skipped)
+            raise EventsSkippedError(problem.message, fix=problem.fix)
+        return written
+
+    def remove(self) -> None:
+        """Delete the connector, its offset and its slot, and let the relays publish the events without a receipt."""
+        if self.connector.settings() is not None:
+            self.connector.delete()
+        switch_to_relays(self._engine, self.name)
+
+    def _catch_up_and_write_receipts(self, reader: TopicReader, timeout: float) -> int:
+        self._wait_for_offset(self._read_end_offset(), timeout)
+        return receipts.write_receipts(self._transactions, reader)
+
+    def _wait_for_offset(self, target: int, timeout: float) -> None:
+        """Wait until the connector's stored offset reaches ``target``. Kafka has then acknowledged all earlier records.
+
+        An offset beyond the end of the log is ignored, because it was stored for another database server.
+        """
+        deadline = time.monotonic() + timeout
+        while not target <= (parse_offset(self._read_offset_or_fail()) or -1) <= self._read_end_offset():
+            if time.monotonic() > deadline:
+                raise ConnectorFailedError(
+                    f"The connector {self.name} has not caught up within {timeout:g} s.",
+                    fix="Increase --timeout. If the offset does not move, check Kafka and the worker's log.",
+                )
+            # On an idle MySQL server, the offset moves past the last transaction only when a new transaction follows.
+            self._transactions.write(
+                lambda connection: write_state(connection, debezium_waited_at=clock.read(connection))
+            )
+            time.sleep(1.0)
+
+    def _read_end_offset(self) -> int:
+        return self._run_in_autocommit(self.table.kind.read_end_offset)
+
+    def _read_offset_or_fail(self) -> Offset | None:
+        """Return the connector's offset, or raise ConnectorFailedError if the connector has a fatal problem."""
+        status = self.status()
+        # Ignore events that were skipped earlier. Otherwise `confirm` could never run to clear that problem.
+        for problem in checks.find_problems(replace(status, skipped=None)):
+            if problem.fatal:
+                raise ConnectorFailedError(problem.message, fix=problem.fix)
+        return status.offset
+
+    def _describe_misconfiguration(self, connection: Connection) -> str:
+        try:
+            self.table.kind.check_server(connection)
+        except LogMisconfiguredError as error:
+            return f"{error.message} {error.fix}"
+        return ""
+
+
+def _in_autocommit(engine: Engine) -> Transactions:
+    return Transactions(engine.execution_options(isolation_level="AUTOCOMMIT"))
+
+
+def _needs_relay(connection: Connection) -> bool:
+    """Return True if the outbox has retries, dead letters, scheduled events or events with several destinations."""
+    parked = "SELECT 1 FROM pillarbox_parked WHERE state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD') LIMIT 1"
+    ready = "SELECT 1 FROM pillarbox_ready JOIN pillarbox_event USING (id) WHERE more_destinations IS NOT NULL LIMIT 1"
+    # A relay moves a row between the two tables, so read both in one snapshot.
+    return bool(fetch(connection, f"({parked}) UNION ALL ({ready})"))
+
+
+def _check_relays_can_stop(connection: Connection) -> None:
+    if _needs_relay(connection):
+        raise UnsupportedWithDebeziumError(
+            "The outbox has unsent events that are scheduled, have failed or have a second destination."
+            " Debezium cannot publish them.",
+            fix="Stop adding such events, let a relay publish them, and replay or discard the dead letters.",
+        )
+
+
+def _check_can_register(status: ConnectorStatus, *, snapshot: bool) -> None:
+    if status.counts_as_standby:
+        raise LogMisconfiguredError(checks.SYNCHRONOUS_STANDBY.message, fix=checks.SYNCHRONOUS_STANDBY.fix)
+    if status.log.lost and not snapshot:
+        raise LogPositionLostError(
+            status.log.lost,
+            fix="Add --snapshot. It publishes every event without a receipt, which may cause duplicates.",
+        )
+
+
+def _check_plugins(connect: ConnectClient, settings: Mapping[str, str]) -> None:
+    installed = connect.plugins()
+    if (connector_class := settings["connector.class"]) not in installed:
+        raise ConnectorFailedError(
+            f"{connector_class} is not installed on the workers.", fix="Add Debezium 3.6 to their plugin.path."
+        )
+    if PLUGIN_CLASS in settings.values() and PLUGIN_CLASS not in installed:
+        raise ConnectorFailedError(
+            f"The transform {PLUGIN_CLASS} is not installed on the workers.",
+            fix="Build it with `pillarbox debezium plugin` and restart them, or register with --no-plugin.",
+        )

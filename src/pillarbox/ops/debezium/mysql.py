@@ -1,0 +1,163 @@
+"""Debezium on MySQL and MariaDB: the connector's settings, the server's prerequisites, and the binary log's state."""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final
+
+from sqlalchemy import URL, Connection, exc
+
+from pillarbox.brokers.url import parse_broker_url
+from pillarbox.db.connections.tls import MYSQL_MODES, Tls
+from pillarbox.db.dialects import is_mariadb
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.inspection import is_multi_primary
+from pillarbox.db.raw_sql import fetch
+from pillarbox.errors import LogMisconfiguredError
+from pillarbox.ops.debezium.databases import (
+    UNKNOWN_TLS_OPTIONS,
+    CapturedTable,
+    ConnectorLog,
+    DatabaseKind,
+    Offset,
+    require_overrides,
+    to_offset,
+)
+
+# The required value of each variable, and how to set it.
+_REQUIRED_SETTINGS: Final = {
+    "log_bin": ("ON", "add log_bin and server_id to the server's options, and restart it."),
+    "binlog_format": (
+        "ROW",
+        "SET GLOBAL binlog_format = 'ROW'; also set it in the options, and reconnect all writers.",
+    ),
+    "binlog_transaction_compression": ("OFF", "SET PERSIST binlog_transaction_compression = OFF;"),
+    "log_bin_compress": ("OFF", "SET GLOBAL log_bin_compress = OFF;"),
+}
+# Without this setting, a node's binary log lacks the events that were added on other nodes.
+_REQUIRED_IN_CLUSTER: Final = {
+    "log_slave_updates": ("ON", "add log_slave_updates to the options of every node, and restart them."),
+}
+
+
+class Mysql(DatabaseKind):
+    connector_class = "io.debezium.connector.mysql.MySqlConnector"
+    location_query = "SELECT DATABASE(), DATABASE()"
+
+    def source_settings(self, name: str, table: CapturedTable, url: URL, bootstrap: str) -> dict[str, str]:
+        return {
+            "database.port": str(url.port or 3306),
+            "database.include.list": re.escape(table.database),
+            # The server treats the connector as a replica. Replicas with the same ID disconnect each other.
+            "database.server.id": str(2**30 + zlib.crc32(name.encode()) % 2**30),
+            # This lock makes the snapshot match the log position. Without the lock, MySQL's snapshot at REPEATABLE READ
+            # is seconds older than the position, and the events in between are never published.
+            "snapshot.locking.mode": "minimal",
+            "database.initial.statements": "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
+            "include.schema.changes": "false",
+            "schema.history.internal.kafka.bootstrap.servers": bootstrap,
+            "schema.history.internal.kafka.topic": f"{name}.history",
+            "schema.history.internal.store.only.captured.tables.ddl": "true",
+            "schema.history.internal.store.only.captured.databases.ddl": "true",
+        }
+
+    def tls_settings(self, tls: Tls | None, broker: str, overrides: Mapping[str, str]) -> dict[str, str]:
+        # Only the mode can be translated, because Java reads key stores instead of PEM files.
+        require_overrides(UNKNOWN_TLS_OPTIONS if tls is None else tls.options, ["database.ssl.mode"], overrides)
+        mode = None if tls is None or tls.mode == "prefer" else self._translate_tls_mode(tls.mode)
+        return ({"database.ssl.mode": mode} if mode else {}) | _schema_history_tls_settings(broker, overrides)
+
+    def inspect_log(self, connection: Connection, name: str, offset: Offset | None) -> ConnectorLog:
+        if offset is None:
+            return ConnectorLog()
+        file, position = offset["file"], offset["pos"]
+        file_sizes = {row[0]: row[1] for row in fetch(connection, "SHOW BINARY LOGS")}
+        if file_sizes.get(file, -1) < position:
+            return ConnectorLog(f"The server no longer has {file}:{position}. Its oldest file is {min(file_sizes)}.")
+        unread_sizes = (size for name, size in file_sizes.items() if to_offset(name, 0) >= to_offset(file, 0))
+        return ConnectorLog(unread_bytes=sum(unread_sizes) - position)
+
+    def check_server(self, connection: Connection) -> None:
+        """Check the server's variables and filters, and the user's privileges."""
+        required = _REQUIRED_SETTINGS | (_REQUIRED_IN_CLUSTER if is_multi_primary(connection) else {})
+        problems = {
+            f"{name} is {value}": required[name][1]
+            for name, value in _read_variables(connection, *required).items()
+            if value != required[name][0]
+        }
+        if problems:
+            raise LogMisconfiguredError.from_problems(problems)
+        with _explain_missing_privileges(connection):
+            _check_database_is_logged(connection)
+
+    def read_end_offset(self, connection: Connection) -> int:
+        return to_offset(*_read_binlog_status(connection)[:2])
+
+    def _translate_tls_mode(self, mode: str) -> str | None:
+        return MYSQL_MODES[mode].lower()
+
+
+class Mariadb(Mysql):
+    connector_class = "io.debezium.connector.mariadb.MariaDbConnector"
+
+    def _translate_tls_mode(self, mode: str) -> str | None:
+        return {"disable": "disable", "require": "trust", "verify-ca": mode, "verify-full": mode}.get(mode)
+
+
+def _schema_history_tls_settings(broker: str, overrides: Mapping[str, str]) -> dict[str, str]:
+    """Translate the broker URL's TLS options for the Kafka clients that store Debezium's schema history."""
+    url = parse_broker_url(broker, example="kafka://host:9092", default_port=9092)
+    settings = [f"schema.history.internal.{client}.security.protocol" for client in ("producer", "consumer")]
+    require_overrides([name for name in url.options if "ssl." in name], settings, overrides)
+    protocol = url.options.get("security.protocol", "" if url.user is None else "SASL_SSL").upper()
+    return dict.fromkeys(settings, protocol) if protocol else {}
+
+
+def _read_binlog_status(connection: Connection) -> tuple[str, int, str, str]:
+    """Return ``(current file, its size, binlog-do-db, binlog-ignore-db)``. All are empty or 0 if the log is off."""
+    has_new_syntax = not is_mariadb(connection) and (connection.dialect.server_version_info or ()) >= (8, 2)
+    rows = fetch(connection, "SHOW BINARY LOG STATUS" if has_new_syntax else "SHOW MASTER STATUS")
+    file, size, included, ignored, *_ = rows[0] if rows else ("", 0, "", "")
+    return file, size, included or "", ignored or ""
+
+
+def _read_variables(connection: Connection, *names: str) -> dict[str, str]:
+    """Return the values of those global variables that exist on this server."""
+    literals = ", ".join(f"'{name}'" for name in names)
+    return {row[0]: row[1] for row in fetch(connection, f"SHOW GLOBAL VARIABLES WHERE variable_name IN ({literals})")}
+
+
+@contextmanager
+def _explain_missing_privileges(connection: Connection) -> Iterator[None]:
+    try:
+        yield
+    except exc.DBAPIError as error:
+        if classify_error(error) is not ErrorKind.ACCESS_DENIED:
+            raise
+        user, _, host = fetch(connection, "SELECT CURRENT_USER()")[0][0].rpartition("@")
+        grant = f"GRANT REPLICATION SLAVE, REPLICATION CLIENT, RELOAD ON *.* TO '{user}'@'{host}';"
+        raise LogMisconfiguredError.from_problems({f"{user} may not read the binary log": grant}) from error
+
+
+def _check_database_is_logged(connection: Connection) -> None:
+    """Raise LogMisconfiguredError if ``binlog-do-db`` or ``binlog-ignore-db`` excludes the outbox's database."""
+    _, _, included, ignored = _read_binlog_status(connection)
+    ((database, ignores_case),) = fetch(connection, "SELECT DATABASE(), @@lower_case_table_names")
+
+    def lists_database(names: str) -> bool:
+        return f",{database.lower()}," in f",{names.lower()}," if ignores_case else f",{database}," in f",{names},"
+
+    # The server ignores binlog-ignore-db when binlog-do-db is set.
+    if included and not lists_database(included):
+        option, remedy = f"binlog-do-db={included}", f"Add a separate line binlog-do-db={database} to"
+    elif not included and lists_database(ignored):
+        option, remedy = f"binlog-ignore-db={ignored}", f"Remove binlog-ignore-db={database} from"
+    else:
+        return
+    raise LogMisconfiguredError(
+        f"The server does not write changes to the database {database} to its binary log ({option}).",
+        fix=f"{remedy} the server's options and restart it, or use a relay.",
+    )

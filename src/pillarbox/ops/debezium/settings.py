@@ -1,0 +1,207 @@
+"""Build a connector configuration that makes Debezium 3.6 publish the same records as a relay."""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from sqlalchemy import URL
+
+from pillarbox.errors import ConfigError, InvalidUrlError
+from pillarbox.events import message
+from pillarbox.ops.debezium.connect import PLUGIN_CLASS
+from pillarbox.ops.debezium.databases import CapturedTable
+from pillarbox.support.text.masking import MASK, mask_whole_url
+
+_HEADERS: Final = {
+    "event_type": message.TYPE,
+    "schema_version": message.VERSION,
+    "occurred_at": message.OCCURRED_AT,
+    "content_type": message.CONTENT_TYPE,
+    "aggregate_type": message.AGGREGATE_TYPE,
+    "aggregate_id": message.AGGREGATE_ID,
+    "headers": message.PACKED,
+}
+"""Maps columns to header names, in the order that a relay sends them. Debezium's event router adds ``id`` itself."""
+
+_STRING_CONVERTER: Final = "org.apache.kafka.connect.storage.StringConverter"
+
+RECORD_FORMAT: Final = {
+    "transforms.outbox.type": "io.debezium.transforms.outbox.EventRouter",
+    "transforms.outbox.table.field.event.id": "event_id",
+    "transforms.outbox.table.field.event.key": "event_key",
+    "transforms.outbox.table.field.event.payload": "payload",
+    "transforms.outbox.route.by.field": "destination",
+    "transforms.outbox.route.topic.replacement": "${routedByValue}",
+    "transforms.outbox.table.fields.additional.placement": ",".join(map(":header:".join, _HEADERS.items())),
+    "time.precision.mode": "isostring",
+    "extended.headers.enabled": "false",
+    "key.converter": _STRING_CONVERTER,
+    "header.converter": _STRING_CONVERTER,
+    # Payloads pass through unchanged. Heartbeats are not bytes, so they go to the delegate converter.
+    "value.converter": "io.debezium.converters.BinaryDataConverter",
+    "value.converter.delegate.converter.type": "org.apache.kafka.connect.json.JsonConverter",
+    "value.converter.delegate.converter.type.schemas.enable": "false",
+    "skipped.operations": "u,d,t",  # updates, deletes and truncates
+}
+"""The settings that determine the format of a record."""
+
+NO_LOSS: Final = {
+    # With `initial`, a connector that has no offset reads the whole table. A connector whose offset is no longer in the
+    # transaction log fails. `no_data` would skip the missing events, and `when_needed` would hide the gap.
+    "snapshot.mode": "initial",
+    "errors.tolerance": "none",
+    "producer.override.acks": "all",
+    "producer.override.enable.idempotence": "true",
+}
+
+TUNED: Final = {
+    "poll.interval.ms": "10",
+    "max.batch.size": "8192",
+    "max.queue.size": "32768",
+    "max.queue.size.in.bytes": "134217728",
+    "producer.override.linger.ms": "5",
+    "producer.override.batch.size": "131072",
+}
+
+NO_LOCK: Final = {"snapshot.locking.mode": "none"}
+"""Avoids the snapshot's global lock on a shared MySQL server. Safe only while nothing writes to the outbox."""
+
+_RUNTIME_SETTINGS: Final = {
+    "tasks.max": "1",
+    "heartbeat.interval.ms": "10000",
+    # A missing heartbeat topic blocks all later records, so let Kafka Connect create the topic.
+    # The value -1 tells the broker to use its own default.
+    "topic.creation.default.partitions": "-1",
+    "topic.creation.default.replication.factor": "-1",
+    # Raise the producer's size limit from 1 MiB to 32 MiB, so that each topic's own limit is the one that applies.
+    "producer.override.max.request.size": "33554432",
+}
+
+_KAFKA_URL: Final = re.compile(r"kafka://(?:[^/?]*@)?([^/?@#]+)/?(?:\?[^=@]*=|\??\Z)")
+_VALID_NAME: Final = re.compile(r"[a-z0-9_]{1,63}")
+_SECRET_REFERENCE: Final = re.compile(r"\$\{[^{}]+\}")
+
+# `debezium config` prints the values of these settings only. Any other setting given with --set may contain a secret.
+_SAFE_SETTINGS: Final = frozenset(
+    {
+        *RECORD_FORMAT,
+        *NO_LOSS,
+        *TUNED,
+        *NO_LOCK,
+        *_RUNTIME_SETTINGS,
+        *("connector.class", "topic.prefix", "slot.name", "publication.name", "transforms", "transforms.headers.type"),
+        *("database.hostname", "database.port", "database.user", "database.dbname", "database.server.id"),
+        *("database.sslmode", "database.ssl.mode", "database.sslfactory", "database.sslrootcert", "database.sslcert"),
+        *("database.include.list", "table.include.list", "message.prefix.exclude.list", "include.schema.changes"),
+        *("plugin.name", "publication.autocreate.mode", "publish.via.partition.root", "heartbeat.action.query"),
+        *("database.initial.statements", "schema.history.internal.kafka.topic"),
+    }
+)
+_SAFE_PREFIXES: Final = ("snapshot.select.statement.overrides", "schema.history.internal.store.only.")
+_SAFE_SUFFIXES: Final = (".security.protocol", ".sasl.mechanism", ".bootstrap.servers", "store.location")
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectorOptions:
+    """The options of `pillarbox debezium register` that affect the connector's configuration.
+
+    Attributes:
+        tuned: Use Pillarbox's settings for throughput and latency instead of Debezium's defaults.
+        plugin: Use Pillarbox's header transform (see `build_plugin`). The Kafka Connect workers must have it installed.
+        overrides: Additional settings. They can replace any setting except the `required_settings`.
+    """
+
+    tuned: bool = True
+    plugin: bool = True
+    overrides: Mapping[str, str] = field(default_factory=dict, repr=False)
+
+
+def connector_name(table: CapturedTable, url: URL, name: str | None = None) -> str:
+    """Return ``name`` if it is valid, or derive a connector name from the table if ``name`` is None.
+
+    On PostgreSQL, the replication slot and the publication have the same name as the connector.
+
+    Raises:
+        ConfigError: The name is invalid (PB-001).
+    """
+    if name is None:
+        # One Kafka Connect cluster may serve several database servers, so the name includes a hash of the location.
+        location = f"{url.host}:{url.port}/{table.database}.{table.schema}.{table.name}"
+        readable = re.sub(r"[^a-z0-9]", "_", table.database.lower())[:35]  # The limit is 63 characters.
+        return f"pillarbox_debezium_{readable}_{zlib.crc32(location.encode()):08x}"
+    if not _VALID_NAME.fullmatch(name):
+        raise ConfigError(
+            f"{name!r} is not a valid connector name.", fix="Use up to 63 characters from a-z, 0-9 and _."
+        )
+    return name
+
+
+def connector_settings(
+    name: str, table: CapturedTable, url: URL, broker: str, options: ConnectorOptions
+) -> dict[str, str]:
+    """Return the complete configuration for the database at ``url`` and the Kafka cluster at ``broker``.
+
+    Raises:
+        ConfigError: An override changes a required setting, or a TLS option cannot be translated (PB-001).
+        InvalidUrlError: Debezium cannot publish to this broker URL (PB-002).
+    """
+    required, bootstrap, overrides = required_settings(name, table), bootstrap_servers(broker), options.overrides
+    if conflicts := sorted(key for key, value in overrides.items() if required.get(key, value) != value):
+        raise ConfigError(
+            f"Changing {conflicts[0]} could alter or lose records.", fix="Remove it from the --set options."
+        )
+    transforms = {"transforms": "outbox"}
+    if options.plugin:
+        transforms = {"transforms": "outbox,headers", "transforms.headers.type": PLUGIN_CLASS}
+    return {
+        "database.hostname": url.host or "localhost",
+        "database.user": url.username or "",
+        "database.password": url.password or "",
+        **table.kind.source_settings(name, table, url, bootstrap),
+        **table.kind.tls_settings(table.tls, broker, overrides),
+        **transforms,
+        **required,
+        **_RUNTIME_SETTINGS,
+        **(TUNED if options.tuned else {}),
+        **overrides,
+    }
+
+
+def required_settings(name: str, table: CapturedTable) -> dict[str, str]:
+    """Return the settings that determine which events are published, and in what format."""
+    qualified_name = f"{table.schema}.{table.name}"
+    return {
+        "connector.class": table.kind.connector_class,
+        "topic.prefix": name,
+        **dict.fromkeys(table.kind.name_settings, name),
+        "table.include.list": re.escape(qualified_name),
+        "snapshot.select.statement.overrides": qualified_name,
+        f"snapshot.select.statement.overrides.{qualified_name}": table.snapshot,
+        **NO_LOSS,
+        **RECORD_FORMAT,
+    }
+
+
+def bootstrap_servers(broker: str) -> str:
+    """Return the ``host:port`` list of a kafka:// URL. Raise InvalidUrlError (PB-002) if Debezium cannot use it."""
+    match = _KAFKA_URL.match(broker)
+    if match is None or re.search(r"[?&]cloudevents\.source=", broker):
+        raise InvalidUrlError(
+            f"Debezium cannot publish to {mask_whole_url(broker)}.",
+            fix="Use a URL like kafka://host:9092. Other brokers and CloudEvents require a relay.",
+        )
+    return ",".join(host if re.search(r":\d+$", host) else f"{host}:9092" for host in match[1].split(","))
+
+
+def mask_settings(settings: Mapping[str, str]) -> dict[str, str]:
+    """Hide each value that is not known to be safe. A reference to a secret (``${file:…}``) is safe."""
+    return {name: value if _is_safe(name, value) else MASK for name, value in settings.items()}
+
+
+def _is_safe(name: str, value: str) -> bool:
+    is_known = name in _SAFE_SETTINGS or name.startswith(_SAFE_PREFIXES) or name.endswith(_SAFE_SUFFIXES)
+    return is_known or not value or _SECRET_REFERENCE.fullmatch(value) is not None

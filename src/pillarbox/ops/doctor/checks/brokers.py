@@ -1,0 +1,288 @@
+"""Checks of each kind of broker's settings, and of messages that bypass the outbox."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from pillarbox.brokers.database.connection import has_separate_database
+from pillarbox.brokers.database.topics import Topics, list_subscriptions
+from pillarbox.db import modes
+from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
+from pillarbox.ops.doctor.checks import check, failed, passed, unknown, warned
+from pillarbox.ops.doctor.checks.database import check_durability
+from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckContext, Database, NotApplicableError
+from pillarbox.ops.doctor.report import Evidence
+from pillarbox.ops.doctor.sql import tables
+from pillarbox.ops.sql.facts import read_mode
+from pillarbox.support.text.i18n import gettext
+from pillarbox.support.text.wording import age, counted
+
+if TYPE_CHECKING:
+    from pillarbox.brokers.kafka.topics import TopicReplication
+    from pillarbox.brokers.rabbitmq.inspection import QueueInfo
+
+_BOOTSTRAP_OPTION: Final = "--bootstrap-server BROKER"
+_USE_OUTBOX_FIX: Final = "outbox.add(session, event, to=...)  # instead of publishing with the broker's client"
+
+_COMPARISON_SECONDS: Final = 300  # The period over which RabbitMQ's message count is compared with the outbox's.
+_STATISTICS_LAG_SECONDS: Final = 30  # RabbitMQ updates its statistics with a delay.
+_MAX_RECEIPTS: Final = 100_000
+
+
+@check(
+    title=gettext("Kafka topics are durable"),
+    why=gettext(
+        "acks=all waits only for in-sync replicas. Topic settings can also drop events,"
+        " or keep them longer than their inbox records."
+    ),
+)
+def kafka_topics(context: CheckContext) -> Iterator[Evidence]:
+    """Read each topic's replication, leader election, compaction, retention and message size settings."""
+    if context.broker_scheme != "kafka":
+        raise NotApplicableError("applies only to Kafka")
+    from pillarbox.ops.doctor import kafka
+
+    for name, topic in context.query_broker(kafka.describe_topics).items():
+        if topic is None:
+            create = f"kafka-topics.sh {_BOOTSTRAP_OPTION} --create --topic {name} --replication-factor 3"
+            yield failed(f"no topic {name!r} is visible to this user", f"{create} --config min.insync.replicas=2")
+            continue
+        yield _check_replication(topic.replication)
+        if topic.config is None:
+            text = f"this user may not read the settings of {name!r}"
+            yield unknown(text, kafka.acl_command("DescribeConfigs", name))
+        else:
+            yield from _check_topic_config(name, topic.config, context.options.inbox_retention)
+    yield from context.report_unchecked_destinations()
+
+
+def _check_replication(replication: TopicReplication) -> Evidence:
+    text = str(replication)
+    if replication.replication_factor == 1:
+        options = f"{_BOOTSTRAP_OPTION} --execute --reassignment-json-file THREE_REPLICAS.json"
+        return failed(text, f"kafka-reassign-partitions.sh {options}")
+    if replication.acknowledged_by == 1:  # The leader can acknowledge a write that no other replica has.
+        return failed(text, _alter_topic_command(replication.topic, "min.insync.replicas=2"))
+    if replication.fewest_in_sync < replication.replication_factor:
+        fix = f"kafka-topics.sh {_BOOTSTRAP_OPTION} --describe --under-replicated-partitions"
+        rejects_writes = replication.fewest_in_sync < (replication.acknowledged_by or 1)
+        return failed(text, fix) if rejects_writes else warned(text, fix)
+    return passed(text)
+
+
+def _check_topic_config(name: str, config: Mapping[str, str], inbox_retention: float) -> Iterator[Evidence]:
+    if config.get(unclean := "unclean.leader.election.enable") == "true":
+        text = f"{name}: {unclean} = true, so a replica that lacks events can become the leader"
+        yield failed(text, _alter_topic_command(name, f"{unclean}=false"))
+    if "compact" in config.get("cleanup.policy", ""):
+        text = f"{name} is compacted, so only the last event of each key is kept"
+        yield warned(text, _alter_topic_command(name, "cleanup.policy=delete"))
+    # A consumer can detect a duplicate only while the event's inbox record exists. A retention of -1 means forever.
+    if not 0 <= (retention := int(config.get("retention.ms", 0))) < inbox_retention * 1000:
+        text = f"{name}: retention.ms = {retention}, so events outlast their inbox records ({age(inbox_retention)})"
+        halve_retention = _alter_topic_command(name, f"retention.ms={inbox_retention * 1000 / 2:.0f}")
+        yield warned(text, f"{halve_retention}  # or keep inbox records longer")
+    if (max_bytes := int(config.get("max.message.bytes", DEFAULT_MAX_PAYLOAD_BYTES))) < DEFAULT_MAX_PAYLOAD_BYTES:
+        text = f"{name}: max.message.bytes = {max_bytes}, but add() accepts {DEFAULT_MAX_PAYLOAD_BYTES} by default"
+        yield warned(text, _alter_topic_command(name, "max.message.bytes=1048588"))
+
+
+def _alter_topic_command(topic: str, setting: str) -> str:
+    return f"kafka-configs.sh {_BOOTSTRAP_OPTION} --alter --topic {topic} --add-config {setting}"
+
+
+@check(
+    title=gettext("RabbitMQ queues are durable"),
+    why=gettext("A queue that is on a single node, or that drops messages, can lose events after confirming them."),
+)
+def quorum_queues(context: CheckContext) -> Iterator[Evidence]:
+    """Read the exchanges, the bindings, and each queue's type, members and limits."""
+    if context.broker_scheme != "amqp":
+        raise NotApplicableError("applies only to RabbitMQ")
+    from pillarbox.brokers.rabbitmq.inspection import inspect
+
+    routes = context.query_broker(inspect)
+    for (exchange, routing_key), exists, queues, warnings in routes:
+        if not exchange:  # The default exchange, for which the routing key is the queue's name.
+            fix = _declare_queue_command(routing_key or "")
+        elif exists and not queues:
+            fix = (
+                f"rabbitmqadmin declare binding source={exchange} destination=QUEUE routing_key='{routing_key or '#'}'"
+            )
+        else:
+            fix = f"rabbitmqadmin declare exchange name={exchange} type=topic durable=true"
+            fix += "  # delete the existing exchange first" if exists else ""
+        if warnings:
+            yield (warned if queues else failed)(f"{exchange or routing_key}: {'; '.join(warnings)}", fix)
+    for queue in dict.fromkeys(queue for route in routes for queue in route.queues):
+        if queue.warnings:
+            text = f"queue {queue.name}: {'; '.join(queue.warnings)}"
+            yield (warned if queue.durable and not queue.discards else failed)(text, _queue_fix(queue))
+        elif not queue.policy_known:
+            yield unknown(f"queue {queue.name}: RabbitMQ has not reported its policy", "Run the doctor again.")
+        else:
+            yield passed(f"queue {queue.name}: {queue.type}, durable, {counted(queue.members, 'member')}")
+    yield from context.report_unchecked_destinations()
+
+
+def _queue_fix(queue: QueueInfo) -> str:
+    if queue.discards:
+        return "pillarbox runbook queue-discards"
+    if queue.type == "classic":
+        return f"{_declare_queue_command(f'{queue.name}.quorum')}  # then move the bindings and consumers"
+    if queue.members == 1:
+        return f"rabbitmq-queues add_member {queue.name} NODE"
+    return "rabbitmqctl list_queues name arguments policy  # find where the limit is set, and remove it"
+
+
+def _declare_queue_command(queue: str) -> str:
+    return f"rabbitmqadmin declare queue name={queue} durable=true queue_type=quorum"
+
+
+@check(
+    title=gettext("NATS streams are durable"),
+    why=gettext("A stream's storage and limits can lose events after the server has acknowledged them."),
+)
+def nats_streams(context: CheckContext) -> Iterator[Evidence]:
+    """Read each stream's storage, replicas, limits and retention policy."""
+    if context.broker_scheme != "nats":
+        raise NotApplicableError("applies only to NATS")
+    from pillarbox.brokers.nats.inspection import inspect_streams
+
+    streams = context.query_broker(partial(inspect_streams, timeout=REQUEST_TIMEOUT))
+    if not streams:
+        yield failed("no stream stores the outbox's destinations", "nats stream add")
+    for name, risks in streams.items():
+        if risks:
+            yield warned(f"stream {name}: {'; '.join(risks)}", f"nats stream edit {name}  # see docs/guides/nats.md")
+        else:
+            yield passed(f"stream {name} is replicated, on disk, and discards no events")
+    yield from context.report_unchecked_destinations()
+
+
+@check(
+    title=gettext("The database broker's topics are consumed"),
+    why=gettext("The database broker keeps a message until every consumer has it, so an unread topic fills the disk."),
+)
+def database_broker(context: CheckContext) -> Iterator[Evidence]:
+    """Look for topics and consumers that block pruning. If the broker has a separate server, check its durability.
+
+    After a move to another broker, look for unhandled messages in the outbox's database.
+    """
+    if context.broker_scheme == "database":
+        check_broker = partial(_check_database_broker, context=context)
+        yield from context.query_broker(lambda url, _: [*check_broker(url)], needs_destinations=False)
+        return
+    if not (left_behind := [row for row in context.outbox.query_tables(list_subscriptions) if row.waiting]):
+        raise NotApplicableError("applies only to the database broker")
+    for consumer, topic, _, waiting, *_ in left_behind:
+        text = f"{consumer} has {counted(waiting, 'message')} of {topic} left in the database broker after a move"
+        yield failed(text, f'Run {consumer} with broker="database" until they are handled.')
+
+
+def _check_database_broker(url: str, context: CheckContext) -> Iterator[Evidence]:
+    with Topics(url, timeout=REQUEST_TIMEOUT) as topics:
+        subscriptions, unread = topics.subscriptions(), topics.names(awaiting_consumer=True)
+        for topic in unread:
+            fix = f"pillarbox retire {topic} --reason unused  # or start a consumer"
+            yield warned(f"{topic} has never had a consumer, so its messages are kept", fix)
+        for consumer, topic, members, waiting, *_ in subscriptions:
+            text = f"{consumer} on {topic}: {counted(members or 0, 'process', 'processes')}, {waiting:,} waiting"
+            fix = f"pillarbox retire {consumer} --reason removed  # or start the consumer"
+            yield warned(text, fix) if waiting and not members else passed(text)
+        if not subscriptions and not unread:
+            yield passed("the broker's tables exist, and no topic waits for a consumer")
+        if has_separate_database(url) and topics.database.dialect.has_server:
+            yield from check_durability(Database(topics.database.engine, "outbox", context.failures))
+
+
+@check(
+    title=gettext("Redis keeps the events that it confirms"),
+    why=gettext("By default, Redis loses recent writes in a crash. An eviction policy can delete whole streams."),
+)
+def redis_settings(context: CheckContext) -> Iterator[Evidence]:
+    """Read the server's persistence settings, eviction policy and number of replicas."""
+    if context.broker_scheme != "redis":
+        raise NotApplicableError("applies only to Redis")
+    from pillarbox.brokers.redis.client import RedisClient, RedisUrl
+    from pillarbox.brokers.redis.durability import ServerSettings, find_problems, read_settings
+
+    def read(url: str) -> tuple[RedisUrl, ServerSettings]:
+        with closing(RedisClient(url, REQUEST_TIMEOUT)) as client:
+            return client.url, read_settings(client)
+
+    url, settings = context.query_broker(lambda url, _: read(url), needs_destinations=False)
+    if problems := list(find_problems(settings, url)):
+        yield from (failed(f"relays do not publish, because {text}", fix) for text, fix in problems)
+        return
+    if settings.maxmemory_policy:
+        yield passed(f"maxmemory-policy is {settings.maxmemory_policy}, so streams are not evicted")
+    else:
+        yield unknown(f"the server hides its maxmemory-policy; the URL says that it is {url.maxmemory_policy}")
+    appendfsync, always = settings.config.get("appendfsync"), "CONFIG SET appendfsync always"
+    if not url.durable:
+        yield warned("the URL has durable=no, so a crash of the server can lose sent events", "Remove durable=no.")
+    elif appendfsync is None:
+        yield unknown("appendonly is on, but appendfsync is hidden; if it is no, events are never confirmed", always)
+    elif appendfsync == "always":
+        yield passed("appendonly is on and appendfsync is always, so each sent event is on disk")
+    else:
+        yield warned(f"appendfsync is {appendfsync}, so each batch waits up to a second for the disk", always)
+    replicas = int(settings.info.get("connected_slaves", 0))
+    if replicas > (url.replicas or 0):
+        text = f"the server has {counted(replicas, 'replica')}, and the URL requires {url.replicas}"
+        yield warned(f"{text}, so a failover can lose sent events", f"Set replicas={replicas} in the URL.")
+
+
+@check(
+    title=gettext("No message bypasses the outbox"),
+    why=gettext("A message sent directly is published even if its transaction rolls back, and can be lost on commit."),
+)
+def direct_sends(context: CheckContext) -> Iterator[Evidence]:
+    """On Kafka, look for records without an event ID. On RabbitMQ, compare its message count with the outbox's."""
+    if context.broker_scheme == "kafka":
+        yield from _find_direct_sends_on_kafka(context)
+    elif context.broker_scheme == "amqp":
+        yield _find_direct_sends_on_rabbitmq(context)
+    else:
+        raise CannotCheckError("this check supports only Kafka and RabbitMQ")
+    yield from context.report_unchecked_destinations()
+
+
+def _find_direct_sends_on_kafka(context: CheckContext) -> Iterator[Evidence]:
+    from pillarbox.ops.doctor import kafka
+
+    for name, sample in context.query_broker(kafka.sample_topics).items():
+        text = f"{name}: {sample.without_event_id:,} of the newest {counted(sample.records, 'record')} have no event ID"
+        if sample.without_event_id:
+            yield warned(f"{text}, for example at {sample.example}", _USE_OUTBOX_FIX)
+        else:
+            yield passed(text) if sample.records else unknown(f"no records were read from {name}")
+
+
+def _find_direct_sends_on_rabbitmq(context: CheckContext) -> Evidence:
+    """Compare how many messages the exchanges received with the number of receipts.
+
+    The messages themselves cannot be inspected, because reading a queue would consume them.
+    """
+    from pillarbox.brokers.rabbitmq.inspection import published_within
+
+    receipt_seconds = _COMPARISON_SECONDS + _STATISTICS_LAG_SECONDS
+    if context.config.retention.keep < receipt_seconds or context.outbox.query_tables(read_mode) != modes.POLLING:
+        raise CannotCheckError("the outbox keeps no receipts to compare with RabbitMQ's counters")
+    received_count = context.query_broker(
+        lambda url, destinations: published_within(url, destinations, _COMPARISON_SECONDS)
+    )
+    sent_count = context.outbox.query_tables(tables.count_recent_receipts, receipt_seconds, _MAX_RECEIPTS)
+    text = (
+        f"in about {age(_COMPARISON_SECONDS)}, the exchanges received {counted(received_count, 'message')}"
+        f" and this outbox sent {sent_count:,}"
+    )
+    if sent_count == _MAX_RECEIPTS:
+        return unknown(f"{text} or more, which is too many to count")
+    if not received_count:
+        return unknown(text, "Run the doctor while events are being published.")
+    return passed(text) if received_count <= sent_count else warned(text, _USE_OUTBOX_FIX)

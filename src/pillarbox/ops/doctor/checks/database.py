@@ -1,0 +1,279 @@
+"""The `pillarbox doctor` checks of the database server: capacity, durability, replication, IDs, clocks, privileges."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from sqlalchemy import Connection
+
+from pillarbox.db import clock, modes
+from pillarbox.db.inspection import check_id_allocation, has_table, is_multi_primary, read_sequence
+from pillarbox.db.schema import inbox_metadata, outbox_metadata
+from pillarbox.errors import UnorderedIdsError
+from pillarbox.ops.doctor.checks import built_in, check, failed, passed, unknown, warned
+from pillarbox.ops.doctor.connection_estimate import estimate_for_consumers, estimate_for_relays
+from pillarbox.ops.doctor.context import CannotCheckError, CheckContext, Database, NotApplicableError
+from pillarbox.ops.doctor.report import Evidence
+from pillarbox.ops.doctor.sql import server, tables
+from pillarbox.ops.sql.facts import read_mode
+from pillarbox.support.text.i18n import gettext
+from pillarbox.support.text.wording import age, counted
+
+_MAX_CONNECTION_USAGE: Final = 0.8
+_MAX_CLOCK_SKEW: Final = 1.0  # seconds
+
+
+@check(
+    title=gettext("The server has spare connections"),
+    why=gettext("When the server runs out of connections, requests fail and no new relay can take over."),
+)
+def connections(context: CheckContext) -> Iterator[Evidence]:
+    """Warn if 80% of `max_connections` are in use, or if the running relays and consumers need that many under load.
+
+    The check cannot see a connection pooler, or the size of your application's own pools.
+    """
+    yield built_in("a relay has its own threads and its own small connection pool")  # true by design, so not checked
+    outbox, inbox = context.outbox, context.inbox
+    for_relays, for_consumers = partial(outbox.query, estimate_for_relays), partial(inbox.query, estimate_for_consumers)
+    if (outbox.dialect, outbox.url.host, outbox.url.port) == (inbox.dialect, inbox.url.host, inbox.url.port):
+        yield from _check_connection_limit(outbox, "relays and consumers", lambda: for_relays() + for_consumers())
+    else:
+        yield from _check_connection_limit(outbox, "relays", for_relays)
+        yield from _check_connection_limit(inbox, "consumers", for_consumers)
+
+
+def _check_connection_limit(database: Database, users: str, estimate: Callable[[], int]) -> Iterator[Evidence]:
+    if database.dialect == "sqlite":
+        return
+    used, limit = database.query(server.count_connections)
+
+    def compare(count: int, text: str) -> Evidence:
+        if count < limit * _MAX_CONNECTION_USAGE:
+            return passed(text)
+        restart = " -- and restart the server" if database.dialect == "postgresql" else ""
+        return warned(text, database.setting_statement("max_connections", 2 * max(limit, count)) + restart)
+
+    yield compare(used, f"{used:,} of {limit:,} connections are in use")
+    if needed := estimate():
+        yield compare(needed, f"under load, the running {users} need about {needed:,} of {limit:,} connections")
+
+
+@check(
+    title=gettext("Commits survive a power failure"),
+    why=gettext("If a crash loses a commit whose event was already published, that event is a ghost message."),
+)
+def durable_commits(context: CheckContext) -> Iterator[Evidence]:
+    """Read the server's fsync and commit settings. The check cannot see what other sessions set for themselves."""
+    outbox = context.outbox
+    outbox.skip_on_sqlite()  # SQLite sets durability per connection, and the doctor cannot see other connections.
+    yield from check_durability(outbox)
+
+
+def check_durability(database: Database) -> Iterator[Evidence]:
+    return (_check_postgres_durability if database.dialect == "postgresql" else _check_mysql_durability)(database)
+
+
+def _check_postgres_durability(database: Database) -> Iterator[Evidence]:
+    overrides = database.query(server.synchronous_commit_overrides)
+    disabled_for = [scope for scope, value in overrides if value in ("off", "false", "no", "0")]
+    for scope in disabled_for:
+        yield failed(f"synchronous_commit = off for {scope}", f"ALTER {scope} RESET synchronous_commit;")
+    for name, value in database.query(server.read_variables, "fsync", "full_page_writes", "synchronous_commit").items():
+        if value != "off":
+            yield passed(f"{name} = {value}")
+        elif not (disabled_for and name == "synchronous_commit"):  # Do not report an override a second time.
+            yield failed(f"{name} = off", database.setting_statement(name, "on"))
+    for table in database.query(tables.unlogged_tables, [*outbox_metadata.tables, *inbox_metadata.tables]):
+        yield failed(f"{table} is unlogged, so a crash empties it", f"ALTER TABLE {table} SET LOGGED;")
+
+
+def _check_mysql_durability(database: Database) -> Iterator[Evidence]:
+    variables = database.query(server.read_variables, "innodb_flush_log_at_trx_commit", "log_bin", "sync_binlog")
+    safe_values = {"innodb_flush_log_at_trx_commit": ["1", "3"]}  # Only MariaDB has the value 3.
+    if variables["log_bin"] == "ON":
+        safe_values["sync_binlog"] = ["1"]
+    for name, values in safe_values.items():
+        text = f"{name} = {variables[name]}"
+        yield passed(text) if variables[name] in values else failed(text, database.setting_statement(name, 1))
+
+
+@check(
+    title=gettext("Commits survive a failover"),
+    why=gettext("If a replica is promoted without the latest commits, their events become ghost messages."),
+)
+def replicas(context: CheckContext) -> Iterator[Evidence]:
+    """Verify that commits wait for a connected replica. Galera and Group Replication are not checked."""
+    outbox = context.outbox
+    outbox.skip_on_sqlite()
+    replica_names, is_synchronous, standby_names, has_wildcard = outbox.query_sessions(server.replication_status)
+    if has_wildcard:
+        yield warned(
+            "synchronous_standby_names contains *, so a logical replication client such as Debezium can acknowledge"
+            " commits in place of a standby",
+            _standby_names_fix(outbox, standby_names),
+        )
+    elif not replica_names:
+        yield passed("no replica is connected, so none can be promoted with commits missing")
+    elif is_synchronous:
+        yield passed(f"commits wait for a replica: {', '.join(replica_names[:5])}")
+    elif outbox.dialect == "mysql" and len(replica_names) == 1 and outbox.query_tables(read_mode) != modes.POLLING:
+        yield unknown(f"the binary log has one reader, {replica_names[0]}, which is probably the Debezium connector")
+    else:
+        text = f"commits do not wait for any replica: {', '.join(replica_names[:5])}"
+        yield warned(text, _synchronous_replication_fix(outbox, standby_names))
+
+
+def _standby_names_fix(database: Database, standby_names: tuple[str, ...]) -> str:
+    """Return a fix that names each standby. `*` also matches logical replication clients, which cannot be promoted."""
+    quoted = ['"' + name.replace('"', '""').replace("'", "''") + '"' for name in standby_names if name.strip("*")]
+    if not quoted:
+        return "-- Set application_name in each standby's primary_conninfo; list them in synchronous_standby_names."
+    return database.setting_statement("synchronous_standby_names", f"'ANY 1 ({', '.join(quoted)})'")
+
+
+def _synchronous_replication_fix(database: Database, standby_names: tuple[str, ...]) -> str:
+    if database.dialect == "postgresql":
+        fix = _standby_names_fix(database, standby_names)
+        return f"{fix} -- needs synchronous_commit = on; commits then block while no replica is connected"
+    is_recent_mysql = database.capabilities.server == "MySQL" and database.capabilities.version >= (8, 0, 26)
+    variable = f"rpl_semi_sync_{'source' if is_recent_mysql else 'master'}_enabled"
+    return f"{database.setting_statement(variable, 'ON')} -- needs the semisync plugin on both servers"
+
+
+@check(
+    title=gettext("Row IDs increase over time"),
+    why=gettext("If sessions cache IDs, a later event can get a lower ID and be published before an earlier event."),
+)
+def sequence_cache(context: CheckContext) -> Iterator[Evidence]:
+    """On PostgreSQL, verify that the sequence of `pillarbox_event` has `CACHE 1`."""
+    if context.outbox.dialect != "postgresql":
+        raise NotApplicableError("applies only to PostgreSQL")
+    sequence = context.outbox.query_tables(read_sequence)
+    if sequence is None:
+        column = f"{context.outbox.table_name('pillarbox_event')}.id"
+        raise CannotCheckError(f"no sequence is owned by {column}", f"ALTER SEQUENCE NAME OWNED BY {column};")
+    name, cache = sequence
+    text = f"{name} has CACHE {cache}"
+    yield passed(text) if cache == 1 else failed(text, f"ALTER SEQUENCE {name} CACHE 1;")
+
+
+@check(
+    title=gettext("Row IDs come from one server"),
+    why=gettext("An increment above 1 suggests several primaries, whose IDs do not reflect the order of events."),
+)
+def auto_increment(context: CheckContext) -> Iterator[Evidence]:
+    """On MySQL and MariaDB, verify that `auto_increment_increment` is 1, except in Galera and Group Replication."""
+    outbox, variable = context.outbox, "auto_increment_increment"
+    if outbox.dialect != "mysql":
+        raise NotApplicableError("applies only to MySQL and MariaDB")
+    increment = outbox.query(server.read_variables, variable)[variable]
+    text = f"{variable} = {increment}"
+    fix = f"{outbox.setting_statement(variable, 1)} -- only after all writers use the same primary"
+    if outbox.query(is_multi_primary):
+        yield passed(f"{text}; the cluster sets this, and each node allocates IDs above all that it has received")
+    else:
+        yield passed(text) if increment == "1" else warned(text, fix)
+    if error := outbox.query_tables(_find_id_allocation_error):
+        yield failed(error.message, error.fix)
+
+
+def _find_id_allocation_error(connection: Connection) -> UnorderedIdsError | None:
+    try:
+        check_id_allocation(connection)
+    except UnorderedIdsError as error:
+        return error
+    return None
+
+
+@check(
+    title=gettext("Clocks are synchronized"),
+    why=gettext("Scheduled events follow the database's clock, and Kafka rejects records with future timestamps."),
+)
+def clocks(context: CheckContext) -> Iterator[Evidence]:
+    """Compare the database's clock with this machine's, and with the times of recent events."""
+    fix = "timedatectl set-ntp true  # on each machine"
+    skew, uncertainty = context.outbox.query(_measure_clock_skew)
+    direction = "ahead of" if skew > 0 else "behind"
+    text = f"the database is {abs(skew):.3f} s {direction} this machine (+/- {uncertainty:.3f} s)"
+    yield passed(text) if abs(skew) - uncertainty < _MAX_CLOCK_SKEW else warned(text, fix)
+    if (writer_skew := context.outbox.query_tables(tables.max_writer_clock_skew)) > _MAX_CLOCK_SKEW:
+        yield warned(
+            f"a writer's clock is ahead: a recent event occurred {age(writer_skew)} after it was recorded", fix
+        )
+
+
+def _measure_clock_skew(connection: Connection) -> tuple[float, float]:
+    """Return how far the database's clock is ahead of the local clock, and the uncertainty. Both are in seconds."""
+    before, database_time, after = time.time(), clock.read(connection).timestamp(), time.time()
+    return database_time - (before + after) / 2, (after - before) / 2
+
+
+@check(
+    title=gettext("Each role has exactly the privileges that it needs"),
+    why=gettext(
+        "A missing privilege blocks events. An extra privilege lets a bug or an attacker forge or delete them."
+    ),
+)
+def privileges(context: CheckContext) -> Iterator[Evidence]:
+    """For each `--role ROLE=USER`, compare the user's privileges on Pillarbox's tables with those the role needs."""
+    outbox, inbox, user_by_role = context.outbox, context.inbox, context.options.roles
+    outbox.skip_on_sqlite()
+    if not user_by_role:
+        fix = "pillarbox doctor --role writer=USER --role relay=USER --role consumer=USER"
+        raise CannotCheckError("the database user of each role was not specified", fix)
+    context.skip_without_relays()
+    for user in dict.fromkeys(user_by_role.values()):
+        roles = [role for role, name in user_by_role.items() if name == user]
+        if outbox_roles := [role for role in roles if role != "consumer" or context.config.broker == "database"]:
+            yield from _check_table_privileges(outbox, user, outbox_roles, [*outbox_metadata.tables])
+        elif inbox.url == outbox.url and outbox.query(has_table, "pillarbox_event"):
+            yield from _check_table_privileges(outbox, user, ["consumer"], ["pillarbox_event"])
+        inbox_roles = [role for role in roles if role in ("consumer", "operator")]
+        if inbox_roles and inbox.dialect != "sqlite":
+            inbox.query_tables(tables.newest_inbox_record_ages)  # Called only to raise if this database has no inbox.
+            yield from _check_table_privileges(inbox, user, inbox_roles, [*inbox_metadata.tables])
+        if "writer" in roles and outbox.dialect == "postgresql":
+            yield from _check_sequence_privilege(outbox, user)
+
+
+def _check_table_privileges(
+    database: Database, user: str, roles: list[str], table_names: list[str]
+) -> Iterator[Evidence]:
+    """Compare the user's privileges on these tables with the privileges that its roles need."""
+    actual = database.query(server.read_privileges, user, table_names, privilege="SELECT ON mysql.*")
+    account, label = actual.account, f"{actual.account} ({', '.join(roles)})"
+    if not actual.complete:
+        yield unknown(
+            f"{label} has MySQL roles or partial revokes, which are not checked", f"SHOW GRANTS FOR {account};"
+        )
+        return
+    grants, revokes = [], []
+    for table, granted in sorted(actual.by_table.items()):
+        required = {privilege for role in roles for privilege in server.REQUIRED_PRIVILEGES[role].get(table, ())}
+        if missing := required - granted:
+            grants.append(f"GRANT {', '.join(sorted(missing))} ON {database.table_name(table)} TO {account};")
+        optional = {"UPDATE"} if "writer" in roles and table == "pillarbox_parked" else set()  # to cancel events
+        if excess := granted - required - optional - server.READ:
+            revokes.append(f"REVOKE {', '.join(sorted(excess))} ON {database.table_name(table)} FROM {account};")
+    if grants:
+        yield failed(f"{label} lacks privileges on {counted(len(grants), 'table')}", "\n".join(grants))
+    if actual.broad_access:
+        fix = f"pillarbox doctor --role {roles[0]}=NEW_USER  # prints the GRANT statements for a new user"
+        yield warned(f"{label} {actual.broad_access}", fix)
+    elif revokes:
+        yield warned(
+            f"{label} has more privileges than it needs on {counted(len(revokes), 'table')}", "\n".join(revokes)
+        )
+    elif not grants:
+        yield passed(f"{label} has only the write privileges that it needs on the {database.part}")
+
+
+def _check_sequence_privilege(database: Database, user: str) -> Iterator[Evidence]:
+    sequence = database.query_tables(read_sequence)
+    if sequence and not database.query(server.can_use_sequence, user, sequence[0]):
+        account = database.query(server.account_name, user)
+        grant = f"GRANT USAGE ON SEQUENCE {sequence[0]} TO {account};"
+        yield failed(f"{account} (writer) cannot use the sequence that generates row IDs", grant)

@@ -1,0 +1,43 @@
+"""The formula of ``docs/operations/connections.md``: how many connections the running processes use under load."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from math import ceil
+from typing import Final
+
+from sqlalchemy import Connection, text
+
+from pillarbox.core.consumer.scheduling.worker_limits import DEFAULT_WORKERS
+from pillarbox.core.inbox import heartbeats
+from pillarbox.db import clock
+from pillarbox.db.connections.sharing import CONSUMERS_PER_CONNECTION
+from pillarbox.db.inspection import has_table
+
+_CONNECTIONS_PER_ACTIVE_RELAY: Final = 5
+
+
+def estimate_for_relays(connection: Connection) -> int:
+    if not has_table(connection, "pillarbox_relay"):
+        return 0
+    roles = connection.scalars(
+        text(f"SELECT role FROM pillarbox_relay WHERE {clock.is_leased(connection, 'alive_until')}")
+    )
+    return sum(1 if role == "standby" else _CONNECTIONS_PER_ACTIVE_RELAY for role in roles)
+
+
+def estimate_for_consumers(connection: Connection) -> int:
+    reports_by_process: dict[str, list[heartbeats.Report]] = defaultdict(list)
+    for heartbeat in heartbeats.read(connection):
+        if not heartbeat.report.stopped and heartbeat.age < 3 * heartbeats.INTERVAL_SECONDS:
+            host_and_pid = heartbeat.instance.rpartition("-")[0]
+            reports_by_process[host_and_pid].append(heartbeat.report)
+    return sum(map(_estimate_for_process, reports_by_process.values()))
+
+
+def _estimate_for_process(reports: Sequence[heartbeats.Report]) -> int:
+    handlers = DEFAULT_WORKERS + sum(report.workers or 0 for report in reports if report.any_atomic)
+    parking_and_broker = 2 * ceil(len(reports) / CONSUMERS_PER_CONNECTION)
+    listener = 1
+    return handlers + parking_and_broker + listener

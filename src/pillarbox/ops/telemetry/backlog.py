@@ -1,0 +1,108 @@
+"""A cache of an outbox's backlog statistics, which keeps metric scrapes from putting load on the database."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from pillarbox.db.outages import MAX_RETRY_DELAY, OutageTracker
+from pillarbox.errors import PillarboxError
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.clock import Clock, SystemClock
+from pillarbox.support.text.logs import get_logger
+
+if TYPE_CHECKING:
+    from pillarbox.ops.facts import Backlog, Finding
+
+log = get_logger("pillarbox.telemetry")
+
+_MIN_INTERVAL: Final = 5.0  # seconds
+
+_INTERVAL_FACTOR: Final = 20
+"""The refresh interval is at least this many times the query's duration, so queries use at most 5% of a connection."""
+
+
+class BacklogReading(NamedTuple):
+    """The cached statistics of one outbox.
+
+    Attributes:
+        backlog: The result of the last successful query, or None if no query has succeeded yet.
+        age: The number of seconds since that query.
+        duration: How many seconds the last query took.
+        errors: The total number of failed queries.
+        findings: The problems that the last query detected, each with a cause and a severity.
+    """
+
+    backlog: Backlog | None
+    age: float
+    duration: float
+    errors: int
+    findings: Sequence[Finding] = ()
+
+
+class BacklogCache:
+    """Returns the last known statistics immediately, and refreshes them in the background when they are stale.
+
+    If a refresh fails, the previous statistics are kept, and their age keeps growing.
+    """
+
+    def __init__(
+        self, query: Callable[[], Backlog], *, first_query_timeout: float = 2.0, clock: Clock | None = None
+    ) -> None:
+        self._query = query
+        self._first_query_timeout = first_query_timeout
+        self._clock = clock or SystemClock()
+        self._lock = threading.Lock()
+        self._refreshing = False
+        self._first_query_done = threading.Event()
+        self._backlog: Backlog | None = None
+        self._updated_at = self._next_refresh_at = self._clock.monotonic()
+        self._duration = 0.0
+        self._errors = 0
+        self._findings: Sequence[Finding] = ()
+        self._outage = OutageTracker(log, "the backlog query", "the database", self._clock.monotonic)
+
+    def latest(self, *, wait: bool = True) -> BacklogReading:
+        """Return the cached statistics. With `wait`, wait up to `first_query_timeout` seconds for the first query."""
+        self._start_refresh_if_due()
+        if wait:
+            self._first_query_done.wait(self._first_query_timeout)
+        age = self._clock.monotonic() - self._updated_at
+        return BacklogReading(self._backlog, age, self._duration, self._errors, self._findings)
+
+    def _start_refresh_if_due(self) -> None:
+        with self._lock:
+            if self._refreshing or self._clock.monotonic() < self._next_refresh_at:
+                return
+            self._refreshing = True
+        create_thread(target=self._refresh, name="pillarbox-backlog", daemon=True).start()
+
+    def _refresh(self) -> None:
+        started_at, previous_errors = self._clock.monotonic(), self._errors
+        broker_seconds = 0.0
+        try:
+            backlog = self._query()
+        except PillarboxError as error:
+            self._errors += 1
+            self._outage.record_failure(error, min_delay=0.0)
+        else:
+            self._findings, broker_seconds = backlog.findings, backlog.broker_seconds
+            # If the counts could not be read, the findings explain why.
+            if backlog.has_outbox and backlog.findings and not backlog.states:
+                self._errors += 1
+                self._outage.record_failure(" ".join(backlog.findings[0].evidence), min_delay=0.0)
+            else:
+                self._backlog, self._updated_at = backlog, self._clock.monotonic()
+                self._outage.record_success()
+        finally:
+            self._duration = self._clock.monotonic() - started_at
+            interval = _INTERVAL_FACTOR * (self._duration - broker_seconds)
+            if self._errors > previous_errors:
+                # The interval grows with the query's duration, so it is very long after a timeout. Limit it, so that
+                # alerts clear soon after the database recovers.
+                interval = min(interval, self._duration + MAX_RETRY_DELAY)
+            self._next_refresh_at = started_at + max(_MIN_INTERVAL, interval)
+            self._first_query_done.set()
+            with self._lock:
+                self._refreshing = False

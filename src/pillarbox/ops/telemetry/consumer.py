@@ -1,0 +1,90 @@
+"""The HTTP endpoints of a consumer."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Final
+
+from sqlalchemy import Connection
+
+from pillarbox.core.consumer.monitoring import MonitoredRuntime
+from pillarbox.db.connections.sharing import shared_pool
+from pillarbox.effects.sql import in_doubt
+from pillarbox.errors import DatabaseBusyError, PillarboxError
+from pillarbox.ops.telemetry.metrics import ConsumerCollector
+from pillarbox.ops.telemetry.server import ListenAddress, consumer_routes, serve
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.health import Health
+
+PROBE_INTERVAL_SECONDS: Final = 5.0
+
+_IN_DOUBT_AFTER_SECONDS: Final = 60.0  # an external call that is younger than this is probably still running
+_MAX_EFFECTS_COUNTED: Final = 1_000
+
+
+@contextmanager
+def serve_endpoints(address: ListenAddress, runtime: MonitoredRuntime) -> Iterator[ListenAddress]:
+    """Serve ``/health``, ``/ready`` and ``/metrics`` until the block ends, and yield the address that was bound.
+
+    Raises:
+        ListenError: The address cannot be bound (PB-080).
+        MissingDependencyError: ``prometheus_client`` or the database driver is not installed (PB-003).
+        InvalidUrlError: The database URL is invalid (PB-002).
+    """
+    with monitor_consumer(runtime) as collector, serve(address, consumer_routes(collector)) as bound_address:
+        yield bound_address
+
+
+@contextmanager
+def monitor_consumer(runtime: MonitoredRuntime) -> Iterator[ConsumerCollector]:
+    """Yield the source of a consumer's health and metrics, and keep it up to date until the block ends."""
+    probe = _DatabaseProbe(runtime)
+    collector = ConsumerCollector(runtime.name, runtime.stats.as_dict, probe.health)
+    runtime.instruments.observe_duration = collector.observe_duration
+    create_thread(target=probe.run, name="pillarbox-inbox-probe", daemon=True).start()
+    try:
+        yield collector
+    finally:
+        probe.stopped.set()
+        runtime.instruments.observe_duration = None
+
+
+class _DatabaseProbe:
+    """Counts the effects in doubt, which are handlers' calls to other systems whose outcome is unknown.
+
+    The query runs on the process's shared pool. It also detects a database outage while no events arrive.
+    """
+
+    def __init__(self, runtime: MonitoredRuntime) -> None:
+        self.stopped = threading.Event()
+        self._runtime = runtime
+        self._stack = ExitStack()
+        self._pool = self._stack.enter_context(shared_pool(runtime.database_for_probe()))
+        self._effects_in_doubt: int | None = None
+        self._problems: tuple[str, ...] = ()
+
+    def health(self) -> Health:
+        live, ready, problems, details = self._runtime.health()
+        probe_problems = self._problems
+        details = {**details, "effects_in_doubt": self._effects_in_doubt}
+        return Health(live, ready and not probe_problems, problems or probe_problems, details)
+
+    def run(self) -> None:
+        while not self.stopped.is_set():
+            try:
+                self._effects_in_doubt, self._problems = self._pool.run_periodic(self._count_effects_in_doubt), ()
+            except DatabaseBusyError:
+                self._effects_in_doubt, self._problems = None, ()
+            except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything; /ready reports it
+                problem = str(error) if isinstance(error, PillarboxError) else f"cannot connect: {type(error).__name__}"
+                self._effects_in_doubt, self._problems = None, (problem,)
+            self.stopped.wait(PROBE_INTERVAL_SECONDS)
+        self._stack.close()
+
+    def _count_effects_in_doubt(self, connection: Connection) -> int:
+        effects = in_doubt(
+            connection, consumer=self._runtime.name, older_than=_IN_DOUBT_AFTER_SECONDS, limit=_MAX_EFFECTS_COUNTED
+        )
+        return len(effects)

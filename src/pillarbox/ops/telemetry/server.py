@@ -1,0 +1,235 @@
+"""A small HTTP server for `/health`, `/ready` and `/metrics`, with a limit on its threads and connections."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from typing import Any, Final, NamedTuple
+
+from pillarbox.errors import ConfigError, ListenError
+from pillarbox.ops.telemetry.metrics import (
+    ConsumerCollector,
+    MergedCollector,
+    RelayCollector,
+    RelayMonitor,
+    Renderer,
+    make_renderer,
+)
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.text.logs import get_logger
+
+log = get_logger("pillarbox.telemetry")
+
+REQUEST_TIMEOUT: Final = 5.0
+"""A connection is closed if its client sends nothing for this many seconds."""
+
+MAX_CONNECTIONS: Final = 32
+"""The maximum number of open connections. Each has a thread."""
+
+
+class Response(NamedTuple):
+    status: int
+    content_type: str
+    body: bytes
+
+
+Routes = Mapping[str, Callable[[str], Response]]
+"""The handler of each path. A handler receives the request's `Accept` header."""
+
+
+class ListenAddress(NamedTuple):
+    """A host and port to listen on. With port 0, the operating system chooses a free port."""
+
+    host: str
+    port: int
+
+    @classmethod
+    def parse(cls, text: str) -> ListenAddress:
+        """Parse `127.0.0.1:9464`, `[::1]:9464`, or `:9464` for all interfaces. Raise `ConfigError` otherwise.
+
+        >>> ListenAddress.parse("127.0.0.1:9464")
+        ListenAddress(host='127.0.0.1', port=9464)
+        """
+        host, colon, port = text.rpartition(":")
+        is_bracketed = host.startswith("[") and host.endswith("]")
+        is_valid_port = port.isascii() and port.isdecimal() and int(port) <= 65_535
+        if not colon or not is_valid_port or (":" in host and not is_bracketed):
+            raise ConfigError(f"{text!r} is not a valid listen address.", fix="Use host:port, such as 127.0.0.1:9464.")
+        return cls(host[1:-1] if is_bracketed else host, int(port))
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def relay_routes(monitor: RelayMonitor, consumers: Sequence[ConsumerCollector] = ()) -> Routes:
+    """Return the endpoints of a process that runs relays, and possibly consumers.
+
+    `/health` and `/ready` succeed only if every relay and every consumer passes.
+    """
+
+    def probe(field: str, **details: object) -> Response:
+        snapshots = monitor.snapshots()
+        relays = [
+            {"relay": relay, "outbox": outbox, **health._asdict(), "restarts": counters.get("restarts", 0)}
+            for outbox, relay, counters, health in snapshots
+        ]
+        states = [{"consumer": consumer.name, **consumer.health()._asdict()} for consumer in consumers]
+        if states:
+            details["consumers"] = states
+        return _probe_response(all(part[field] for part in (*relays, *states)), relays=relays, **details)
+
+    return {
+        "/health": lambda _accept: probe("live"),
+        "/ready": lambda _accept: probe("ready", findings=_list_findings(monitor)),
+        "/metrics": _metrics_handler(make_renderer(MergedCollector([RelayCollector(monitor), *consumers]))),
+    }
+
+
+def consumer_routes(collector: ConsumerCollector) -> Routes:
+    def probe(field: str) -> Response:
+        health = collector.health()._asdict()
+        return _probe_response(health[field], consumer=collector.name, **health)
+
+    return {
+        "/health": lambda _accept: probe("live"),
+        "/ready": lambda _accept: probe("ready"),
+        "/metrics": _metrics_handler(make_renderer(collector)),
+    }
+
+
+def _list_findings(monitor: RelayMonitor) -> list[dict[str, Any]]:
+    """List the outbox's problems (findings) as last read from the database, without waiting for a new query.
+
+    They do not affect readiness, because a dead letter must not block a rolling update.
+    """
+    # "moved_seconds_ago" is the time since the relay's last loop iteration. It is None before the first one.
+    if any(relay.health.details.get("moved_seconds_ago") is None for relay in monitor.snapshots()):
+        return []  # A relay is still starting, so a query would wrongly report that no relay is running.
+    return [
+        {"outbox": outbox, **{name: getattr(finding, name) for name in ("cause", "severity", "title", "since")}}
+        for outbox, reading in monitor.backlogs(wait=False).items()
+        for finding in reading.findings
+    ]
+
+
+def _probe_response(ok: bool, **details: object) -> Response:
+    body = json.dumps({"ok": ok, **details}, default=str) + "\n"
+    return Response(200 if ok else 503, "application/json; charset=utf-8", body.encode())
+
+
+def _metrics_handler(render: Renderer) -> Callable[[str], Response]:
+    def handle(accept: str) -> Response:
+        body, content_type = render(accept)
+        return Response(200, content_type, body)
+
+    return handle
+
+
+@contextmanager
+def serve(address: ListenAddress, routes: Routes) -> Iterator[ListenAddress]:
+    """Serve the routes in background threads until the `with` block ends. Yield the address with its actual port.
+
+    Raises:
+        ListenError: The address cannot be resolved or is in use (PB-080).
+    """
+    try:
+        server = _Server(address, routes)
+    except OSError as error:
+        raise ListenError(f"Cannot listen on {address}: {error.strerror or error}.") from error
+    thread = create_thread(target=server.serve_forever, args=(0.5,), name="pillarbox-http", daemon=True)
+    thread.start()
+    bound = ListenAddress(address.host, server.server_address[1])
+    log.info("health, readiness and metrics on http://%s/health, /ready, /metrics", bound)
+    try:
+        yield bound
+    finally:
+        server.stop()
+        thread.join(REQUEST_TIMEOUT)
+
+
+class _Server(HTTPServer):
+    """At the limit of connections, a new one replaces the oldest whose request has not arrived.
+
+    Clients that connect and send nothing, or send slowly, therefore cannot delay a probe.
+    """
+
+    request_queue_size = socket.SOMAXCONN
+
+    def __init__(self, address: ListenAddress, routes: Routes) -> None:
+        if ":" in address.host:
+            self.address_family = socket.AF_INET6
+        self.routes = routes
+        self.awaiting_request: dict[socket.socket, None] = {}  # in the order of arrival
+        self._free_connections = threading.Semaphore(MAX_CONNECTIONS)
+        super().__init__((address.host, address.port), _Handler)
+
+    def server_bind(self) -> None:
+        # Skip HTTPServer.server_bind(), which does a DNS lookup of the host's name without a timeout.
+        super(HTTPServer, self).server_bind()
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        if not self._free_connections.acquire(blocking=False):
+            self._stop_reading(count=1)
+            if not self._free_connections.acquire(timeout=REQUEST_TIMEOUT):
+                self.shutdown_request(request)
+                return
+        self.awaiting_request[request] = None
+        create_thread(target=self._serve, args=(request, client_address), name="pillarbox-http", daemon=True).start()
+
+    def _serve(self, request: socket.socket, client_address: Any) -> None:
+        try:
+            self.finish_request(request, client_address)
+        except OSError as error:  # The client disconnected, or the request timed out.
+            log.debug("could not respond to %s: %s", client_address, error)
+        except Exception:
+            log.exception("a request failed")
+        finally:
+            self.awaiting_request.pop(request, None)
+            self.shutdown_request(request)
+            self._free_connections.release()
+
+    def _stop_reading(self, count: int) -> None:
+        """Stop waiting for the oldest requests. One that has arrived but has not been read yet is still answered."""
+        for request in list(self.awaiting_request.copy())[:count]:
+            self.awaiting_request.pop(request, None)
+            with contextlib.suppress(OSError):  # The connection may already be closed.
+                request.shutdown(socket.SHUT_RD)
+
+    def stop(self) -> None:
+        """Stop listening, and close the idle connections."""
+        self.shutdown()
+        self.server_close()
+        self._stop_reading(count=MAX_CONNECTIONS)
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: _Server
+    timeout = REQUEST_TIMEOUT
+    server_version = "pillarbox"
+    sys_version = ""
+
+    def do_GET(self) -> None:
+        self.server.awaiting_request.pop(self.request, None)
+        if handler := self.server.routes.get(self.path.partition("?")[0]):
+            response = handler(self.headers.get("Accept") or "")
+        else:
+            message = f"Not found. Available paths: {', '.join(self.server.routes)}.\n"
+            response = Response(404, "text/plain; charset=utf-8", message.encode())
+        self.send_response(response.status)
+        self.send_header("Content-Type", response.content_type)
+        self.send_header("Content-Length", str(len(response.body)))
+        self.send_header("Cache-Control", "no-store")
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(response.body)
+
+    do_HEAD = do_GET  # noqa: N815 - the base class looks up this name
+
+    def log_message(self, template: str, *values: Any) -> None:
+        """Log requests at DEBUG level only, because probes arrive every few seconds."""
+        log.debug(template, *values)

@@ -1,0 +1,1 @@
+"""Connects the operators' tools to the databases and brokers of a `Config`."""

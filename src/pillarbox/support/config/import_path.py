@@ -1,0 +1,65 @@
+"""Importing an object that the user specified by an import path such as `package.module:attribute`."""
+
+from __future__ import annotations
+
+import importlib
+import re
+import sys
+from contextlib import nullcontext
+from typing import Final
+
+from pillarbox.errors import ObjectImportError, PillarboxError
+from pillarbox.support.text.logs import without_command_handler
+
+_IMPORT_PATH: Final = re.compile(r"[^\W\d][\w.]*:[^\W\d][\w.]*")
+
+
+def is_import_path(text: str) -> bool:
+    """Return whether the text is an import path rather than a URL.
+
+    >>> is_import_path("shop.database:engine"), is_import_path("sqlite:///shop.db")
+    (True, False)
+    """
+    return _IMPORT_PATH.fullmatch(text) is not None
+
+
+def import_object(path: str) -> object:
+    """Import and return the object at `module:attribute`. The working directory is searched too.
+
+    Raises:
+        ObjectImportError: The path is malformed, or the import failed (PB-051). If the module itself raises a
+            `PillarboxError`, that error is propagated unchanged.
+    """
+    module_name, colon, attribute = path.partition(":")
+    if not colon or not module_name or not attribute:
+        raise ObjectImportError(f"{path!r} does not name a module and an attribute.")
+    if "" not in sys.path:
+        sys.path.insert(0, "")  # Python does not put the working directory on the path of a console script.
+    target = _import_module(module_name)
+    for name in attribute.split("."):
+        try:
+            target = getattr(target, name)
+        except AttributeError as error:
+            raise ObjectImportError(f"{module_name} has no attribute {attribute!r}.") from error
+    return target
+
+
+def _import_module(name: str) -> object:
+    try:
+        with nullcontext() if name in sys.modules else without_command_handler():
+            return importlib.import_module(name)
+    except PillarboxError:
+        raise
+    except Exception as error:  # The user's module can raise any exception.
+        location = _describe_location(error)
+        raise ObjectImportError(f"{name} cannot be imported: {type(error).__name__}: {error}{location}.") from error
+
+
+def _describe_location(error: Exception) -> str:
+    """Return the file and line that raised the error, or an empty string if the import system raised it."""
+    traceback = error.__traceback__
+    while traceback is not None and traceback.tb_next is not None:
+        traceback = traceback.tb_next
+    if traceback is None or "importlib" in traceback.tb_frame.f_code.co_filename:
+        return ""
+    return f" (at {traceback.tb_frame.f_code.co_filename}:{traceback.tb_lineno})"

@@ -1,0 +1,367 @@
+"""Loading the settings from the configuration file, the environment, the application and the command-line options.
+
+An unknown key in the file is an error. An unknown `PILLARBOX_*` variable only causes a warning, because it may belong
+to another program.
+"""
+
+from __future__ import annotations
+
+import difflib
+import os
+import stat
+import sys
+import tomllib
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from urllib.parse import parse_qsl
+
+from pydantic import BaseModel, ValidationError
+
+from pillarbox.errors import ConfigError, UntrustedConfigFileError
+from pillarbox.support.config.import_path import is_import_path
+from pillarbox.support.config.locations import describe_location
+from pillarbox.support.config.models import ENV_PREFIX, FLAGS, Config, OutboxConfig, environment_variable
+from pillarbox.support.config.section import LOADING, Section, explain
+from pillarbox.support.text.logs import get_logger
+from pillarbox.support.text.masking import mask_text
+
+RUN_RELAY_VARIABLE: Final = "PILLARBOX_RUN_RELAY"
+_FILE_NAME: Final = "pillarbox.toml"
+_FILE_VARIABLE: Final = "PILLARBOX_CONFIG"
+_APPLICATION_SOURCE: Final = "the application's settings"
+
+# Prefixes of environment variables that other parts of Pillarbox read. Do not warn about them as unknown settings.
+_NON_SETTING_PREFIXES: Final = (
+    _FILE_VARIABLE,
+    "PILLARBOX_APP",
+    RUN_RELAY_VARIABLE,
+    "PILLARBOX_TEST_",
+    "PILLARBOX_REQUIRE_SERVICES",
+)
+
+# With these options, librdkafka loads a shared library or runs a shell command.
+_KAFKA_CODE_OPTIONS: Final = frozenset(
+    {
+        *("plugin.library.paths", "ssl.engine.location", "ssl.providers", "sasl.kerberos.kinit.cmd"),
+        *("sasl.kerberos.principal", "sasl.kerberos.keytab"),  # Inserted into the default kinit command, unescaped.
+    }
+)
+
+
+class Setting(NamedTuple):
+    """A setting's dotted key, its value with secrets masked, and the source of that value."""
+
+    key: str
+    value: object
+    source: str
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedConfig:
+    """The result of `load`.
+
+    Attributes:
+        config: The validated settings.
+        sources: Where each setting came from, by dotted key. Settings that use their default are not listed.
+        warnings: Messages about unknown environment variables.
+        file: The configuration file that was read, if any.
+    """
+
+    config: Config
+    sources: Mapping[str, str]
+    warnings: tuple[str, ...]
+    file: Path | None
+
+    def settings(self) -> list[Setting]:
+        """Return all settings in the order of their definition, with secrets masked."""
+        return [
+            Setting(key, _mask(key, value), self.sources.get(key, "default"))
+            for key, value in _flatten(dict(self.config))
+        ]
+
+
+def load(
+    flags: Mapping[str, object],
+    environ: Mapping[str, str],
+    *,
+    file: Path | None = None,
+    folder: Path | None = None,
+    application: Mapping[str, Any] | None = None,
+) -> LoadedConfig:
+    """Merge and validate the settings. From lowest to highest priority: file, environment, application, flags.
+
+    Args:
+        flags: Command-line options, keyed by setting name, such as `relay.batch`. A value of None is ignored.
+        environ: The environment variables.
+        file: The configuration file. Defaults to `PILLARBOX_CONFIG`, and then to `pillarbox.toml` in `folder`.
+        folder: Where to look for `pillarbox.toml`. Defaults to the working directory.
+        application: The settings of an application, such as a Django project, in the same structure as the file.
+
+    Raises:
+        ConfigError: A key is unknown or a value is invalid (PB-001).
+        UntrustedConfigFileError: The file found in `folder` is controlled by another user or would run code (PB-150).
+    """
+    explicit_path = file or (Path(environ[_FILE_VARIABLE]) if environ.get(_FILE_VARIABLE) else None)
+    path = explicit_path or _find_file_and_check_owner(folder or Path())
+    file_source = f"file {path}"
+    _check_keys(application or {}, Config, _APPLICATION_SOURCE)
+    layers: list[tuple[str, Mapping[str, Any]]] = [
+        (file_source, _read_file(path) if path else {}),
+        ("environment", _read_environment(environ)),
+        (_APPLICATION_SOURCE, application or {}),
+        ("flag", _nest({key: value for key, value in flags.items() if value is not None})),
+    ]
+    merged: dict[str, Any] = {}
+    sources: dict[str, str] = {}
+    for name, layer in layers:
+        _merge(merged, layer)
+        sources.update({key: _describe_source(name, key) for key, _ in _flatten(layer)})
+    if path and not explicit_path:
+        _check_runs_no_code(path, {key: value for key, value in _flatten(merged) if sources.get(key) == file_source})
+    return LoadedConfig(_validate(merged, sources), sources, tuple(_unknown_variable_warnings(environ)), path)
+
+
+def load_in_application(application: Mapping[str, Any], file: Path | None = None) -> Config:
+    """Load the settings for a relay or a consumer inside an application, exactly as a command of that application does.
+
+    Args:
+        application: The application's own settings, as for `load`.
+        file: The configuration file, as for `load`.
+    """
+    loaded = load({}, os.environ, file=file, application=application)
+    for warning in loaded.warnings:
+        warn_once(warning)
+    return loaded.config
+
+
+@lru_cache(maxsize=100)
+def warn_once(warning: str) -> None:
+    """Log a warning unless it was logged already. The relay and each consumer of a process load the settings."""
+    get_logger("pillarbox.config").warning(warning)
+
+
+def setting_keys() -> list[str]:
+    """Return the dotted key of every setting."""
+    return [key for key, _ in _flatten(dict(Config()))]
+
+
+def should_run_relay(argument: bool | None, *, default: bool) -> bool:
+    """Decide whether to run a relay. ``argument`` takes precedence, then PILLARBOX_RUN_RELAY, then ``default``."""
+    if argument is not None:
+        return argument
+    value = os.environ.get(RUN_RELAY_VARIABLE, "").strip().lower()
+    if value not in ("", "1", "true", "0", "false"):
+        raise ConfigError(f"{RUN_RELAY_VARIABLE} is {value!r}.", fix="Set it to 1 or 0.")
+    return value in ("1", "true") if value else default
+
+
+def _validate(values: dict[str, Any], sources: Mapping[str, str]) -> Config:
+    try:
+        return Config.model_validate(values, context=LOADING)
+    except ValidationError as error:
+        key, problem, value = explain(error)
+        source = f" from {sources[key]}" if key in sources else ""
+        shown = "" if isinstance(value, Mapping) else f" (got {_mask(key, value)!r})"
+        raise ConfigError(f"Invalid setting `{key}`{source}: {problem}{shown}.") from error
+
+
+def _describe_source(layer: str, key: str) -> str:
+    if layer == "environment":
+        return f"environment {environment_variable(key)}"
+    return f"flag {FLAGS.get(key, key)}" if layer == "flag" else layer
+
+
+def _mask(key: str, value: object) -> object:
+    name = key.rpartition(".")[2]
+    if name in ("database", "broker") and value is not None:
+        return describe_location(value)
+    return mask_text(value) if isinstance(value, str) else value
+
+
+def _merge(target: dict[str, Any], layer: Mapping[str, Any]) -> None:
+    for name, value in layer.items():
+        if isinstance(value, Mapping):
+            _merge(target.setdefault(name, {}), value)
+        else:
+            target[name] = value
+
+
+def _nest(values: Mapping[str, object], separator: str = ".") -> dict[str, Any]:
+    """Convert `{"a.b": 1}` to `{"a": {"b": 1}}`."""
+    tree: dict[str, Any] = {}
+    for key, value in values.items():
+        *sections, name = key.split(separator)
+        level = tree
+        for section in sections:
+            level = level.setdefault(section, {})
+        level[name] = value
+    return tree
+
+
+def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for name, value in tree.items():
+        if isinstance(value, Mapping | Section):
+            yield from _flatten(dict(value), f"{prefix}{name}.")
+        else:
+            yield prefix + name, value
+
+
+def _suggest(name: str, known_names: list[str]) -> str:
+    matches = difflib.get_close_matches(name if name.startswith(ENV_PREFIX) else name.lower(), known_names, n=1)
+    return f"Did you mean `{matches[0]}`?" if matches else "Remove it."
+
+
+# The environment
+
+
+def _read_environment(environ: Mapping[str, str]) -> dict[str, Any]:
+    known = {environment_variable(key).lower() for key in setting_keys()}
+    values = {
+        name[len(ENV_PREFIX) :].lower(): value.strip()  # A value that came from a secret file may end with a newline.
+        for name, value in environ.items()
+        if value.strip() and (name.lower() in known or _is_outbox_variable(name))
+    }
+    return _nest(values, "__")
+
+
+def _is_outbox_variable(name: str) -> bool:
+    """Return whether the name is a setting of one outbox, such as `PILLARBOX_OUTBOXES__SHOP__DATABASE`."""
+    prefix, _, setting = name.upper().rpartition("__")
+    return prefix.startswith(environment_variable("outboxes") + "__") and setting.lower() in OutboxConfig.model_fields
+
+
+def _unknown_variable_warnings(environ: Mapping[str, str]) -> Iterator[str]:
+    known = [environment_variable(key) for key in setting_keys()]
+    ignored_prefixes = (*_NON_SETTING_PREFIXES, *_kubernetes_service_prefixes(environ))
+    for name in sorted(environ):
+        is_known = name in known or name.startswith(ignored_prefixes) or _is_outbox_variable(name)
+        if name.startswith(ENV_PREFIX) and not is_known:
+            yield f"Unknown environment variable `{name}` is ignored. {_suggest(name, known)}"
+
+
+def _kubernetes_service_prefixes(environ: Mapping[str, str]) -> Iterator[str]:
+    """Yield the prefixes of the variables that Kubernetes sets for each Service.
+
+    A Service named `pillarbox-relay` gets `PILLARBOX_RELAY_PORT`, for example, which looks like a Pillarbox setting.
+    """
+    for name in environ:
+        service, separator, _ = name.partition("_SERVICE_HOST")
+        if separator:
+            yield from (f"{service}_SERVICE_", f"{service}_PORT")
+
+
+# The configuration file
+
+
+def _find_file_and_check_owner(folder: Path) -> Path | None:
+    path = folder / _FILE_NAME
+    if not path.is_file():
+        return None
+    _check_owner(path)
+    return path
+
+
+def _read_file(path: Path) -> dict[str, Any]:
+    try:
+        values = tomllib.loads(path.read_text(encoding="utf-8-sig"))
+    except OSError as error:
+        raise ConfigError(
+            f"The configuration file {path} cannot be read: {error.strerror}.",
+            fix="Check the path and the file's permissions.",
+        ) from error
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise ConfigError(f"{path} is not valid TOML: {error}.", fix="Fix the syntax at that position.") from error
+    _check_keys(values, Config, path)
+    return values
+
+
+def _check_keys(values: Mapping[str, Any], model: type[BaseModel], source: Path | str, prefix: str = "") -> None:
+    """Raise `ConfigError` if `model` does not define a key, or if a key that must be a TOML table is not one."""
+    for name, value in values.items():
+        key = prefix + name
+        if name not in model.model_fields:
+            known = [*setting_keys(), *(prefix + field for field in model.model_fields)]
+            raise ConfigError(f"Unknown setting `{key}` in {source}.", fix=_suggest(key, known))
+        if key == "outboxes" and isinstance(value, Mapping):
+            for outbox, settings in value.items():
+                _check_table(settings, OutboxConfig, source, f"outboxes.{outbox}")
+        elif issubclass(section := type(model.model_fields[name].default), BaseModel):
+            _check_table(value, section, source, key)
+
+
+def _check_table(value: object, model: type[BaseModel], source: Path | str, key: str) -> None:
+    if not isinstance(value, Mapping):
+        raise ConfigError(f"`{key}` in {source} must be a table.", fix=f"Put its settings below a line [{key}].")
+    _check_keys(value, model, source, f"{key}.")
+
+
+# Security checks for a file that was found in the working directory, rather than specified by the user
+
+
+def _check_owner(path: Path) -> None:
+    """Reject a file that a user other than the current user or root can change.
+
+    Such a file is dangerous even if it does not run code: its settings could send events, or the contents of a
+    password file, to another server.
+    """
+    if sys.platform == "win32":  # os.stat() reports no owner on Windows.
+        return
+    file_status = path.stat()
+    for owner in (path.lstat().st_uid, file_status.st_uid):
+        if owner not in (0, os.geteuid()):
+            raise UntrustedConfigFileError(f"{path.absolute()} is owned by another user (UID {owner}).")
+    if file_status.st_mode & stat.S_IWOTH or (
+        file_status.st_mode & stat.S_IWGRP and not _is_private_group(file_status.st_gid)
+    ):
+        raise UntrustedConfigFileError(
+            f"{path.absolute()} can be written by other users (mode {stat.S_IMODE(file_status.st_mode):o}).",
+            fix=f"Check its contents, then run `chmod go-w {path}`, or pass --config {path}.",
+        )
+
+
+def _is_private_group(gid: int) -> bool:
+    """Return whether the group contains only the current user.
+
+    Many Linux systems give each user such a group, and make new files writable for it.
+    """
+    if sys.platform == "win32":
+        return False
+    import grp
+    import pwd
+
+    try:
+        user, group = pwd.getpwuid(os.geteuid()), grp.getgrgid(gid)
+    except KeyError:  # Containers often run with IDs that have no name.
+        return False
+    return gid == user.pw_gid and group.gr_name == user.pw_name and set(group.gr_mem) <= {user.pw_name}
+
+
+def _check_runs_no_code(path: Path, settings: Mapping[str, object]) -> None:
+    """Reject settings that would run code, even if the current user owns the file.
+
+    Ownership proves nothing here, because the files of a cloned repository or an unpacked archive belong to the user.
+    """
+    for key, value in settings.items():
+        if isinstance(value, str) and _runs_code(key.rpartition(".")[2], value.strip()):
+            raise UntrustedConfigFileError(
+                f"The setting {key} in {path.absolute()} would run code. A configuration file that is only found in"
+                " the working directory is not allowed to do that."
+            )
+
+
+def imports_user_code(config: Config) -> bool:
+    """Return whether a relay with these settings would run code that is not Pillarbox's."""
+    settings = {"database": config.database, "broker": config.broker, "archive": config.retention.archive}
+    return any(isinstance(value, str) and _runs_code(name, value) for name, value in settings.items())
+
+
+def _runs_code(name: str, value: str) -> bool:
+    """Return whether the value names a Python object to import (`module:attribute`), or makes librdkafka run code."""
+    if name == "broker":
+        options = {option.strip() for option, _ in parse_qsl(value.partition("?")[2])}
+        is_object = is_import_path(value) and not value.startswith("memory:")
+        return is_object or not options.isdisjoint(_KAFKA_CODE_OPTIONS)
+    return (name == "database" and is_import_path(value)) or (name == "archive" and ":" in value)

@@ -1,0 +1,68 @@
+"""The relay's settings."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from pillarbox.support.config.retry import RetryPolicy
+from pillarbox.support.config.section import Seconds, Section
+
+
+class RelaySettings(Section):
+    """How a relay reads and publishes events. All durations are in seconds.
+
+    Attributes:
+        id: The relay's unique name in the outbox tables. Defaults to the host name, process ID and a random suffix.
+            In a relay inside an application, it replaces only the host name, because all workers share the settings.
+        on_failure: With `hold` (the default), later events with the same key wait for a failed event. With `skip`,
+            they overtake it.
+        lease: How long a relay owns a partition without renewing it. If the relay freezes or its host fails, its
+            events wait this long. A crash is usually detected within 2 seconds. Defaults to 15.
+        broker_timeout: How long to wait for the broker's acknowledgment. Defaults to 20.
+        batch: The number of events to read at once. Defaults to 2,000.
+            In an embedded relay, it defaults to 200, and larger batches delay requests.
+        max_bytes: The total payload size that may be in flight. A larger event is published alone. Defaults to 32 MiB,
+            and is lowered automatically in a process with a small memory limit.
+        poll_max: The longest pause between polls. It limits the delay of an event that does not wake the relay.
+            Defaults to 0.56.
+        late_commit: The longest time that a transaction is expected to stay open after `add`. On MySQL and MariaDB
+            without the `PROCESS` privilege, the events of a longer transaction can be published out of order. In all
+            other setups, the order is kept, and the relay only logs a warning. Defaults to 900.
+        due_interval: How often to look for retries and scheduled events that are due. Defaults to 0.5.
+        probe_interval: How often to try publishing one event while the broker is unavailable. Defaults to 1.
+        shutdown_timeout: How long `pillarbox relay` and `pillarbox run` may take to stop. Events still in flight after
+            that are published again. Defaults to 25.
+        http: The `HOST:PORT` on which `pillarbox relay` and `pillarbox run` serve `/health`, `/ready` and `/metrics`.
+            Disabled by default.
+        retry: The backoff and attempt limit for events that the broker rejects. Defaults to `RetryPolicy()`.
+
+    Raises:
+        ConfigError: A name is unknown, or a value is out of range (PB-001).
+
+    Example:
+        >>> from pillarbox import RelaySettings, RetryPolicy
+        >>> settings = RelaySettings(lease=30, broker_timeout=10, retry=RetryPolicy(max_attempts=5))
+        >>> settings.on_failure
+        'hold'
+    """
+
+    id: Annotated[str, Field(min_length=1, max_length=64, pattern=r"^[!-~]+$")] | None = None
+    on_failure: Literal["hold", "skip"] = "hold"
+    lease: Seconds = 15.0
+    broker_timeout: Seconds = 20.0
+    batch: Annotated[int, Field(ge=1, le=10_000)] | None = None
+    max_bytes: Annotated[int, Field(ge=1)] = 32 * 1024 * 1024
+    poll_max: Seconds = 0.56
+    late_commit: Seconds = 900.0
+    due_interval: Seconds = 0.5
+    probe_interval: Seconds = 1.0
+    shutdown_timeout: Seconds = 25.0
+    http: Annotated[str, Field(min_length=1, max_length=300)] | None = None
+    retry: RetryPolicy = RetryPolicy()
+
+    @property
+    def batch_size(self) -> int:
+        """The maximum number of events in a batch."""
+        return self.batch or 2_000

@@ -1,0 +1,97 @@
+"""The retry policy that relays and consumers share."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Self
+
+from pydantic import Field, ValidationInfo, field_validator, model_validator
+
+from pillarbox.support.config.section import Section
+
+_Delay = Annotated[float, Field(gt=0, le=366 * 86_400, allow_inf_nan=False)]
+_Attempts = Annotated[int, Field(ge=1, le=30_000)]  # The tables count attempts in SMALLINT columns.
+
+
+class RetryPolicy(Section):
+    """Exponential backoff with full jitter and a limit on the number of attempts.
+
+    After the n-th failure, the event waits for a random time between 0 and ``min(cap, base * 2 ** (n - 1))`` seconds.
+    Full jitter spreads retries best (M. Brooker, "Exponential Backoff and Jitter", AWS Architecture Blog, 2015).
+
+    Relays and consumers have different defaults. A field that you omit gets the default of the relay or consumer that
+    uses the policy. If you omit ``cap``, it is at least ``base``.
+
+    Attributes:
+        base: The longest delay after the first failure, in seconds. Defaults to 1 for a relay and 2 for a consumer.
+        cap: The longest delay after any failure, in seconds. Defaults to 60 for a relay and 600 for a consumer.
+        max_attempts: The number of failed attempts after which the event becomes a dead letter. Defaults to 10 for a
+            relay and 90 for a consumer.
+        jitter: If False, always wait for the longest delay instead of a random one. Defaults to True.
+        max_unknown: The limit to use instead of ``max_attempts`` if the latest attempt had an unknown outcome: the
+            destination was working, but neither confirmed nor rejected the event. Defaults to ``max_attempts``.
+
+    Raises:
+        ConfigError: ``base`` is not between 0 and ``cap``, or a limit is not between 1 and 30,000 (PB-001).
+
+    Example:
+        >>> from pillarbox import RetryPolicy
+        >>> policy = RetryPolicy(base=2, cap=10, max_attempts=5, jitter=False)
+        >>> [policy.delay(attempts, 0.0) for attempts in (1, 2, 3)]
+        [2.0, 4.0, 8.0]
+    """
+
+    base: _Delay = 1.0
+    cap: _Delay = 60.0
+    max_attempts: _Attempts = 10
+    jitter: bool = True
+    max_unknown: _Attempts | None = None
+
+    @field_validator("cap")
+    @classmethod
+    def _check_cap(cls, cap: float, info: ValidationInfo) -> float:
+        if (base := info.data.get("base", 0)) > cap:  # An invalid base is missing here.
+            raise ValueError(f"base ({base:g}) must not be greater than cap ({cap:g})")
+        return cap
+
+    @model_validator(mode="after")
+    def _raise_default_cap(self) -> Self:
+        object.__setattr__(self, "cap", max(self.cap, self.base))  # This does not add it to `model_fields_set`.
+        return self
+
+    def delay(self, attempts: int, random_fraction: float) -> float:
+        """Calculate the backoff before the next attempt.
+
+        Args:
+            attempts: The number of failed attempts so far, starting at 1.
+            random_fraction: A random number in [0, 1), which is used for the jitter.
+
+        Returns:
+            The delay in seconds.
+
+        Example:
+            >>> RetryPolicy().delay(4, random_fraction=0.5)
+            4.0
+        """
+        ceiling = min(self.cap, self.base * 2.0 ** min(attempts - 1, 60))
+        return ceiling * random_fraction if self.jitter else ceiling
+
+    def exhausted(self, attempts: int, *, unknown: bool = False) -> bool:
+        """Check whether an event has used up its attempts.
+
+        Args:
+            attempts: The number of failed attempts so far.
+            unknown: Whether the latest attempt had an unknown outcome. Defaults to False.
+
+        Returns:
+            True if the event must not be retried.
+
+        Example:
+            >>> RetryPolicy(max_attempts=3).exhausted(3)
+            True
+        """
+        limit = self.max_attempts if not unknown or self.max_unknown is None else self.max_unknown
+        return attempts >= limit
+
+
+OUTAGE_RETRY: Final = RetryPolicy(base=0.5, cap=10.0)
+"""The backoff during a database or broker outage. Only its delays are used: an outage has no attempt limit."""

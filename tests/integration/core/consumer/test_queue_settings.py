@@ -1,0 +1,205 @@
+"""Replicas on queues with different settings, and what the log, `status` and the doctor say about those queues."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine
+
+from pillarbox import Received
+from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.fetch_leases import LeaseOwner
+from pillarbox.db.connections.consumer_engine import consumer_engine
+from pillarbox.db.connections.sharing import shared_pool
+from pillarbox.db.migrations.install import install
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
+from tests.conformance.test_consumer_nats import Nats
+from tests.conformance.test_consumer_rabbitmq import Rabbit
+from tests.conformance.test_sqs import Sqs
+from tests.integration.core.consumer.commands import run_command
+from tests.own_rabbitmq import own_rabbitmq
+from tests.paths import ROOT
+from tests.rabbitmq_management import Management, with_api, without_limit_check
+from tests.waiting import wait_until
+
+
+@pytest.fixture
+def engine(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Engine]:
+    monkeypatch.setattr(heartbeats, "INTERVAL_SECONDS", 0.2)
+    install(postgres_url)
+    engine = consumer_engine(postgres_url)
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def rabbit(rabbitmq4_url: str) -> Iterator[Rabbit]:
+    rabbit = Rabbit(rabbitmq4_url)
+    rabbit.broker = with_api(rabbitmq4_url)
+    with closing(rabbit.connection):
+        yield rabbit
+
+
+@pytest.fixture
+def nats(nats_url: str) -> Iterator[Nats]:
+    nats = Nats(nats_url)
+    with closing(nats.streams):
+        yield nats
+
+
+def test_a_lease_has_one_owner_until_it_is_released_or_expires(database_url: str) -> None:
+    install(database_url, ["inbox"])
+    first, second = LeaseOwner("stock", "first", 3_600), LeaseOwner("stock", "second", 3_600)
+    with shared_pool(database_url) as pool:
+
+        def acquire(owner: LeaseOwner, *queues: str) -> set[str]:
+            return pool.run_periodic(lambda connection: owner.acquire(connection, queues), writes=True)
+
+        assert acquire(first, "a", "b") == pool.run(second.find_taken) == {"a", "b"}
+        assert acquire(second, "a", "b", "c") == {"c"}
+        assert acquire(second._replace(consumer="billing"), "a") == {"a"}
+        pool.run_periodic(lambda connection: first.release(connection, ["a", "c"]), writes=True)
+        assert acquire(first._replace(seconds=0.01), "b", "c") == {"b"}
+        wait_until(lambda: acquire(second, "a", "b") == {"a", "b"})
+
+
+def test_replicas_on_a_declared_queue_need_no_lease(rabbit: Rabbit, engine: Engine) -> None:
+    rabbit.broker += "&declare=quorum"
+    harness = ConsumerHarness(rabbit, engine)
+    harness.send(harness.message(0, destination="orders"))
+    first, second = (harness.recording_consumer("stock", sources=["orders"]) for _ in range(2))
+    with first.start(), second.start():
+        harness.send(*(harness.message(n, destination="orders") for n in range(1, 20)))
+        wait_until(lambda: len(harness.notes()) == 20)
+        wait_until(lambda: json.loads(run_command(harness, "status", "--json"))["consumers"][0]["members"] == 2)
+    assert (first.stats.applied, second.stats.applied) == (20, 0)
+
+
+@pytest.mark.parametrize("broker", ["rabbit", "nats"])
+def test_a_standby_process_is_ready_and_is_shown(broker: str, engine: Engine, request: pytest.FixtureRequest) -> None:
+    harness = ConsumerHarness(request.getfixturevalue(broker), engine)
+    first, second = (harness.recording_consumer("stock") for _ in range(2))
+    with first.start(), second.start():
+        harness.send(*map(harness.message, range(20)))
+        wait_until(lambda: first.stats.applied == 20)
+        assert second.health().ready
+        wait_until(lambda: "2 instances, 1 of them on standby" in run_command(harness, "status"))
+        assert "consumer-shared" not in run_command(harness, "status")
+
+
+@pytest.mark.parametrize("broker", ["rabbit", "nats"])
+def test_competing_processes_share_a_key_and_say_so(
+    broker: str, engine: Engine, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+) -> None:
+    harness, both_running = ConsumerHarness(request.getfixturevalue(broker), engine), threading.Barrier(2)
+    consumers = [harness.consumer("stock", competing=True, broker_options={"prefetch": 1}) for _ in range(2)]
+
+    def handle(event: Received[Any]) -> None:
+        both_running.wait(30)
+
+    with caplog.at_level(logging.INFO, "pillarbox.consumer"), ExitStack() as stack:
+        for consumer in consumers:
+            consumer.on("thing.happened", atomic=True)(handle)
+            stack.enter_context(consumer.start())
+        harness.send(harness.message(1), harness.message(2))
+        wait_until(lambda: all(consumer.stats.applied == 1 for consumer in consumers))
+        wait_until(lambda: "not in order: the consumer has competing=True" in run_command(harness, "status"))
+        assert "queue-unordered" not in run_command(harness, "status")
+    assert "out of order" in caplog.text
+
+
+def test_a_standard_sqs_queue_is_reported(sqs_url: str, engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+    with closing(Sqs(sqs_url, fifo=False)) as sqs:
+        harness = ConsumerHarness(sqs, engine)
+        with harness.recording_consumer().start():
+            assert "out of order: it is a standard SQS queue" in caplog.text
+            wait_until(lambda: "queue-unordered" in run_command(harness, "status"))
+            assert "is not in order" in run_command(harness, "doctor", "--only", "consumer-order", "--json")
+
+
+def test_a_consumer_waits_for_another_client_of_its_queue(rabbit: Rabbit, engine: Engine) -> None:
+    harness, other = ConsumerHarness(rabbit, engine), rabbit.connection.channel()
+    other.basic_qos(prefetch_count=1)
+    other.basic_consume(harness.source, lambda *_: None)
+    harness.send(harness.message(1), harness.message(2))
+    consumer = harness.recording_consumer()
+    with consumer.start():
+        wait_until(lambda: "another client" in str(consumer.health().problems))
+        other.close()
+        wait_until(lambda: len(harness.notes()) == 2 and consumer.health().ready)
+    assert harness.notes() == ["1", "2"]
+
+
+@pytest.mark.parametrize(("setting", "text"), [("max_length", "drops its oldest"), ("message_ttl", "after 9000 ms")])
+def test_a_policy_that_discards_events_is_reported(
+    rabbit: Rabbit, engine: Engine, caplog: pytest.LogCaptureFixture, setting: str, text: str
+) -> None:
+    harness = ConsumerHarness(rabbit, engine)
+    with harness.recording_consumer("stock").start():
+        Management.of(rabbit.broker).set_policy(harness.source, wait=True, **{setting: 9000})
+        wait_until(lambda: text in run_command(harness, "status"), interval=0.5)
+    with harness.recording_consumer("stock").start():
+        assert text in caplog.text
+        wait_until(lambda: text in run_command(harness, "doctor", "--only", "consumer-order", "--json"))
+        rabbit.broker += f"&allow_discard={harness.source}"
+        assert text not in run_command(harness, "status")
+
+
+def test_arguments_are_checked_without_the_management_api(
+    each_rabbitmq_url: str, engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    arguments = {"x-message-ttl": 9000, "x-max-length": 9, "x-overflow": "reject-publish"}
+    rabbit = Rabbit(each_rabbitmq_url, {**arguments, "x-single-active-consumer": True})
+    rabbit.broker += "?management=http://127.0.0.1:1"
+    with closing(rabbit.connection), ConsumerHarness(rabbit, engine).recording_consumer(competing=True).start():
+        assert "can lose events: events are dropped from it after 9000 ms; see" in caplog.text
+        assert "competing=True has no effect" in caplog.text
+
+
+def test_the_doctor_reports_a_nats_stream_that_discards_events(nats: Nats, engine: Engine) -> None:
+    harness = ConsumerHarness(nats, engine)
+    for discard in ("old", "new"):
+        stream = nats.streams.make(max_msgs=10, discard=discard)
+        report = run_command(harness, "doctor", "--only", "nats-streams", "--destination", stream, "--json")
+        assert "one replica" in report
+        assert ("discards its oldest" in report) == (discard == "old")
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("rabbitmq_url")
+def test_the_guides_consistent_hash_exchange_divides_the_keys_in_order(engine: Engine) -> None:
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/rabbitmq.md").read_text(), re.DOTALL)
+    (recipe,) = [block for block in blocks if "x-consistent-hash" in block]
+    with own_rabbitmq() as node, ExitStack() as stack:
+        rabbit = Rabbit(node.url)
+        stack.callback(rabbit.connection.close)
+        rabbit.broker = f"{without_limit_check(node.url)}&management={node.management}"
+        rabbit.channel.exchange_declare("orders", "topic", durable=True)
+        arguments = {"x-queue-type": "quorum", "x-single-active-consumer": True}
+        exec(recipe, {"channel": rabbit.channel, "arguments": arguments})
+        harness = ConsumerHarness(rabbit, engine)
+        consumers = [harness.recording_consumer("stock", sources=[f"stock.orders.{n % 3}"]) for n in range(6)]
+        active = [stack.enter_context(consumer.start()) for consumer in consumers][:3]
+        messages = [harness.message(n, key=f"k{n % 30}", destination="orders") for n in range(600)]
+        harness.send(*messages[:300])
+        wait_until(lambda: all(running.stats.applied for running in active))
+        for running in active:
+            running.stop()
+        harness.send(*messages[300:], harness.message(600, key=None, destination="orders"))
+        wait_until(lambda: len(harness.notes()) == 601)
+        doctor = ("doctor", "--only", "quorum-queues", "--destination", "orders", "--json")
+        assert "to different queues" not in run_command(harness, *doctor)
+        rabbit.channel.exchange_declare("by-type", "x-consistent-hash")
+        rabbit.channel.exchange_bind("by-type", "orders", "#")
+        assert "to different queues" in run_command(harness, *doctor)
+    assert all(consumer.stats.applied for consumer in consumers)
+    numbers = [int(note) for note in harness.notes() if note != "600"]
+    for key in range(30):
+        assert [n for n in numbers if n % 30 == key] == [*range(key, 600, 30)]

@@ -1,0 +1,82 @@
+"""A handler that selects a tenant's schema does not move the consumer's own reads and writes there."""
+
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from typing import NamedTuple
+
+import pytest
+from sqlalchemy import Engine, NullPool, create_engine, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from pillarbox import ConsumerSettings, Event, Pillarbox, Received, install
+from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.handling.own_outbox import OwnOutbox
+from tests.integration.core.consumer.deployments import on_both_databases
+from tests.servers import unique
+from tests.waiting import wait_until
+
+pytestmark = [on_both_databases, pytest.mark.matrix("each_case_and_database")]
+
+
+class Tenant(NamedTuple):
+    """A schema with its own outbox and inbox, and the statement that selects it for the rest of the session."""
+
+    schema: str
+    select_sql: str
+
+
+@pytest.fixture
+def engine(database_url: str) -> Engine:
+    engine = create_engine(database_url, poolclass=NullPool)
+    install(engine)
+    return engine
+
+
+@pytest.fixture
+def tenant(engine: Engine) -> Iterator[Tenant]:
+    schema = unique("tenant").replace("-", "_")
+    with engine.begin() as connection:
+        connection.exec_driver_sql(f"CREATE SCHEMA {schema}")
+    if engine.name == "postgresql":
+        install(engine, schema=schema)
+        yield Tenant(schema, f"SET search_path = {schema}, public")
+    else:
+        install(create_engine(engine.url.set(database=schema), poolclass=NullPool))
+        yield Tenant(schema, f"USE {schema}")
+        with engine.begin() as connection:
+            connection.exec_driver_sql(f"DROP SCHEMA {schema}")
+
+
+def count_rows(engine: Engine, table: str) -> int:
+    with engine.connect() as connection:
+        return int(connection.exec_driver_sql(f"SELECT COUNT(*) FROM {table}").scalar_one())
+
+
+def test_later_inbox_records_go_to_the_consumers_own_tables(engine: Engine, tenant: Tenant) -> None:
+    pillarbox = Pillarbox(engine, broker="database", run_relay=True, run_consumers=True)
+    consumer = pillarbox.consumer("stock", sources=["orders"], settings=ConsumerSettings(workers=1))
+
+    @consumer.on("order.created")
+    def select_tenant(event: Received, session: Session) -> None:
+        session.execute(text(tenant.select_sql))
+        # After a failed statement, the consumer looks for its record to see whether the transaction has survived.
+        with suppress(DBAPIError), session.begin_nested():
+            session.execute(text("SELECT * FROM no_such_table"))
+
+    with engine.begin() as connection:
+        pillarbox.add_all(connection, [Event({}, type="order.created", key="7") for _ in range(3)], to="orders")
+    with pillarbox.running():
+        wait_until(lambda: consumer.stats.applied == 3)
+    assert (
+        count_rows(engine, "pillarbox_inbox_event"),
+        count_rows(engine, f"{tenant.schema}.pillarbox_inbox_event"),
+    ) == (3, 0)
+
+
+def test_the_applications_events_are_still_recognized(engine: Engine, tenant: Tenant) -> None:
+    with engine.begin() as connection:
+        event_id = Pillarbox(engine, broker="database").add(connection, Event({}, type="new"), to="orders").id
+    with closing(InboxConnection(engine)) as inbox:
+        inbox.write(lambda connection: connection.exec_driver_sql(tenant.select_sql))
+        assert OwnOutbox().may_contain(str(event_id), inbox)

@@ -1,0 +1,325 @@
+"""A consumer drops the event types that it ignores, and waits for those that a deployment may add."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from dataclasses import make_dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+from sqlalchemy import update
+from sqlalchemy.orm import Session
+
+from pillarbox import Consumer, Event, Outbox, Pillarbox, Received, RetryPolicy, event_type
+from pillarbox.core.consumer.consumer import runtime_of
+from pillarbox.core.consumer.heartbeat import send_heartbeats
+from pillarbox.core.inbox import heartbeats
+from pillarbox.db.connections.consumer_engine import consumer_engine
+from pillarbox.db.migrations.install import install
+from pillarbox.db.schema import inbox_consumer, inbox_event_type, inbox_hold
+from pillarbox.errors import UnknownEventTypeError
+from pillarbox.events.message import Message
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
+from tests.conformance.test_database_broker import DatabaseUnderTest
+from tests.deadlines import FOREVER
+from tests.integration.core.consumer.commands import run_command
+from tests.servers import unique
+from tests.waiting import wait_until
+
+YESTERDAY = datetime.now(UTC) - timedelta(days=1)
+
+
+@pytest.fixture
+def harness(database_url: str, tmp_path: Path) -> Iterator[ConsumerHarness]:
+    install(database_url, ["inbox"])
+    engine = consumer_engine(database_url)
+    with closing(DatabaseUnderTest(f"sqlite:///{tmp_path / 'broker.db'}")) as broker:
+        yield ConsumerHarness(broker, engine)
+    engine.dispose()
+
+
+@pytest.fixture
+def paid() -> str:
+    return unique("paid")
+
+
+def add_to_outbox(harness: ConsumerHarness, n: int, name: str, prefix: str = "") -> Message:
+    install(harness.database, ["outbox"], table_prefix=prefix)
+    event = Event({"n": n}, type=name)
+    with harness.database.begin() as connection:
+        queued = Outbox(table_prefix=prefix).add(connection, event, to=harness.source)
+    return harness.message(n, event_type=name, event_id=str(queued.id))
+
+
+def record(event: Received[Thing], session: Session) -> None:
+    write_effect(session, event.id, str(event.payload.n))
+
+
+def make_release_that_handles(harness: ConsumerHarness, name: str) -> Consumer:
+    consumer = harness.recording_consumer("stock")
+    consumer.on(name)(record)
+    return consumer
+
+
+def consume(harness: ConsumerHarness, *messages: Message, ignore: Sequence[type | str] = ()) -> list[str]:
+    """Run a release without the handler until it has acknowledged the messages. Return the parked events' states."""
+    consumer = harness.recording_consumer("stock")
+    if ignore:
+        consumer.ignore(*ignore)
+    harness.send(*messages)
+    with consumer.start():
+        wait_until(lambda: consumer.stats.acknowledged == len(messages), 30, lambda: str(consumer.health()))
+    return sorted(row.state for row in harness.parked(consumer))
+
+
+def age_heartbeats(harness: ConsumerHarness) -> None:
+    """Make the stopped processes too old to count."""
+    with harness.database.begin() as connection:
+        connection.execute(update(inbox_consumer).values(seen_at=YESTERDAY))
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_a_service_without_an_outbox_drops_a_type_and_can_handle_it_later(harness: ConsumerHarness, paid: str) -> None:
+    dropped = harness.message(1, event_type=paid)
+    assert consume(harness, dropped, harness.message(2)) == []
+    harness.send(dropped)
+    with make_release_that_handles(harness, paid).start():
+        wait_until(lambda: harness.notes() == ["2", "1"])
+
+
+def test_another_services_type_is_counted_logged_once_and_shown(
+    harness: ConsumerHarness, paid: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(heartbeats, "INTERVAL_SECONDS", 0.2)
+    install(harness.database, ["outbox"])
+    consumer = harness.recording_consumer(max_parked=1)
+    harness.send(*(harness.message(n, event_type=paid) for n in range(300)), harness.message())
+    with caplog.at_level(logging.INFO, "pillarbox.consumer"), consumer.start():
+        wait_until(lambda: consumer.stats.applied == 1)
+        wait_until(lambda: f"dropped without a handler: {paid} (300)" in run_command(harness, "status"))
+    assert caplog.text.count(paid) == 1
+    assert not harness.parked(consumer)
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_an_event_from_a_newer_release_waits_in_order_whatever_the_old_release_imports(
+    harness: ConsumerHarness, paid: str
+) -> None:
+    event_type(paid)(make_dataclass("Paid", ["n"]))
+    Pillarbox(harness.database, broker="database", routes={paid: "orders"})
+    harness.consumer("billing").on(paid)(record)
+    assert consume(harness, add_to_outbox(harness, 1, paid), harness.message(2)) == ["HELD", "RETRY"]
+    with make_release_that_handles(harness, paid).start():
+        wait_until(lambda: harness.notes() == ["1", "2"])
+
+
+def test_a_release_that_does_not_import_a_handler_keeps_its_new_events_and_its_retries(
+    harness: ConsumerHarness, paid: str
+) -> None:
+    event_type(paid)(make_dataclass("Paid", ["n"]))
+    first = harness.consumer("stock", retry=RetryPolicy(base=FOREVER, cap=FOREVER))
+
+    @first.on(paid)
+    def fail(event: Received[Thing], session: Session) -> None:
+        raise ConnectionError
+
+    harness.send(harness.message(1, event_type=paid, key="retry"))
+    with first.start():
+        wait_until(lambda: first.stats.acknowledged == 1)
+    age_heartbeats(harness)
+    with harness.database.begin() as connection:
+        connection.execute(update(inbox_hold).values(due_at=YESTERDAY))
+    broken = harness.recording_consumer("stock")
+    harness.send(harness.message(2, event_type=paid))
+    with broken.start():
+        wait_until(lambda: broken.stats.acknowledged == 1)
+        wait_until(lambda: all(row.cause == "no-handler" for row in harness.parked(broken)))
+    assert len(harness.parked(broken)) == 2
+    with make_release_that_handles(harness, paid).start():
+        wait_until(lambda: sorted(harness.notes()) == ["1", "2"])
+
+
+@pytest.mark.parametrize("listed_by", ["class", "name", "pattern"])
+def test_a_restart_with_ignore_discards_the_waiting_events_and_releases_their_keys(
+    harness: ConsumerHarness, paid: str, listed_by: str
+) -> None:
+    assert consume(harness, add_to_outbox(harness, 1, paid), harness.message(2)) == ["HELD", "RETRY"]
+    listed: dict[str, Any] = {"class": event_type(paid)(make_dataclass("Paid", ["n"])), "name": paid, "pattern": "*"}
+    consumer = harness.recording_consumer("stock")
+    consumer.ignore(listed[listed_by])
+    with consumer.start():
+        wait_until(lambda: harness.notes() == ["2"] and not harness.parked(consumer))
+    assert consumer.stats.unhandled == 1
+
+
+def test_an_own_type_waits_if_only_other_types_are_ignored(harness: ConsumerHarness, paid: str) -> None:
+    assert consume(harness, add_to_outbox(harness, 1, paid), ignore=["invoice.*", paid[:-1]]) == ["RETRY"]
+
+
+@pytest.mark.parametrize(
+    ("is_listed_exactly", "is_recent", "states"),
+    [(True, True, ["HELD", "RETRY"]), (False, False, ["HELD", "RETRY"]), (True, False, [])],
+    ids=["another process has the handler", "a pattern does not match", "the handler was removed"],
+)
+def test_a_type_that_was_handled_is_dropped_only_if_it_is_listed_exactly_and_no_process_handles_it(
+    harness: ConsumerHarness, paid: str, is_listed_exactly: bool, is_recent: bool, states: list[str]
+) -> None:
+    make_release_that_handles(harness, paid).start().stop()
+    if not is_recent:
+        age_heartbeats(harness)
+    ignored = [paid if is_listed_exactly else "*"]
+    assert consume(harness, harness.message(1, event_type=paid), harness.message(2), ignore=ignored) == states
+    consumer = harness.recording_consumer("stock")
+    consumer.ignore(*ignored)
+    with harness.database.connect() as connection:  # A process must not claim an event that it would park again.
+        assert runtime_of(consumer).unknown_types.can_finish(connection, paid, [harness.source]) == (not states)
+
+
+def test_an_event_waits_if_the_outbox_may_have_pruned_it(
+    harness: ConsumerHarness, paid: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "pillarbox.toml").write_text("[retention]\nkeep = 0\n")
+    monkeypatch.chdir(tmp_path)
+    install(harness.database, ["outbox"])
+    assert consume(harness, harness.message(1, event_type=paid)) == ["RETRY"]
+
+
+def test_an_event_waits_if_it_is_older_than_the_outboxs_retention(harness: ConsumerHarness, paid: str) -> None:
+    def message_from(days_ago: int) -> Message:
+        milliseconds = int((datetime.now(UTC) - timedelta(days=days_ago)).timestamp() * 1_000)
+        return harness.message(event_type=paid, event_id=str(UUID(f"{milliseconds:012x}70008000{days_ago:012x}")))
+
+    assert consume(harness, message_from(9)) == [], "a service without an outbox has no events of its own"
+    install(harness.database, ["outbox"])
+    assert consume(harness, message_from(6)) == []
+    assert consume(harness, message_from(8)) == ["RETRY"]
+
+
+def test_a_restart_does_not_begin_the_wait_again(harness: ConsumerHarness, paid: str) -> None:
+    assert consume(harness, add_to_outbox(harness, 1, paid)._replace(key="other")) == ["RETRY"]
+    with harness.database.begin() as connection:
+        is_missing = inbox_event_type.c.missing_since.is_not(None)
+        connection.execute(update(inbox_event_type).where(is_missing).values(missing_since=YESTERDAY))
+    assert consume(harness, add_to_outbox(harness, 2, paid), harness.message(3)) == ["DEAD", "RETRY"]
+    assert harness.notes() == ["3"]
+
+
+def test_an_ignored_task_waits_while_a_process_runs_that_may_still_have_it(harness: ConsumerHarness) -> None:
+    old, new = (runtime_of(harness.recording_consumer("tasks")) for _ in range(2))
+    new.handlers.has_task, new.handlers.ignored = lambda _: False, ("shop.tasks.old",)
+
+    def would_drop() -> bool:
+        with harness.database.connect() as connection:
+            return new.unknown_types.can_finish(connection, "shop.tasks.old", [harness.source])
+
+    with send_heartbeats(new):
+        with send_heartbeats(old):
+            assert not would_drop()
+            old.stop_flag.set()
+        wait_until(would_drop)
+
+
+def test_a_running_process_stops_ignoring_once_a_handler_is_deployed(harness: ConsumerHarness, paid: str) -> None:
+    old = harness.recording_consumer("stock")
+    old.ignore("*")
+    with old.start():
+        harness.send(harness.message(1, event_type=paid))
+        wait_until(lambda: old.stats.acknowledged == 1)
+        make_release_that_handles(harness, paid).start().stop()
+        harness.send(harness.message(2, event_type=paid))
+        wait_until(lambda: old.stats.acknowledged == 2)
+    assert [row.state for row in harness.parked(old)] == ["RETRY"]
+
+
+def test_deliver_to_raises_for_an_event_that_would_wait(sqlite_url: str, paid: str, pillarbox_outbox: Any) -> None:
+    engine = consumer_engine(sqlite_url)
+    pillarbox = Pillarbox(engine, broker="kafka://kafka")
+    pillarbox.install()
+    stock = pillarbox.consumer("stock", sources=["orders"])
+    stock.on("thing.happened")(record)
+    with engine.begin() as connection:
+        pillarbox.add(connection, Event({}, type=paid), to="orders")
+    with pytest.raises(UnknownEventTypeError, match=rf"Deploy the handler.*consumer\.ignore\('{paid}'\).*discards"):
+        pillarbox_outbox.deliver_to(stock)
+    stock.ignore(paid)
+    assert pillarbox_outbox.deliver_to(stock).unhandled == 1
+    engine.dispose()
+
+
+def test_an_application_recognizes_the_outbox_with_its_table_prefix(harness: ConsumerHarness, paid: str) -> None:
+    pillarbox = Pillarbox(harness.database, broker=str(harness.under_test.broker), table_prefix="shop_")
+    pillarbox.install()
+    stock = pillarbox.consumer("stock", sources=[harness.source])
+    stock.on("thing.happened")(record)
+    with harness.database.begin() as connection:
+        own = pillarbox.add(connection, Event({}, type=paid), to=harness.source)
+    harness.send(add_to_outbox(harness, 1, unique("foreign")), harness.message(event_type=paid, event_id=str(own.id)))
+    with stock.start():
+        wait_until(lambda: stock.stats.acknowledged == 2)
+    assert [row.event_type for row in harness.parked(stock)] == [paid]
+
+
+def test_an_own_event_waits_after_another_service_has_sent_the_same_type(harness: ConsumerHarness, paid: str) -> None:
+    assert consume(harness, harness.message(1, event_type=paid), add_to_outbox(harness, 2, paid)) == ["RETRY"]
+
+
+def test_a_running_process_notices_a_new_outbox(harness: ConsumerHarness, paid: str) -> None:
+    old = harness.recording_consumer("stock")
+    with old.start():
+        harness.send(harness.message(1, event_type=unique("foreign")))
+        wait_until(lambda: old.stats.acknowledged == 1)
+        harness.send(add_to_outbox(harness, 2, paid))
+        wait_until(lambda: old.stats.acknowledged == 2)
+    assert [row.event_type for row in harness.parked(old)] == [paid]
+
+
+def test_a_consumer_finds_a_prefixed_outbox_beside_a_hand_written_one(harness: ConsumerHarness, paid: str) -> None:
+    with harness.database.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE outbox_event (id INTEGER PRIMARY KEY)")
+    foreign = harness.message(1, event_type=unique("foreign"))
+    assert consume(harness, foreign, add_to_outbox(harness, 2, paid, prefix="shop_")) == ["RETRY"]
+
+
+@pytest.mark.parametrize("setting", ["routes", "table_prefix", "outboxes"])
+def test_an_event_waits_if_the_consumer_cannot_see_the_configured_outbox(
+    harness: ConsumerHarness, paid: str, setting: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    if setting == "outboxes":
+        (tmp_path / "pillarbox.toml").write_text('[outboxes.eu]\ndatabase = "sqlite:///eu.db"\n')
+        monkeypatch.chdir(tmp_path)
+    pillarbox = Pillarbox(
+        harness.database,
+        broker=str(harness.under_test.broker),
+        routes={"thing.happened": "orders"} if setting == "routes" else None,
+        table_prefix="shop_" if setting == "table_prefix" else "",
+    )
+    stock = pillarbox.consumer("stock", sources=[harness.source])
+    stock.on("thing.happened")(record)
+    harness.send(harness.message(event_type=paid))
+    with stock.start():
+        wait_until(lambda: stock.stats.acknowledged == 1)
+    assert [row.state for row in harness.parked(stock)] == ["RETRY"]
+
+
+def test_an_ignored_type_waits_for_the_next_run_of_a_scheduled_process(harness: ConsumerHarness, paid: str) -> None:
+    scheduled = make_release_that_handles(harness, paid)
+    runtime_of(scheduled).interval = 600
+    scheduled.start().stop()
+    with harness.database.begin() as connection:
+        connection.execute(update(inbox_consumer).values(seen_at=datetime.now(UTC) - timedelta(minutes=5)))
+    assert consume(harness, harness.message(1, event_type=paid), ignore=[paid]) == ["RETRY"]
+
+
+def test_a_crashed_consumer_stops_reporting_its_handlers(harness: ConsumerHarness) -> None:
+    stock, mail, audit = (runtime_of(harness.recording_consumer(name)) for name in ("stock", "mail", "audit"))
+    with send_heartbeats(mail):  # This keeps the shared thread running.
+        with send_heartbeats(stock):
+            pass  # A run that ends without a stop request has crashed.
+        age_heartbeats(harness)
+        with send_heartbeats(audit), harness.database.connect() as connection:
+            assert heartbeats.read(connection, consumer=stock.name)[0].age > 3_600

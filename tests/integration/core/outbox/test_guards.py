@@ -1,0 +1,587 @@
+"""``add`` refuses every situation in which an event could be committed separately from its business row."""
+
+from __future__ import annotations
+
+import asyncio
+import warnings
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from sqlalchemy import Column, Connection, Engine, Integer, MetaData, Table, create_engine, select, text
+from sqlalchemy.event import listen, remove
+from sqlalchemy.exc import DBAPIError, OperationalError
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+from sqlalchemy.orm import Session
+
+from pillarbox.core.outbox import AsyncOutbox, Outbox
+from pillarbox.db.schema import SCHEMA_VERSION
+from pillarbox.errors import (
+    EngineMismatchError,
+    ImplicitCommitError,
+    InvalidEventError,
+    NoTransactionError,
+    PillarboxWarning,
+    SchemaMismatchError,
+    SessionClosedError,
+    SessionTypeError,
+    TablesMissingError,
+    TransactionAbortedError,
+    TransactionTooLargeError,
+    UnsafeSavepointError,
+)
+from pillarbox.events.event import Event
+from tests.integration.shop import (
+    SYNC,
+    Base,
+    Order,
+    count_events,
+    count_orders,
+    insert_order,
+    installed,
+    on_drivers,
+    order_created,
+    unique_order_name,
+)
+
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
+MYSQL = ("mysql", "mariadb")
+
+
+# AUTOCOMMIT -------------------------------------------------------------------------------------------------------
+
+
+def test_autocommit_by_option_is_refused(engine: Engine) -> None:
+    name = unique_order_name()
+    with (
+        engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection,
+        pytest.raises(NoTransactionError, match="PB-020"),
+    ):
+        Outbox(engine).add(connection, order_created(name), to="orders")
+    assert count_events(engine, name) == 0
+
+
+def test_autocommit_of_a_session_is_refused(engine: Engine) -> None:
+    name = unique_order_name()
+    with Session(engine.execution_options(isolation_level="AUTOCOMMIT")) as session, pytest.raises(NoTransactionError):
+        Outbox(engine).add(session, order_created(name), to="orders")
+    assert count_events(engine, name) == 0
+
+
+def test_autocommit_by_engine_is_refused(engine: Engine) -> None:
+    autocommit = create_engine(engine.url, isolation_level="AUTOCOMMIT")
+    name = unique_order_name()
+    with autocommit.connect() as connection, pytest.raises(NoTransactionError):
+        Outbox().add(connection, order_created(name), to="orders")
+    autocommit.dispose()
+    assert count_events(engine, name) == 0
+
+
+def test_autocommit_by_engine_is_refused_inside_an_sqlite_savepoint(shops: Any) -> None:
+    autocommit = create_engine(shops.url("sqlite"), isolation_level="AUTOCOMMIT")
+    with autocommit.connect() as connection, connection.begin_nested(), pytest.raises(NoTransactionError):
+        Outbox().add(connection, order_created("x"), to="orders")
+    autocommit.dispose()
+
+
+def test_autocommit_by_driver_is_refused(engine: Engine) -> None:
+    def switch_on(connection: Any) -> None:
+        if engine.dialect.name == "sqlite":
+            connection.isolation_level = None
+        elif engine.dialect.name in MYSQL:
+            connection.autocommit(True)
+        else:
+            connection.autocommit = True
+
+    plain = create_engine(engine.url)
+    name = unique_order_name()
+    with plain.connect() as connection:
+        switch_on(connection.connection.dbapi_connection)
+        with pytest.raises(NoTransactionError):
+            Outbox().add(connection, order_created(name), to="orders")
+        connection.invalidate()
+    plain.dispose()
+    assert count_events(engine, name) == 0
+
+
+def test_autocommit_of_an_async_connection_is_refused(async_engine: AsyncEngine, reader: Engine) -> None:
+    name = unique_order_name()
+
+    async def scenario() -> None:
+        async with async_engine.connect() as connection:
+            await connection.execution_options(isolation_level="AUTOCOMMIT")
+            with pytest.raises(NoTransactionError):
+                await AsyncOutbox(async_engine).add(connection, order_created(name), to="orders")
+        await async_engine.dispose()
+
+    asyncio.run(scenario())
+    assert count_events(reader, name) == 0
+
+
+# Engines ----------------------------------------------------------------------------------------------------------
+
+
+def test_an_engine_other_than_the_bound_one_is_refused_even_for_the_same_database(engine: Engine) -> None:
+    other = create_engine(engine.url)
+    outbox = Outbox(engine)
+    with Session(other) as session, pytest.raises(EngineMismatchError, match="PB-021"):
+        outbox.add(session, order_created("x"), to="orders")
+    with other.connect() as connection, pytest.raises(EngineMismatchError):
+        outbox.add(connection, order_created("x"), to="orders")
+    with Session(binds={Order: other}) as session, pytest.raises(EngineMismatchError):
+        outbox.add(session, order_created("x"), to="orders")
+    name = unique_order_name()
+    with Session(other) as session, session.begin():
+        Outbox().add(session, order_created(name), to="orders")
+    other.dispose()
+    assert count_events(engine, name) == 1
+
+
+def test_a_session_with_several_engines_needs_a_bound_outbox(engine: Engine) -> None:
+    elsewhere = Table("elsewhere", MetaData(), Column("id", Integer))
+    other, name = create_engine("sqlite://"), unique_order_name()
+    with Session(binds={Order: engine, elsewhere: other}) as session, session.begin():
+        with pytest.raises(EngineMismatchError, match=r"several engines.*Outbox\(bind=engine\)"):
+            Outbox().add(session, order_created(name), to="orders")
+        session.add(Order(name=name))
+        Outbox(engine).add(session, order_created(name), to="orders")
+    assert (count_orders(engine, name), count_events(engine, name)) == (1, 1)
+
+
+def test_a_routing_session_stores_the_event_on_its_engine_for_inserts(engine: Engine) -> None:
+    replica, name = create_engine("sqlite://"), unique_order_name()
+
+    class Routing(Session):
+        def get_bind(self, *arguments: Any, clause: Any = None, **more: Any) -> Any:
+            return engine if self._flushing or getattr(clause, "is_dml", False) else replica
+
+    with Routing() as session, session.begin():
+        session.add(Order(name=name))
+        session.flush()
+        Outbox().add(session, order_created(name), to="orders")
+        Outbox(engine).add(session, order_created(name), to="orders")
+        with pytest.raises(EngineMismatchError):
+            Outbox(replica).add(session, order_created(name), to="orders")
+    assert count_events(engine, name) == 2
+
+
+def test_an_engine_or_an_event_in_place_of_the_session_is_refused(engine: Engine) -> None:
+    with pytest.raises(NoTransactionError, match="got an Engine"):
+        Outbox().add(engine, order_created("x"), to="orders")  # type: ignore[arg-type]
+    with pytest.raises(SessionTypeError, match="Pass the session, then the event"):
+        Outbox().add(order_created("x"), order_created("x"), to="orders")  # type: ignore[arg-type]
+
+
+# Closed sessions and connections --------------------------------------------------------------------------------------
+
+
+def test_a_closed_session_or_connection_is_refused(engine: Engine) -> None:
+    outbox = Outbox(engine)
+    with Session(engine, close_resets_only=False) as session:
+        outbox.add(session, order_created(unique_order_name()), to="orders")
+    with pytest.raises(SessionClosedError, match=r"PB-022.*permanently closed"):
+        outbox.add(session, order_created("x"), to="orders")
+    with engine.connect() as connection:
+        pass
+    with pytest.raises(SessionClosedError):
+        outbox.add(connection, order_created("x"), to="orders")
+
+
+def test_a_session_whose_transaction_ended_inside_its_block_is_refused(engine: Engine) -> None:
+    with Session(engine) as session, session.begin() as transaction:
+        transaction.commit()
+        with pytest.raises(SessionClosedError):
+            Outbox(engine).add(session, order_created("x"), to="orders")
+
+
+# Tables -----------------------------------------------------------------------------------------------------------
+
+
+def test_missing_tables_are_reported_and_the_transaction_stays_usable(database_url: str) -> None:
+    engine = create_engine(database_url)
+    Base.metadata.create_all(engine)
+    for outbox in (Outbox(), Outbox(engine)):
+        with Session(engine) as session, session.begin():
+            with pytest.raises(TablesMissingError, match=r"PB-006.*pillarbox_meta.*pillarbox init"):
+                outbox.add(session, order_created("x"), to="orders")
+            session.add(Order(name="kept"))
+    with engine.connect() as connection:
+        assert connection.execute(select(Order.id)).all() != []
+    engine.dispose()
+
+
+def test_another_schema_version_or_hash_is_refused_and_the_check_runs_once(database_url: str) -> None:
+    already_checked = Outbox()
+    with installed(database_url) as engine:
+        with engine.begin() as connection:
+            already_checked.add(connection, order_created(unique_order_name()), to="orders")
+            connection.execute(text("UPDATE pillarbox_meta SET schema_version = 99"))
+        with engine.begin() as connection:
+            already_checked.add(connection, order_created(unique_order_name()), to="orders")
+            with pytest.raises(SchemaMismatchError, match=r"PB-007.*99"):
+                Outbox().add(connection, order_created("x"), to="orders")
+            connection.execute(text(f"UPDATE pillarbox_meta SET schema_version = {SCHEMA_VERSION}, hash_name = 'crc'"))
+            with pytest.raises(SchemaMismatchError, match="crc"):
+                Outbox().add(connection, order_created("x"), to="orders")
+
+
+# Implicit commits -------------------------------------------------------------------------------------------------
+
+
+drivers_with_transaction_flag = on_drivers("mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql", "mariadb102-pymysql")
+
+
+@drivers_with_transaction_flag
+@pytest.mark.parametrize("statement", ["CREATE TABLE made_inside (a INT)", "DROP TABLE IF EXISTS nothing", "COMMIT"])
+def test_an_implicit_commit_is_reported_by_the_statement_that_did_it(engine: Engine, statement: str) -> None:
+    name, later = unique_order_name(), unique_order_name()
+    outbox = Outbox(engine)
+    with Session(engine) as session:
+        insert_order(session.connection(), name)
+        queued = outbox.add(session, order_created(name), to="orders")
+        with pytest.raises(ImplicitCommitError, match=rf"PB-023.*{statement[:6]}.*are committed.*1 event.*{queued.id}"):
+            session.execute(text(statement))
+        with pytest.raises(ImplicitCommitError):
+            outbox.add(session, order_created(later), to="orders")
+        insert_order(session.connection(), later)
+        with pytest.raises(ImplicitCommitError):
+            session.commit()
+        session.rollback()
+        session.execute(text("DROP TABLE IF EXISTS made_inside"))
+    assert (count_orders(engine, name), count_events(engine, name)) == (1, 1)
+    assert (count_orders(engine, later), count_events(engine, later)) == (0, 0)
+
+
+@drivers_with_transaction_flag
+def test_an_implicit_commit_on_a_raw_cursor_is_detected_at_the_next_add(engine: Engine) -> None:
+    name = unique_order_name()
+    outbox = Outbox(engine)
+    with engine.connect() as connection:
+        outbox.add(connection, order_created(name), to="orders")
+        raw = connection.connection.cursor()
+        raw.execute("CREATE TABLE made_behind (a INT)")
+        raw.execute("DROP TABLE made_behind")
+        with pytest.raises(ImplicitCommitError, match="since the last add"):
+            outbox.add(connection, order_created(name), to="orders")
+        connection.rollback()
+        outbox.add(connection, order_created(name), to="orders")
+        connection.commit()
+    assert count_events(engine, name) == 2
+
+
+@drivers_with_transaction_flag
+def test_an_implicit_commit_on_a_raw_cursor_is_detected_before_the_commit(engine: Engine) -> None:
+    name = unique_order_name()
+    with engine.connect() as connection:
+        Outbox(engine).add(connection, order_created(name), to="orders")
+        connection.connection.cursor().execute("DROP TABLE IF EXISTS nothing")
+        with pytest.raises(ImplicitCommitError, match="before this commit"):
+            connection.commit()
+    assert count_events(engine, name) == 1
+
+
+@on_drivers(
+    "mysql-pymysql", "mariadb-pymysql", "mariadb102-pymysql"
+)  # MySQL 5.7 forbids temporary tables here with GTIDs
+def test_ddl_before_the_first_add_and_temporary_tables_are_allowed(engine: Engine) -> None:
+    name = unique_order_name()
+    with engine.begin() as connection:
+        connection.execute(text("DROP TABLE IF EXISTS nothing"))
+        Outbox(engine).add(connection, order_created(name), to="orders")
+        connection.execute(text("CREATE TEMPORARY TABLE brief (a INT)"))
+        connection.execute(text("SELECT * FROM brief")).all()
+        connection.execute(text("DROP TEMPORARY TABLE brief"))
+        connection.execute(text("SET @x = 1"))
+    assert count_events(engine, name) == 1
+
+
+@on_drivers("mysql-aiomysql", "mariadb102-aiomysql", fixture="async_engine")
+def test_an_implicit_commit_is_reported_through_aiomysql(async_engine: AsyncEngine, reader: Engine) -> None:
+    name = unique_order_name()
+
+    async def scenario() -> None:
+        async with AsyncSession(async_engine) as session:
+            await AsyncOutbox(async_engine).add(session, order_created(name), to="orders")
+            with pytest.raises(ImplicitCommitError):
+                await session.execute(text("CREATE TABLE made_async (a INT)"))
+            with pytest.raises(ImplicitCommitError):
+                await session.commit()
+        await async_engine.dispose()
+
+    asyncio.run(scenario())
+    assert count_events(reader, name) == 1
+
+
+@on_drivers(*(name for name in SYNC if name != "mysql-mysqldb"))
+def test_a_direct_driver_commit_is_detected_if_the_driver_reports_its_transaction_status(engine: Engine) -> None:
+    name = unique_order_name()
+    with engine.connect() as connection:
+        Outbox(engine).add(connection, order_created(name), to="orders")
+        connection.connection.dbapi_connection.commit()  # type: ignore[union-attr]
+        with pytest.raises(ImplicitCommitError):
+            connection.commit()
+    assert count_events(engine, name) == 1
+
+
+# SQLite -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def plain_sqlite(shops: Any) -> Any:
+    """An engine with SQLAlchemy's defaults, whose driver issues BEGIN before an INSERT but not before a SAVEPOINT."""
+    engine = create_engine(shops.url("sqlite"))
+    yield engine
+    engine.dispose()
+
+
+@pytest.mark.parametrize("bound", [True, False])
+def test_a_savepoint_that_sqlite_would_commit_on_release_is_refused_with_a_fix(
+    plain_sqlite: Engine, bound: bool
+) -> None:
+    name, outbox = unique_order_name(), Outbox(plain_sqlite if bound else None)
+    with Session(plain_sqlite) as session:
+        with session.begin_nested():
+            session.add(Order(name=name))
+            session.flush()
+            with pytest.raises(UnsafeSavepointError, match=r"PB-024.*sqlite_engine"):
+                outbox.add(session, order_created(name), to="orders")
+        session.rollback()
+    assert count_orders(plain_sqlite, name) == 1, "SQLite commits the savepoint, so the outer rollback has no effect"
+    assert count_events(plain_sqlite, name) == 0
+
+
+def test_add_is_refused_after_sqlite_committed_a_savepoint_on_release(plain_sqlite: Engine) -> None:
+    name, outbox = unique_order_name(), Outbox(plain_sqlite)
+    with Session(plain_sqlite) as session:
+        with session.begin_nested():
+            session.add(Order(name=name))
+        with pytest.raises(UnsafeSavepointError):
+            outbox.add(session, order_created(name), to="orders")
+
+
+def test_a_savepoint_inside_a_started_transaction_is_safe_on_default_sqlite(plain_sqlite: Engine) -> None:
+    name, rolled_back = unique_order_name(), unique_order_name()
+    outbox = Outbox(plain_sqlite)
+    with Session(plain_sqlite) as session:
+        outbox.add(session, order_created(name), to="orders")
+        savepoint = session.begin_nested()
+        outbox.add(session, order_created(rolled_back), to="orders")
+        savepoint.rollback()
+        session.commit()
+    assert (count_events(plain_sqlite, name), count_events(plain_sqlite, rolled_back)) == (1, 0)
+
+
+# Size limits ----------------------------------------------------------------------------------------------------------
+
+
+def test_the_event_limit_is_enforced_and_ignores_rolled_back_savepoints(engine: Engine) -> None:
+    outbox, names = Outbox(engine, max_events=3), [unique_order_name() for _ in range(4)]
+    with Session(engine) as session, session.begin():
+        outbox.add(session, order_created(names[0]), to="orders")
+        savepoint = session.begin_nested()
+        outbox.add_all(session, [order_created(names[1])] * 2, to="orders")
+        with pytest.raises(TransactionTooLargeError, match=r"PB-025.*4 events, the limit is 3"):
+            outbox.add(session, order_created("x"), to="orders")
+        savepoint.rollback()
+        outbox.add_all(session, [order_created(names[2])] * 2, to="orders")
+        with pytest.raises(TransactionTooLargeError):
+            outbox.add(session, order_created("x"), to="orders")
+    with Session(engine) as session, session.begin():
+        outbox.add_all(session, [order_created(names[3])] * 3, to="orders")
+    assert [count_events(engine, name) for name in names] == [1, 0, 2, 3]
+
+
+def test_too_many_bytes_in_one_transaction_are_refused(engine: Engine) -> None:
+    outbox, name = Outbox(engine, max_bytes=1_000), unique_order_name()
+    with Session(engine) as session, session.begin():
+        outbox.add(session, order_created(name), to="orders")
+        with pytest.raises(TransactionTooLargeError, match=r"bytes, the limit is 1,000"):
+            outbox.add(session, order_created(name, headers={"big": "€" * 350}), to="orders")
+    assert count_events(engine, name) == 1
+
+
+def test_the_default_limits_are_enforced_before_anything_is_written(engine: Engine) -> None:
+    name = unique_order_name()
+    with Session(engine) as session, session.begin():
+        with pytest.raises(TransactionTooLargeError, match="the limit is 1,000"):
+            Outbox(engine).add_all(session, [order_created(name)] * 1_001, to="orders")
+        big = Event("x" * 900_000, type="order.created", aggregate=("order", name))
+        with pytest.raises(TransactionTooLargeError, match="the limit is 16,777,216"):
+            Outbox(engine).add_all(session, [big] * 19, to="orders")
+    assert count_events(engine, name) == 0
+
+
+# Partially written events and aborted transactions --------------------------------------------------------------------
+
+
+@on_drivers(*(name for name in SYNC if not name.startswith("postgres")))  # on PostgreSQL, add is one statement
+def test_a_partial_add_blocks_the_commit_unless_its_savepoint_is_rolled_back(engine: Engine) -> None:
+    outbox, name, kept = Outbox(engine), unique_order_name(), unique_order_name()
+    with Session(engine) as session:
+        outbox.add(session, order_created(kept), to="orders")
+        savepoint = session.begin_nested()
+        with failing_statements(session.connection(), "INSERT INTO pillarbox_ready"), pytest.raises(OperationalError):
+            outbox.add_all(session, [order_created(name), order_created(name)], to="orders")
+        savepoint.rollback()
+        session.commit()
+        with failing_statements(session.connection(), "INSERT INTO pillarbox_ready"), pytest.raises(OperationalError):
+            outbox.add_all(session, [order_created(name), order_created(name)], to="orders")
+        with pytest.raises(TransactionAbortedError, match="PB-029"):
+            session.commit()
+        session.rollback()
+    assert (count_events(engine, kept), count_events(engine, name)) == (1, 0)
+
+
+def test_a_duplicate_event_id_is_refused(engine: Engine) -> None:
+    outbox, name = Outbox(engine), unique_order_name()
+    with Session(engine) as session, session.begin():
+        queued = outbox.add(session, order_created(name), to="orders")
+    with Session(engine) as session, pytest.raises(InvalidEventError, match=r"PB-010.*already contains"):
+        outbox.add(session, order_created(name, id=queued.id), to="orders")
+    assert count_events(engine, name) == 1
+
+
+@on_drivers("postgres-psycopg", "postgres-psycopg2")
+def test_the_commit_is_refused_after_a_swallowed_add_error_on_postgresql(
+    engine: Engine,
+) -> None:
+    """PostgreSQL would otherwise turn the COMMIT into a ROLLBACK without reporting an error."""
+    outbox, name = Outbox(engine), unique_order_name()
+    with Session(engine) as session, session.begin():
+        queued = outbox.add(session, order_created(unique_order_name()), to="orders")
+    with engine.connect() as connection:
+        insert_order(connection, name)
+        with pytest.raises(InvalidEventError):
+            outbox.add(connection, order_created(name, id=queued.id), to="orders")
+        with pytest.raises(TransactionAbortedError):
+            connection.commit()
+        connection.rollback()
+        insert_order(connection, name)
+        with pytest.raises(InvalidEventError), connection.begin_nested():
+            outbox.add(connection, order_created(name, id=queued.id), to="orders")
+        connection.commit()
+    assert (count_orders(engine, name), count_events(engine, name)) == (1, 0)
+
+
+@on_drivers("postgres-psycopg", "postgres-psycopg2")
+def test_a_swallowed_error_in_another_statement_blocks_the_commit_unless_its_savepoint_is_rolled_back(
+    engine: Engine,
+) -> None:
+    outbox, lost, kept = Outbox(engine), unique_order_name(), unique_order_name()
+    with Session(engine) as session:
+        outbox.add(session, order_created(lost), to="orders")
+        with pytest.raises(DBAPIError):
+            session.execute(text("SELECT 1 / 0"))
+        with pytest.raises(TransactionAbortedError, match=r"PB-029.*1 event"):
+            session.commit()
+        session.rollback()
+        outbox.add(session, order_created(kept), to="orders")
+        with pytest.raises(DBAPIError), session.begin_nested():
+            session.execute(text("SELECT 1 / 0"))
+        session.commit()
+    assert (count_events(engine, lost), count_events(engine, kept)) == (0, 1)
+
+
+@on_drivers("mysql-pymysql", "mysql-mysqldb", "mariadb102-pymysql")
+@pytest.mark.matrix("each_case_and_database")
+def test_a_swallowed_deadlock_that_rolled_back_the_events_is_detected_before_the_commit(engine: Engine) -> None:
+    outbox, lost, after = Outbox(engine), unique_order_name(), unique_order_name()
+    with Session(engine) as session, session.begin():
+        first, second = Order(name=unique_order_name()), Order(name=unique_order_name())
+        session.add_all([first, second])
+        session.flush()
+        ids = first.id, second.id
+    with engine.connect() as victim, engine.connect() as winner, ThreadPoolExecutor(1) as executor:
+        outbox.add(victim, order_created(lost), to="orders")
+        rename(victim, ids[0])
+        for _ in range(20):  # MySQL rolls back the transaction that has written less
+            insert_order(winner, unique_order_name())
+        rename(winner, ids[1])
+        waiting = executor.submit(rename, winner, ids[0])
+        with pytest.raises(OperationalError, match="1213"):
+            rename(victim, ids[1])
+        waiting.result(30)
+        winner.rollback()
+        insert_order(victim, after)
+        with pytest.raises(TransactionAbortedError, match="deadlock"):
+            outbox.add(victim, order_created(after), to="orders")
+        with pytest.raises(TransactionAbortedError, match=r"PB-029.*1 event"):
+            victim.commit()
+    assert (count_orders(engine, after), count_events(engine, lost)) == (0, 0)
+
+
+def rename(connection: Connection, order_id: int) -> None:
+    connection.execute(text("UPDATE orders SET name = 'renamed' WHERE id = :id"), {"id": order_id})
+
+
+@on_drivers("mysql-pymysql", "mysql-mysqldb", "mariadb102-pymysql", "postgres-psycopg")
+def test_a_lock_timeout_is_raised_as_sqlalchemys_error_so_that_callers_can_retry(engine: Engine) -> None:
+    outbox, event_id = Outbox(engine), uuid4()
+    postgresql = engine.dialect.name == "postgresql"
+    setting = "SET lock_timeout = '100ms'" if postgresql else "SET innodb_lock_wait_timeout = 1"
+    with engine.connect() as holder, engine.connect() as other:
+        outbox.add(holder, order_created("x", id=event_id), to="orders")
+        other.execute(text(setting))
+        with pytest.raises(OperationalError):
+            outbox.add(other, order_created("x", id=event_id), to="orders")
+        other.invalidate()
+
+
+@on_drivers("mysql-pymysql", "mariadb-pymysql")
+def test_two_phase_sessions_commit_and_roll_back_both_rows(engine: Engine) -> None:
+    outbox, kept, rolled_back = Outbox(engine), unique_order_name(), unique_order_name()
+    with Session(engine, twophase=True) as session:
+        session.add(Order(name=kept))
+        outbox.add(session, order_created(kept), to="orders")
+        session.commit()
+        session.add(Order(name=rolled_back))
+        outbox.add(session, order_created(rolled_back), to="orders")
+        session.flush()
+        session.rollback()
+    assert (count_orders(engine, kept), count_events(engine, kept)) == (1, 1)
+    assert (count_orders(engine, rolled_back), count_events(engine, rolled_back)) == (0, 0)
+
+
+def test_one_invalid_event_in_a_list_writes_none_and_the_transaction_stays_usable(engine: Engine) -> None:
+    outbox, name, kept = Outbox(engine), unique_order_name(), unique_order_name()
+    with Session(engine) as session, session.begin():
+        outbox.add(session, order_created(kept), to="orders")
+        with pytest.raises(InvalidEventError):
+            outbox.add_all(session, [order_created(name), order_created(name, key="k\0")], to="orders")
+        session.add(Order(name=kept))
+    assert (count_orders(engine, kept), count_events(engine, kept), count_events(engine, name)) == (1, 1, 0)
+
+
+# Drivers ----------------------------------------------------------------------------------------------------------
+
+
+def test_an_untested_driver_causes_one_warning_per_engine(shops: Any) -> None:
+    engine = create_engine(shops.url("sqlite"))
+    engine.dialect.driver = "unheard-of"
+    name, outbox = unique_order_name(), Outbox()
+    with engine.begin() as connection:
+        with pytest.warns(PillarboxWarning, match="unheard-of") as caught:
+            outbox.add(connection, order_created(name), to="orders")
+        assert caught[0].filename == __file__
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            outbox.add(connection, order_created(name), to="orders")
+    engine.dispose()
+    assert count_events(engine, name) == 2
+
+
+@contextmanager
+def failing_statements(connection: Connection, prefix: str) -> Iterator[None]:
+    """Make statements that start with ``prefix`` fail, as a lock timeout or a full disk would."""
+
+    def fail(_connection: Any, _cursor: Any, statement: str, *_rest: Any) -> None:
+        if statement.startswith(prefix):
+            raise OperationalError(statement, {}, Exception("injected by the test"))
+
+    listen(connection, "before_cursor_execute", fail)
+    yield
+    remove(connection, "before_cursor_execute", fail)

@@ -1,0 +1,112 @@
+"""Which open transactions count as writers that the low watermark must wait for."""
+
+import time
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+import pytest
+from sqlalchemy import create_engine, text
+from sqlalchemy.exc import DBAPIError
+
+from pillarbox.core.outbox.sql import insert
+from pillarbox.core.relay.sql.store import SqlStore
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox_lab.conformance.store_harness import event
+from tests.servers import DATABASES, unique
+from tests.sql_outbox import SqlOutbox
+
+pytestmark = [pytest.mark.services, pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)]
+
+
+def eventually(read: Callable[[], Any], condition: Callable[[Any], bool]) -> Any:
+    deadline = time.monotonic() + 5.0
+    while not condition(transactions := read()):
+        assert time.monotonic() < deadline, f"still {transactions} after 5 s"
+        time.sleep(0.02)
+    return transactions
+
+
+def test_a_transaction_that_only_reads_is_no_writer(outbox: SqlOutbox) -> None:
+    """Neither is a transaction that writes only to other tables."""
+    if outbox.dialect != "postgresql":
+        pytest.skip("this server lists the transactions of all databases, including those of other tests")
+    relay = outbox.relay()
+    outbox.run("CREATE TABLE IF NOT EXISTS business (id INT)")
+    with outbox.engine.connect() as other:
+        other.execute(text("SELECT COUNT(*) FROM pillarbox_event")).all()
+        other.execute(text("INSERT INTO business VALUES (1)"))
+        assert relay.store.open_transactions() == frozenset()
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_writer_stays_listed_until_its_transaction_ends_even_when_prepared(outbox: SqlOutbox) -> None:
+    relay = outbox.relay()
+    engine = create_engine(outbox.url, isolation_level="AUTOCOMMIT")
+    postgres = outbox.dialect == "postgresql"
+    begin, end, prepare, commit = (
+        (["BEGIN", "SET LOCAL pillarbox.notify = off"], [], "PREPARE TRANSACTION 'late'", "COMMIT PREPARED 'late'")
+        if postgres
+        else (["XA START 'late'"], ["XA END 'late'"], "XA PREPARE 'late'", "XA COMMIT 'late'")
+    )
+    with engine.connect() as writer:
+        others = relay.store.open_transactions() or frozenset()
+        time.sleep(0 if postgres else 1.1)  # MySQL identifies a transaction by its start second
+        for sql in begin:
+            writer.exec_driver_sql(sql)
+        insert.insert(writer, [insert.build_row(event(key="k"))])
+        writer_ids = (
+            eventually(relay.store.open_transactions, lambda transactions: (transactions or frozenset()) - others)
+            - others
+        )
+        for sql in end:
+            writer.exec_driver_sql(sql)
+        try:
+            writer.exec_driver_sql(prepare)
+        except DBAPIError as error:
+            engine.dispose()
+            pytest.skip(f"this server prepares no transactions: {error.orig}")
+        assert eventually(
+            relay.store.open_transactions, lambda transactions: (transactions or frozenset()) & writer_ids
+        )
+        assert relay.read() == []
+        writer.exec_driver_sql(commit)
+    engine.dispose()
+    eventually(
+        relay.store.open_transactions,
+        lambda transactions: transactions is not None and writer_ids.isdisjoint(transactions),
+    )
+    assert len(relay.read()) == 1
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_stale_list_of_transactions_is_not_trusted(outbox: SqlOutbox) -> None:
+    """InnoDB refreshes the list only after 0.1 s without a read, so frequent readers keep it stale."""
+    if outbox.dialect == "postgresql":
+        pytest.skip("PostgreSQL keeps no such list")
+    relay = outbox.relay()
+    with outbox.engine.connect() as other, outbox.engine.connect() as writer:
+        query = text("SELECT COUNT(*) FROM information_schema.innodb_trx")
+        store = relay.store
+        other.execute(query).all()
+        insert.insert(writer, [insert.build_row(event(key="k"))])
+        other.execute(query).all()
+        transactions = store.open_transactions()
+        assert transactions is None or transactions
+        writer.rollback()
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_a_relay_that_cannot_list_transactions_warns(outbox: SqlOutbox, caplog: pytest.LogCaptureFixture) -> None:
+    if outbox.dialect not in ("mysql", "mariadb"):
+        pytest.skip("only MySQL and MariaDB require a privilege")
+    user = unique("u")
+    outbox.run(f"CREATE USER {user} IDENTIFIED BY 'relay'", f"GRANT SELECT ON pillarbox_meta TO {user}")
+    engine = relay_engine(outbox.engine.url.set(username=user, password="relay"))
+    try:
+        with closing(SqlStore(engine, relay_id="a", lease=60.0, host="here", version="1.2.3")) as store:
+            assert store.open_transactions() is None
+    finally:
+        engine.dispose()
+        outbox.run(f"DROP USER {user}")
+    assert "lacks the PROCESS privilege" in caplog.text

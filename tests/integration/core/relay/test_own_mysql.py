@@ -1,0 +1,211 @@
+"""The relay on a dedicated MySQL server that crashes, rejects writes, runs out of disk or has unusual settings.
+
+The relay waits and then continues by itself. It loses no events and counts no attempts.
+"""
+
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from sqlalchemy import create_engine
+from sqlalchemy.exc import DBAPIError
+
+from pillarbox import Event, Outbox
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.core.inbox import deduplication_sql as inbox
+from pillarbox.core.retention.policy import RetentionPeriods
+from pillarbox.core.retention.pruner import Pruner, PruneSettings
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.migrations.install import install
+from services.process import ServiceError
+from tests.crash.relay_harness import RelayHarness
+from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
+from tests.integration.core.relay.test_late_commits import prepared_transaction
+from tests.integration.db.migrations.revisions import add_second_revision
+from tests.own_mysql import OwnMySQL, own_mysql
+from tests.pruning import run
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[OwnMySQL]:
+    try:
+        with own_mysql() as server:
+            yield server
+    except (FileNotFoundError, ServiceError) as error:
+        if os.environ.get("PILLARBOX_REQUIRE_SERVICES") == "1":
+            raise
+        pytest.skip(f"MySQL is not installed: {error}")
+
+
+@pytest.fixture
+def harness(server: OwnMySQL, tmp_path: Path) -> Iterator[RelayHarness]:
+    """Yield an empty database on the dedicated server."""
+    harness = RelayHarness(server.url, "orders", tmp_path)
+    yield harness
+    harness.close()
+    server.execute("DROP DATABASE pillarbox", "CREATE DATABASE pillarbox")
+
+
+def wait_for_progress(harness: RelayHarness) -> None:
+    sent = harness.sent()
+    wait_until(lambda: harness.sent() > sent + 50, 30, "publishing to continue")
+
+
+def assert_all_published_in_order(harness: RelayHarness, broker: MemoryPublisher) -> None:
+    """Assert that all events were published in order and that there are no dead letters."""
+    wait_until(lambda: harness.waiting() == 0, 30, "all events to be published")
+    assert find_delivery_problems(harness, broker) == []
+
+
+def test_a_server_that_is_killed_twice_under_load_loses_nothing(
+    server: OwnMySQL, harness: RelayHarness, broker: MemoryPublisher
+) -> None:
+    with running_relay(harness.url, broker, "a") as active_relay, running_relay(harness.url, broker, "b"):
+        with harness.load() as load:
+            for _ in range(2):
+                wait_for_progress(harness)
+                server.kill()
+                wait_until(lambda: load.lost > 0, 10, "a lost server")
+                server.start()
+                load.lost = 0
+            wait_for_progress(harness)
+        assert_all_published_in_order(harness, broker)
+    assert active_relay.stats.database_errors > 0
+    assert active_relay.stats.retried == active_relay.stats.dead == 0
+
+
+def test_prepared_transaction_that_survives_a_restart_keeps_its_order(
+    server: OwnMySQL, harness: RelayHarness, broker: MemoryPublisher
+) -> None:
+    """The restart changes the transaction's ID. A relay that lost track of it would advance past its event."""
+    with running_relay(harness.url, broker, lease=10.0) as active_relay:
+        with harness.load() as load:
+            wait_for_progress(harness)
+            with prepared_transaction(harness):
+                wait_for_progress(harness)
+                server.kill()
+                wait_until(lambda: load.lost > 0, 10, "a lost server")
+                server.start()
+                wait_for_progress(harness)
+                time.sleep(3)  # long enough for a watermark to pass the event
+            harness.add("late")
+            wait_for_progress(harness)
+        assert_all_published_in_order(harness, broker)
+    assert active_relay.stats.stragglers == 0
+
+
+def test_relay_waits_while_the_server_is_read_only(
+    server: OwnMySQL, harness: RelayHarness, broker: MemoryPublisher
+) -> None:
+    """As after a failover to a replica, connections stay open and every write fails with error 1290."""
+    with running_relay(harness.url, broker) as active_relay:
+        with harness.load() as load:
+            wait_for_progress(harness)
+            server.execute("SET GLOBAL super_read_only = ON")
+            wait_until(lambda: load.lost > 0 and active_relay.stats.database_errors > 1, 20, "a refused write")
+            before = harness.sent()
+            time.sleep(1)  # longer than a third of the lease
+            assert harness.sent() == before
+            server.execute("SET GLOBAL super_read_only = OFF", "SET GLOBAL read_only = OFF")
+            wait_for_progress(harness)
+        assert_all_published_in_order(harness, broker)
+    assert active_relay.stats.retried == active_relay.stats.dead == 0
+
+
+def test_sql_select_limit_does_not_truncate_results(
+    server: OwnMySQL, harness: RelayHarness, broker: MemoryPublisher
+) -> None:
+    server.execute("SET GLOBAL sql_select_limit = 3")
+    engine = create_engine(harness.url)
+    try:
+        install(engine)
+        events = [Event({}, type="order.created", aggregate=("order", str(n))) for n in range(60)]
+        ids = [f"e{n}" for n in range(20)]
+        with engine.begin() as connection:
+            Outbox().add_all(connection, events, to="orders")
+            for event_id in ids:
+                inbox.insert_record(connection, "stock", event_id)
+            assert inbox.find_records(connection, "stock", ids) == set(ids)
+        with running_relay(harness.url, broker) as active_relay:
+            wait_until(lambda: active_relay.stats.sent == 60)
+    finally:
+        server.execute("SET GLOBAL sql_select_limit = DEFAULT")
+        engine.dispose()
+
+
+def test_sql_safe_updates_does_not_block_any_statement(
+    server: OwnMySQL, harness: RelayHarness, broker: MemoryPublisher, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """With sql_safe_updates, MySQL rejects each UPDATE and DELETE that does not use a key (error 1175)."""
+    server.execute("SET GLOBAL sql_safe_updates = 1")
+    try:
+        with running_relay(harness.url, broker) as active_relay:
+            with harness.load():
+                wait_for_progress(harness)
+            assert_all_published_in_order(harness, broker)
+        assert active_relay.stats.database_errors == 0
+        pruner = Pruner(relay_engine(harness.url), PruneSettings(RetentionPeriods(sent=0, dead=0)))
+        assert run(pruner).finished
+        assert pruner.removed > 50
+        add_second_revision(monkeypatch, tmp_path)
+        assert install(relay_engine(harness.url))[0].startswith("Migrated")
+    finally:
+        server.execute("SET GLOBAL sql_safe_updates = 0")
+
+
+def test_autocommit_is_detected_correctly_when_it_is_globally_disabled(server: OwnMySQL, harness: RelayHarness) -> None:
+    """The server's handshake wrongly reports to each new connection that autocommit is on."""
+    server.execute("SET GLOBAL autocommit = 0")
+    app_engine, pillarbox_engine = create_engine(harness.url), relay_engine(harness.url)
+    try:
+        with app_engine.begin() as connection:
+            Outbox().add(connection, Event({}, type="t"), to="orders")
+        with (
+            pillarbox_engine.connect().execution_options(isolation_level="AUTOCOMMIT") as autocommit,
+            pillarbox_engine.connect() as other,
+        ):
+            assert [
+                connection.exec_driver_sql("SELECT @@autocommit").scalar() for connection in (autocommit, other)
+            ] == [1, 0]
+    finally:
+        server.execute("SET GLOBAL autocommit = 1")
+        app_engine.dispose()
+        pillarbox_engine.dispose()
+
+
+def test_relay_waits_while_the_disk_is_full(server: OwnMySQL, harness: RelayHarness, broker: MemoryPublisher) -> None:
+    """A settlement fails with error 1114 because there is no space for receipts, while writers continue."""
+    space = server.small_tablespace()
+    harness.execute(f"ALTER TABLE pillarbox_receipt TABLESPACE {space}")
+    try:
+        with running_relay(harness.url, broker) as active_relay:
+            with harness.load():
+                wait_for_progress(harness)
+                fill_tablespace(harness, space)
+                wait_until(lambda: active_relay.stats.database_errors > 0, 30, "a full disk")
+                harness.execute("DROP TABLE filler")
+                wait_for_progress(harness)
+            assert_all_published_in_order(harness, broker)
+        assert active_relay.stats.retried == active_relay.stats.dead == 0
+    finally:
+        harness.execute("DROP TABLE IF EXISTS filler")
+        harness.execute("DROP TABLE pillarbox_receipt")
+        server.drop_small_tablespace()
+
+
+def fill_tablespace(harness: RelayHarness, space: str) -> None:
+    """Insert large rows and then smaller ones until the tablespace is full."""
+    harness.execute(f"CREATE TABLE filler (id INT AUTO_INCREMENT PRIMARY KEY, f LONGBLOB) TABLESPACE {space}")
+    for size in (60_000, 10_000, 200):
+        with pytest.raises(DBAPIError, match="1114"):
+            insert_until_full(harness, size)
+
+
+def insert_until_full(harness: RelayHarness, size: int) -> None:
+    while True:
+        harness.execute(f"INSERT INTO filler (f) VALUES (REPEAT('x', {size}))")

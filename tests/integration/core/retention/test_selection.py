@@ -1,0 +1,107 @@
+"""The checks that the pruner makes directly before it deletes an event."""
+
+from typing import Any
+
+import pytest
+from sqlalchemy import Connection
+
+from pillarbox.core.retention import selection
+from pillarbox.core.retention.policy import RetentionPeriods
+from tests.integration.core.retention.event_specs import DAY, EventSpec, insert_events
+from tests.sql_outbox import SqlOutbox
+
+KEEP = RetentionPeriods(sent=7 * DAY, dead=30 * DAY)
+
+
+def insert(outbox: SqlOutbox, *specs: EventSpec) -> list[int]:
+    """Insert the events and return their row IDs. One more event follows, because the last one is never pruned."""
+    insert_events(outbox, [*specs, EventSpec(["SENT"], [1])])
+    return [spec.number for spec in specs]
+
+
+def hold_parked_keys(outbox: SqlOutbox) -> None:
+    with outbox.engine.begin() as connection:
+        connection.exec_driver_sql(
+            "INSERT INTO pillarbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination,"
+            " reason) SELECT partition_no, key_hash, 5, 'dead', id, error_at, 'orders', 'broken' FROM pillarbox_parked"
+        )
+
+
+def find_prunable(outbox: SqlOutbox, ids: list[int], *, lock: bool = True) -> list[int]:
+    with outbox.engine.begin() as connection:
+        scope = selection.read_scope(connection, KEEP)
+        receipts = selection.scan_receipts(connection, 0, scope, 100)
+        sent = selection.find_prunable_sent(connection, receipts, scope, lock=lock)
+        dead = selection.find_prunable_dead(connection, ids, scope, lock=lock)
+    return sorted(row.id for row in (*sent.events, *dead.events))
+
+
+@pytest.mark.parametrize("state", ["SENT", "DEAD", "CANCELED"])
+def test_event_is_kept_until_its_last_delivery_has_expired(outbox: SqlOutbox, state: str) -> None:
+    ids = insert(outbox, *(EventSpec(["SENT", state], days) for days in ([60, 60], [60, 1], [1, 60])))
+    assert find_prunable(outbox, ids) == ids[:1]
+
+
+def test_dead_letter_without_a_retention_period_is_kept_although_its_other_delivery_was_canceled(
+    outbox: SqlOutbox,
+) -> None:
+    ids = insert(outbox, EventSpec(["CANCELED", "DEAD"], [60, 60]))
+    with outbox.engine.begin() as connection:
+        scope = selection.read_scope(connection, RetentionPeriods(sent=DAY, dead=None))
+        assert selection.find_prunable_dead(connection, ids, scope, lock=True).events == []
+
+
+def test_dead_letter_may_expire_sooner_than_a_published_event(outbox: SqlOutbox) -> None:
+    (row_id,) = insert(outbox, EventSpec(["DEAD"], [60]))
+    with outbox.engine.begin() as connection:
+        scope = selection.read_scope(connection, RetentionPeriods(sent=365 * DAY, dead=DAY))
+        assert selection.scan_dead_letters(connection, "DEAD", 0, scope, 10) == [(row_id, True)]
+
+
+def test_dead_letter_is_kept_if_the_backlog_is_too_long_to_search_for_its_key(
+    outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = insert(outbox, EventSpec(["DEAD"], [60]))
+    hold_parked_keys(outbox)
+    with outbox.engine.begin() as connection:  # An event with another key, in the same partition.
+        connection.exec_driver_sql(
+            "INSERT INTO pillarbox_ready (partition_no, key_hash, id, destination_no)"
+            " SELECT partition_no, key_hash + 16, id + 1, 0 FROM pillarbox_parked"
+        )
+    assert find_prunable(outbox, ids) == ids
+    monkeypatch.setattr(selection, "_MAX_READY_ROWS", 1)
+    assert find_prunable(outbox, ids) == []
+
+
+@pytest.mark.parametrize("shared_outbox", ["postgres"], indirect=True)
+@pytest.mark.parametrize(
+    ("state", "table"),
+    [
+        ("SENT", "pillarbox_event"),
+        ("DEAD", "pillarbox_event"),
+        ("DEAD", "pillarbox_parked"),
+        ("DEAD", "pillarbox_hold"),
+    ],
+)
+def test_event_is_kept_while_an_operator_has_locked_one_of_its_rows(outbox: SqlOutbox, state: str, table: str) -> None:
+    """The operator may be requeuing or replaying the event."""
+    ids = insert(outbox, EventSpec([state], [60]))
+    hold_parked_keys(outbox)
+    with outbox.engine.begin() as operator:
+        operator.exec_driver_sql(f"SELECT 1 FROM {table} FOR UPDATE")
+        assert find_prunable(outbox, ids) == []
+        assert find_prunable(outbox, ids, lock=False) == ids  # A dry run takes no locks.
+    assert find_prunable(outbox, ids) == ids
+
+
+def test_dead_letter_that_is_replayed_just_before_it_is_locked_is_kept(
+    outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids, lock_parked = insert(outbox, EventSpec(["DEAD"], [60])), selection._lock_parked
+
+    def replay_and_lock(connection: Connection, *arguments: Any) -> Any:
+        connection.exec_driver_sql("UPDATE pillarbox_parked SET state = 'RETRY', due_at = error_at")
+        return lock_parked(connection, *arguments)
+
+    monkeypatch.setattr(selection, "_lock_parked", replay_and_lock)
+    assert find_prunable(outbox, ids) == []

@@ -1,0 +1,277 @@
+"""Tests in a real Chromium. Run them with `make browser`.
+
+Set ``PILLARBOX_TEST_SCREENSHOTS`` to a folder to save a screenshot of each screen.
+"""
+
+import os
+import re
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+from itertools import cycle
+from typing import Any
+
+import pytest
+
+from pillarbox.ops.dashboard.standalone import running
+from tests.acceptance.incidents import INCIDENTS, Deployment, Incident, until
+from tests.acceptance.processes import Cli
+from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT
+from tests.integration.ops.dashboard.chromium import (
+    DESKTOP,
+    PHONE,
+    ZOOMED,
+    chromium,
+    find_violations,
+    wait_until_loaded,
+)
+from tests.integration.ops.dashboard.harness import HOSTILE, SCREENS, DashboardHarness
+from tests.state_query import DELIVERIES
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+
+NAVIGATION = {
+    **{name: (name,) for name in SCREENS},
+    **{name: ("failures", name) for name in ("event", "replay", "discard")},
+    **{name: ("waiting", name) for name in ("release",)},
+    **{name: ("now", name) for name in ("ack", "requeue")},
+    "resolve": ("consumers", "resolve"),
+    "runbook": ("runbook?name=crash-loop",),
+    "nothing": ("replay?to=nowhere",),
+    "refused": ("nowhere",),
+}
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Any]:
+    with chromium() as browser:
+        yield browser
+
+
+@pytest.fixture
+def new_page(browser: Any) -> Iterator[Callable[..., Any]]:
+    """Return a function that opens pages. Fail on any script error, dialog or Content Security Policy violation."""
+    errors = []
+
+    def create(**options: Any) -> Any:
+        page = browser.new_page(**{"viewport": DESKTOP, "extra_http_headers": {"x-user": "ann"}, **options})
+        page.set_default_timeout(90_000)
+        page.on("pageerror", lambda error: errors.append(error))
+        page.on("dialog", lambda dialog: errors.append(dialog))
+        page.on("console", lambda message: "Content Security" in message.text and errors.append(message.text))
+        return page
+
+    yield create
+    for context in browser.contexts:
+        context.close()
+    assert not errors
+
+
+@pytest.fixture
+def dashboard_url(dashboard: DashboardHarness) -> Iterator[str]:
+    """Serve a dashboard that has a problem on every screen, and yield its URL."""
+    dashboard.add_effect_in_doubt(dashboard.add("10040", "10041", payload={"poison": "no such article"})[0])
+    dashboard.add("10039")
+    dashboard.block("10042", "10043", "10044", behind=2)
+    with dashboard.consumer().start(60):
+        until(
+            lambda: dashboard.shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_parked WHERE state = 'DEAD'") == [(2,)],
+            "two",
+        )
+    dashboard.add("10045", available_at=datetime.now(UTC) + timedelta(days=1))
+    dashboard.add("10046", payload={HOSTILE: HOSTILE})
+    dashboard.shop.dead_letter_all(f"{HOSTILE} مرحبا {'W' * 300}")
+    dashboard.add("10047")
+    dashboard.shop.execute("DELETE FROM pillarbox_ready")
+    dashboard.open("ack?cause=held-keys", "bo").send(reason="raising the limit")
+    with socket.create_server(("127.0.0.1", 0)) as listener, running(dashboard.application(name="shop"), listener):
+        yield f"http://127.0.0.1:{listener.getsockname()[1]}/ops/outbox/"
+
+
+def follow(page: Any, screen: str) -> None:
+    page.click(f'main a:is([href="./{screen}"], [href^="./{screen}?"]) >> nth=0')
+    page.wait_for_url(re.compile(rf"/{screen}\b"))
+    wait_until_loaded(page)
+
+
+def submit(page: Any, reason: str = "it is fixed") -> str:
+    """Fill in the form, click its first button, and return the text of the resulting banner."""
+    page.fill("[name=reason]", reason)
+    if page.locator("[name=number]").count():
+        page.fill("[name=number]", page.inner_text("label:has([name=number])").split()[-1])
+    if page.locator("[name=verdict]").count():
+        page.check("[value=not_done]")
+    with page.expect_navigation():
+        page.click(".fields button >> nth=0")
+    return page.inner_text("main > div.banner")
+
+
+def save_screenshot(page: Any, name: str) -> None:
+    if folder := os.environ.get("PILLARBOX_TEST_SCREENSHOTS"):
+        page.screenshot(path=f"{folder}/{name}.png", full_page=True)
+
+
+@pytest.mark.parametrize("language", ["en", "zh"])
+def test_axe_finds_nothing_on_any_screen(new_page: Any, dashboard_url: str, language: str) -> None:
+    page, violations = new_page(locale=language, timezone_id="Asia/Shanghai"), {}
+    for name, (first, *following) in NAVIGATION.items():
+        page.goto(dashboard_url + first)
+        for screen in following:
+            follow(page, screen)
+        page.evaluate(
+            "document.querySelector('#pause')?.click();"
+            " document.querySelector('details')?.toggleAttribute('open', true)"
+        )
+        for variant, size in (("light", DESKTOP), ("dark", DESKTOP), ("phone", PHONE)):
+            page.set_viewport_size(size)
+            page.emulate_media(color_scheme="dark" if variant == "dark" else "light")
+            violations[name, variant] = find_violations(
+                page, *["color-contrast", "link-in-text-block"] * (variant == "dark")
+            )
+            save_screenshot(page, f"{name}-{language}-{variant}")
+        page.set_viewport_size(ZOOMED)
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), name
+    assert not {screen: items for screen, items in violations.items() if items}, [
+        item for item in violations.items() if item[1]
+    ]
+
+
+@pytest.mark.parametrize(("dashboard", "scripts"), [("postgres", True), ("mysql", False)], indirect=["dashboard"])
+def test_each_action_is_done_with_and_without_javascript(
+    new_page: Any, dashboard: DashboardHarness, dashboard_url: str, scripts: bool
+) -> None:
+    page, dashboard.fixed = new_page(java_script_enabled=scripts), True
+    banners = {
+        "ack": "Acknowledged",
+        "requeue": "Requeued 1",
+        "release": "Released",
+        "replay": "confirmed it",
+    }
+    banners |= {"discard": "Discarded 2", "resolve": "Resolved"}
+    with dashboard.relay().started(), dashboard.consumer().start(60):
+        for name, text in banners.items():
+            page.goto(dashboard_url + NAVIGATION[name][0])
+            follow(page, name)
+            assert text in submit(page)
+    page.goto(f"{dashboard_url}log")
+    assert page.get_by_text("it is fixed").count() == len(banners)
+    save_screenshot(page, "log")
+
+
+def test_selected_rows_survive_a_refresh_and_are_discarded(new_page: Any, dashboard_url: str) -> None:
+    page = new_page()
+    page.goto(dashboard_url)
+    save_screenshot(page, "incidents")
+    follow(page, "failures")
+    page.click("#relay-1 .selection summary")
+    page.click("#consumer-1-1 summary")
+    for name in ("id0", "id2"):
+        page.check(f"#relay-1 [name={name}]")
+    page.evaluate("new Promise((done) => document.addEventListener('htmx:afterRequest', () => done()))")
+    save_screenshot(page, "selection")
+    assert not find_violations(page)
+    page.click("#relay-1 [formaction]")
+    assert "Discarded 2 events" in submit(page)
+
+
+def test_page_refreshes_in_place_pauses_when_hidden_and_shows_when_it_is_stale(
+    new_page: Any, dashboard: DashboardHarness, dashboard_url: str
+) -> None:
+    page, requests = new_page(), []
+    page.clock.install()
+    page.goto(dashboard_url)
+    page.click("#held-keys-1 summary")
+    dashboard.open("requeue").send()
+    page.wait_for_selector("#orphans-1", state="detached")
+    assert page.locator("#held-keys-1 [open] summary:focus").count() == page.locator("#live").count() == 1
+    assert page.inner_text("#tabs b >> nth=0") == str(page.locator(".finding:not(.notice)").count())
+    assert "held behind" in page.text_content("#announcement")
+
+    page.evaluate("Object.defineProperty(document, 'hidden', {value: true, configurable: true})")
+    page.on("request", lambda request: requests.append(request))
+    page.clock.run_for(60_000)
+    page.wait_for_timeout(500)
+    assert not requests
+    page.evaluate("delete document.hidden")
+    page.context.set_offline(True)
+    page.wait_for_selector("#offline")
+    page.context.set_offline(False)
+    page.set_extra_http_headers({"x-user": ""})
+    page.wait_for_selector("#expired")
+
+
+def test_event_can_be_found_with_the_keyboard_and_copied(new_page: Any, dashboard_url: str) -> None:
+    page = new_page(timezone_id="Asia/Kolkata", permissions=["clipboard-read", "clipboard-write"])
+    page.goto(dashboard_url)
+    for keys in (["ArrowRight"], "/10039", ["ArrowDown"]):
+        with page.expect_navigation():
+            for key in (*keys, "Enter"):
+                page.keyboard.press(key)
+    page.get_by_text("Copy as text").click()
+    assert "applied by stock" in page.evaluate("navigator.clipboard.readText()")
+    utc = datetime.fromisoformat(page.get_attribute(".rows time", "datetime"))
+    assert f"{utc + timedelta(hours=5.5):%T} {utc:%R} UTC" in page.inner_text(".rows time")
+
+
+# The databases take turns, because tests/acceptance/test_incidents.py diagnoses each incident on both.
+@pytest.mark.parametrize(("cause_incident", "database"), [*zip(INCIDENTS, cycle(["postgres", "mysql"]))])
+def test_incident_is_shown_and_resolved_in_the_dashboard(
+    cause_incident: Callable[[Deployment], Incident],
+    database: str,
+    request: pytest.FixtureRequest,
+    cli: Cli,
+    new_page: Any,
+) -> None:
+    def wait_for(selector: str, text: str = "") -> None:
+        until(
+            lambda: deployment.supervise() or page.locator(selector, has_text=text).count(), f"{selector} {text}", 200
+        )
+
+    with ExitStack() as stack:
+        deployment, page = Deployment(request, database, cli, stack), new_page()
+        incident = cause_incident(deployment)
+        stack.callback(lambda: print(page.inner_text("body")))
+        process = deployment.start("dashboard", *HTTP_ON_ANY_PORT, "--inbox", deployment.inbox, "--by", "ann")
+        process.until(lambda: "token=" in process.out, 90)
+        page.goto(process.out.split()[-1])
+        card = f"#{incident.cause}-1"
+        wait_for(card, incident.expected_text.replace("'", ""))
+        page.locator(card).get_by_role("link", name="Acknowledge", exact=True).click()
+        submit(page, "looking")
+        wait_for(card, "Acknowledged by ann")
+        save_screenshot(page, f"{cause_incident.__name__}-{database}")
+
+        incident.fix()
+        resolve_incident(page, deployment, incident.cause)
+        deployment.add(5)
+        until(lambda: not deployment.count(f"{DELIVERIES} WHERE status <> 'SENT'"), "all to be sent", 200)
+        page.click(".brand")
+        # Most of these deployments run no consumer, which is a finding of its own.
+        until(
+            lambda: not page.locator(".finding:not([id^=consumer-down], [id^=destination-unconsumed])").count(),
+            "recovery",
+            200,
+        )
+
+
+def resolve_incident(page: Any, deployment: Deployment, cause: str) -> None:
+    """Resolve the incident by following the links in its finding."""
+    if cause == "no-relay":
+        assert page.inner_text(".command code") == "pillarbox relay"
+        deployment.start_relay()
+    elif cause == "database-rewound":
+        follow(page, "ghosts")
+        assert page.inner_text("h1") == f"{deployment.ghosts} ghosts"
+        assert not find_violations(page)
+        save_screenshot(page, "ghosts")
+        follow(page, "close")
+        submit(page)
+    elif cause == "orphans":
+        follow(page, "requeue")
+        submit(page)
+    elif cause not in ("broker-unavailable", "access-denied"):
+        follow(page, "failures")
+        follow(page, "replay")
+        while page.locator("[name=reason]").count():
+            assert "Replayed" in submit(page)

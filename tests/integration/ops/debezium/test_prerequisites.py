@@ -1,0 +1,139 @@
+"""Server settings and privileges with which Debezium would not work, or would lose events."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.errors import LogMisconfiguredError
+from pillarbox.ops.debezium.checks import find_problems
+from pillarbox.ops.debezium.connect import ConnectClient, Connector
+from pillarbox.ops.debezium.manager import ConnectorManager, locate_table
+from pillarbox.ops.debezium.settings import ConnectorOptions
+from services.layout import Layout
+from services.mysql import MySQL, mariadb, mysql
+from tests.integration.core.relay.outbox_harness import OutboxHarness, open_outbox_harness
+from tests.integration.ops.doctor.harness import DoctorHarness
+from tests.own_mysql import own_mysql
+from tests.own_pgbouncer import own_pgbouncer
+from tests.own_postgres import own_postgres
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.services
+
+
+def check_server(url: str) -> None:
+    engine = relay_engine(url)
+    try:
+        with engine.connect() as connection:
+            locate_table(connection).kind.check_server(connection)
+    finally:
+        engine.dispose()
+
+
+@contextmanager
+def standby_names(harness: OutboxHarness, value: str) -> Iterator[None]:
+    """Set synchronous_standby_names. Only sessions that enable synchronous_commit wait for a standby."""
+
+    def configure(name: str, value: str) -> None:
+        harness.sql(f"ALTER SYSTEM SET {name} = '{value}'", "SELECT pg_reload_conf()")
+        wait_until(lambda: harness.sql(f"SHOW {name}") == [(value,)])
+
+    configure("synchronous_commit", "local")
+    configure("synchronous_standby_names", value)
+    try:
+        yield
+    finally:
+        configure("synchronous_standby_names", "")
+
+
+def test_debezium_is_refused_where_it_would_be_a_synchronous_standby(
+    postgres_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Connector, "settings", lambda _: None)  # no connector exists, so Connect is not needed
+    with open_outbox_harness(postgres_url) as harness:
+        manager, doctor = (
+            ConnectorManager(harness.engine, ConnectClient("http://127.0.0.1:9")),
+            DoctorHarness(postgres_url),
+        )
+        with standby_names(harness, "FIRST 1 (a, *)"):
+            doctor.assert_verdict("replicas", "warn", "logical replication client")
+            assert "synchronous-standby" in {problem.cause for problem in find_problems(manager.status())}
+            with pytest.raises(LogMisconfiguredError, match="synchronous_standby_names"):
+                manager.register("kafka://127.0.0.1:9", ConnectorOptions())
+        with standby_names(harness, "FIRST 1 (a, b)"):
+            assert "synchronous-standby" not in {problem.cause for problem in find_problems(manager.status())}
+        doctor.assert_verdict("replicas", "pass")
+        doctor.engine.dispose()
+
+
+def test_the_suggested_statements_give_a_postgresql_user_the_privileges(postgres_url: str) -> None:
+    with open_outbox_harness(postgres_url) as harness:
+        functions = "SELECT oid::regprocedure::text FROM pg_proc WHERE proname = 'pg_logical_emit_message'"
+        revocations = [f"REVOKE EXECUTE ON FUNCTION {name} FROM PUBLIC" for (name,) in harness.sql(functions)]
+        harness.sql("CREATE ROLE humble LOGIN", *revocations)
+        url = postgres_url.replace("pillarbox@", "humble@")
+        with pytest.raises(LogMisconfiguredError, match="no REPLICATION privilege; humble may not mark") as error:
+            check_server(url)
+        harness.sql(error.value.fix.removeprefix("As an administrator: "))
+        check_server(url)
+
+
+def test_the_suggested_statements_correct_the_settings_and_privileges_of_mysql(mysql_url: str) -> None:
+    with open_outbox_harness(mysql_url) as harness:
+        for name, value, required in (
+            ("binlog_format", "MIXED", "ROW"),
+            ("binlog_transaction_compression", "ON", "OFF"),
+        ):
+            harness.sql(f"SET GLOBAL {name} = '{value}'")
+            try:
+                with pytest.raises(LogMisconfiguredError, match=f"{name} is {value}.*SET .* {name} = '?{required}"):
+                    check_server(mysql_url)
+            finally:
+                harness.sql(f"SET GLOBAL {name} = '{required}'")
+        database, url = harness.app.url.database, mysql_url.replace("//pillarbox", "//humble")
+        harness.sql("CREATE USER humble IDENTIFIED BY 'pillarbox'", f"GRANT ALL ON {database}.* TO humble")
+        with pytest.raises(LogMisconfiguredError, match="may not read the binary log") as error:
+            check_server(url)
+        harness.sql(error.value.fix.removeprefix("As an administrator: "))
+        check_server(url)
+
+
+@pytest.mark.long
+def test_wal_level_replica_is_refused_with_the_statement_that_fixes_it() -> None:
+    with (
+        own_postgres() as server,
+        open_outbox_harness(server.url),
+        pytest.raises(LogMisconfiguredError, match="ALTER SYSTEM SET wal_level = logical"),
+    ):
+        check_server(server.url)
+
+
+@pytest.mark.long
+def test_a_connection_pooler_is_refused(postgres_url: str) -> None:
+    with (
+        open_outbox_harness(postgres_url),
+        own_pgbouncer(postgres_url) as url,
+        pytest.raises(LogMisconfiguredError, match="pooler"),
+    ):
+        check_server(url)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        (mysql, ["--binlog-do-db=pillarbox", "--binlog-do-db=shop_old", "--binlog-ignore-db=pillarbox"]),
+        (mysql, ["--binlog-ignore-db=shop", "--binlog-ignore-db=other"]),
+        (mariadb, ["--binlog-do-db=pillarbox"]),
+    ],
+)
+def test_a_database_that_is_excluded_from_the_binary_log_is_refused(
+    kind: Callable[[Layout], MySQL], options: list[str]
+) -> None:
+    with own_mysql(*options, kind=kind) as server:
+        server.execute("CREATE DATABASE shop")
+        with pytest.raises(LogMisconfiguredError, match=f"database shop .*{options[0][2:]}"):
+            check_server(server.url.rpartition("/")[0] + "/shop")
+        check_server(server.url)

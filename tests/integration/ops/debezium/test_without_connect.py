@@ -1,0 +1,213 @@
+"""How applications, relays and commands treat an outbox in Debezium mode. These tests do not need Kafka Connect."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+import pytest
+from confluent_kafka import Producer
+from sqlalchemy import Engine, update
+
+from pillarbox import Event, Outbox
+from pillarbox.brokers.kafka.reader import KafkaTopicReader
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.migrations.install import install
+from pillarbox.db.schema import outbox_event
+from pillarbox.errors import PublisherMismatchError, UnsupportedWithDebeziumError
+from pillarbox.ops.debezium import manager
+from pillarbox.ops.debezium.manager import locate_table
+from pillarbox.ops.debezium.receipts import (
+    SkippedEvents,
+    find_missing_in_kafka,
+    list_unconfirmed,
+    record_skipped,
+    sample_overdue_events,
+    write_receipts,
+)
+from pillarbox.ops.debezium.switching import use_connector, use_relays
+from pillarbox.ops.sql.deliveries import read_deliveries
+from pillarbox.ops.sql.events import get_by_row_ids
+from pillarbox.ops.sql.repair import requeue_deliveries
+from tests.acceptance.processes import Inline
+from tests.integration.core.relay.outbox_harness import findings, open_outbox_harness
+from tests.plain_drivers import open_client
+from tests.servers import bootstrap_of
+from tests.services_fixtures import MakeTopic
+from tests.state_query import DELIVERIES
+from tests.waiting import wait_until
+
+pytestmark = [
+    pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True),
+    pytest.mark.matrix("each_case"),
+]
+EVENT = Event({}, type="t")
+
+
+@pytest.fixture
+def engine(database_url: str) -> Iterator[Engine]:
+    engine = relay_engine(database_url)
+    install(engine, ["outbox"])
+    yield engine
+    engine.dispose()
+
+
+def switch_to_debezium(engine: Engine) -> None:
+    Transactions(engine).write(partial(use_connector, name="shop"))
+
+
+def test_a_running_application_is_refused_unsupported_features_until_the_switch_back(
+    engine: Engine, database_url: str
+) -> None:
+    outbox, later = Outbox(), datetime(2200, 1, 1, tzinfo=UTC)
+    calls = [
+        partial(outbox.add_all, events=[EVENT] * count, to=to, available_at=available_at)
+        for count in (1, 2)
+        for to, available_at in ((["a", "b"], None), ("a", later))
+    ]
+    with engine.begin() as connection:
+        outbox.add(connection, EVENT, "a")
+    switch_to_debezium(engine)
+    with engine.begin() as connection:
+        for add in calls:
+            with pytest.raises(UnsupportedWithDebeziumError):
+                add(connection)
+        outbox.add(connection, EVENT, "a")  # The transaction is still usable.
+        assert connection.exec_driver_sql("SELECT COUNT(*) FROM pillarbox_event").scalar() == 2
+    with (
+        open_client("psycopg" if engine.name == "postgresql" else "pymysql", database_url) as client,
+        pytest.raises(UnsupportedWithDebeziumError),
+        client.transaction(),
+    ):
+        client.add_all([EVENT], ["a", "b"])
+
+    Transactions(engine).write(use_relays)
+    with engine.begin() as connection:
+        assert [len(add(connection)) for add in calls] == [1, 1, 2, 2]
+
+
+def test_an_event_with_one_of_two_destinations_left_needs_a_relay(engine: Engine) -> None:
+    """The connector's snapshot leaves out every event that has a receipt."""
+    with engine.begin() as connection:
+        Outbox().add(connection, EVENT, ["a", "b"])
+        connection.exec_driver_sql("DELETE FROM pillarbox_ready WHERE destination_no = 1")
+        with pytest.raises(UnsupportedWithDebeziumError):
+            manager._check_relays_can_stop(connection)
+
+
+def test_requeue_is_refused_and_keeps_the_receipt(database_url: str) -> None:
+    with open_outbox_harness(database_url) as harness:
+        harness.add()
+        harness.drain()
+        switch_to_debezium(harness.engine)
+        with harness.engine.begin() as connection:
+            sent = read_deliveries(connection, get_by_row_ids(connection, [1]))
+            with pytest.raises(UnsupportedWithDebeziumError, match="debezium remove"):
+                requeue_deliveries(connection, sent, by="ada", reason="lost")
+            assert [delivery.state for delivery in read_deliveries(connection, [sent[0].event])] == ["SENT"]
+
+
+def test_a_running_relay_is_idle_until_the_switch_back(database_url: str, inline: Inline) -> None:
+    with open_outbox_harness(database_url) as harness, harness.relay().started() as relay:
+        harness.add()
+        wait_until(lambda: relay.stats.sent == 1)
+        switch_to_debezium(harness.engine)
+        harness.add()
+        wait_until(lambda: "PB-103" in str(harness.sql("SELECT * FROM pillarbox_relay")))
+        with pytest.raises(PublisherMismatchError):
+            harness.drain()
+        assert (harness.arrived, findings(harness)) == ([1], {})
+
+        assert inline.run("debezium", "remove", "--database", database_url).code == 2
+        assert inline.run("debezium", "remove", "--database", database_url, "--without-connect").code == 0
+        wait_until(lambda: harness.arrived == [1, 2])
+
+
+def test_status_reports_events_that_nobody_confirms(database_url: str) -> None:
+    def causes_after(minutes: int) -> list[str]:
+        with harness.engine.begin() as connection:
+            connection.execute(update(outbox_event).values(recorded_at=datetime.now(UTC) - timedelta(minutes=minutes)))
+        return [*findings(harness)]
+
+    with open_outbox_harness(database_url) as harness:
+        switch_to_debezium(harness.engine)
+        harness.add()
+        assert (causes_after(6), causes_after(16)) == ([], ["debezium-unconfirmed"])
+
+
+def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recoverable(
+    engine: Engine, database_url: str, kafka_url: str, make_topic: MakeTopic, inline: Inline
+) -> None:
+    topic, other_topic, tables = make_topic(1), make_topic(1), Transactions(engine)
+    producer = Producer({"bootstrap.servers": bootstrap_of(kafka_url)})
+
+    def publish(to: str, *event_ids: str) -> None:
+        for event_id in event_ids:
+            producer.produce(to, b"", headers={"id": event_id})
+        assert producer.flush(60) == 0
+
+    def column(sql: str) -> list[object]:
+        return tables.read(lambda connection: list(connection.exec_driver_sql(sql).scalars()))
+
+    def causes() -> list[str]:
+        return [
+            finding["cause"] for finding in inline.run("status", "--database", database_url, "--json").json["findings"]
+        ]
+
+    with engine.begin() as connection:
+        added = [Outbox().add(connection, EVENT, topic)]
+    switch_to_debezium(engine)
+    with engine.begin() as connection:
+        added += Outbox().add_all(connection, [EVENT] * 3, topic)
+    first, skipped, third, newest = (str(event.id) for event in added)
+    publish(topic, first, "☃\x00", third, third)
+    publish(other_topic, skipped)
+
+    with closing(KafkaTopicReader(kafka_url, timeout=60)) as topic_reader:
+        assert find_missing_in_kafka(topic_reader, tables.read(partial(sample_overdue_events, seconds=0))) == [
+            skipped,
+            newest,
+        ]
+        assert write_receipts(tables, topic_reader) == 2
+        assert list_unconfirmed(tables, highest_id=3) == {2}
+        assert tables.write(partial(record_skipped, row_ids={1, 2})) == SkippedEvents(1, 2, 2)
+        assert column("SELECT broker_offset FROM pillarbox_receipt ORDER BY id") == [0, 2]
+        assert column("SELECT id FROM pillarbox_ready ORDER BY id") == [2, 4]
+        assert inline.run("prune", "--database", database_url, "--keep", "0s").code == 0
+        assert column(f"SELECT id FROM {DELIVERIES} WHERE status = 'PENDING' ORDER BY id") == [2, 4]
+        assert column(tables.read(locate_table).snapshot) == [2, 4]
+        assert causes() == ["debezium-skipped"]
+
+        publish(topic, skipped, newest)
+        assert write_receipts(tables, topic_reader) == 2
+        assert tables.write(partial(record_skipped, row_ids={2})) is None
+        assert (causes(), column("SELECT id FROM pillarbox_ready")) == ([], [])
+
+
+def test_config_masks_secrets_and_reports_invalid_input(engine: Engine, database_url: str, inline: Inline) -> None:
+    environment = {"PILLARBOX_DATABASE": database_url, "PILLARBOX_BROKER": "kafka://a,b:1"}
+
+    secrets = {"database.password": "s3cret", "producer.override.ssl.key.pem": "s3cret", "x.auth": "${a}s3cret"}
+    overrides = [f"--set={name}={value}" for name, value in secrets.items()]
+
+    config = inline.run("debezium", "config", *overrides, env=environment).json["config"]
+
+    assert {name for name, value in config.items() if value == "***"} == secrets.keys()
+    assert (
+        "s3cret"
+        not in inline.run("debezium", "config", "--broker", "kafka://u:s3cret/x@h", env=environment)
+        .assert_stderr("PB-002")
+        .err
+    )
+    assert config["table.include.list"].endswith(r"\.pillarbox_event")
+    inline.run("debezium", "config", "--set", "snapshot.mode=no_data", env=environment).assert_stderr(
+        "PB-001", "snapshot.mode"
+    )
+    inline.run("debezium", "config", "--name", "a'b", env=environment).assert_stderr("PB-001")
+    inline.run("debezium", "config", "--broker", "amqp://host", env=environment).assert_stderr("PB-002")
+    inline.run("debezium", "check", "--connect", "connect:8083", env=environment).assert_stderr("PB-002")
+    inline.run("debezium", "check", "--connect", "http://u:s3cret@127.0.0.1:1", env=environment).assert_stderr(
+        "PB-112", "http://***@"
+    )
+    inline.run("debezium", "plugin", "--libs", ".", "--out", ".").assert_stderr("PB-001", "connect-api")

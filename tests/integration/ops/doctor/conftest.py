@@ -1,0 +1,12 @@
+from collections.abc import Iterator
+
+import pytest
+
+from tests.integration.ops.doctor.harness import DoctorHarness
+
+
+@pytest.fixture
+def doctor(database_url: str) -> Iterator[DoctorHarness]:
+    harness = DoctorHarness(database_url)
+    yield harness
+    harness.engine.dispose()

@@ -1,0 +1,124 @@
+"""The probe and metrics endpoints over real sockets, including slow clients, floods and ports that are in use."""
+
+import http.client
+import json
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from pillarbox.errors import ConfigError, ListenError
+from pillarbox.ops.telemetry import server
+from pillarbox.ops.telemetry.backlog import BacklogReading
+from pillarbox.ops.telemetry.metrics import RelaySnapshot
+from pillarbox.ops.telemetry.server import ListenAddress, relay_routes, serve
+from pillarbox.support.process.health import Health
+from tests.deadlines import FOREVER
+from tests.waiting import wait_until
+
+ANY_PORT = ListenAddress("127.0.0.1", 0)
+
+
+class FakeRelays:
+    def __init__(self, health: Health) -> None:
+        self.health = health
+
+    def snapshots(self) -> list[RelaySnapshot]:
+        return [RelaySnapshot("default", "r1", {"sent": 3}, self.health)]
+
+    def backlogs(self, *, wait: bool = True) -> dict[str, BacklogReading]:
+        return {}
+
+
+@pytest.fixture
+def relays() -> FakeRelays:
+    return FakeRelays(Health(True, True))
+
+
+@pytest.fixture
+def address(relays: FakeRelays) -> Iterator[ListenAddress]:
+    with serve(ANY_PORT, relay_routes(relays)) as bound:
+        yield bound
+
+
+def get(address: ListenAddress, path: str, method: str = "GET") -> tuple[int, bytes]:
+    connection = http.client.HTTPConnection(address.host, address.port, timeout=10)
+    try:
+        connection.request(method, path)
+        response = connection.getresponse()
+        return response.status, response.read()
+    finally:
+        connection.close()
+
+
+def test_health_and_readiness_are_reported_separately(relays: FakeRelays, address: ListenAddress) -> None:
+    assert (get(address, "/health")[0], get(address, "/ready")[0]) == (200, 200)
+    relays.health = Health(True, False, ("the broker is unreachable",))
+    assert get(address, "/health")[0] == 200
+    status, body = get(address, "/ready?verbose=1")
+    assert status == 503
+    assert json.loads(body)["relays"][0]["problems"] == ["the broker is unreachable"]
+    relays.health = Health(False, False)
+    assert get(address, "/health")[0] == 503
+
+
+def test_metrics_are_prometheus_text(address: ListenAddress) -> None:
+    status, body = get(address, "/metrics")
+    assert status == 200
+    assert b'pillarbox_relay_sent_total{outbox="default"} 3.0' in body
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "status"), [("GET", "/", 404), ("HEAD", "/health", 200), ("POST", "/health", 501)]
+)
+def test_other_paths_and_methods_get_the_right_status(
+    address: ListenAddress, method: str, path: str, status: int
+) -> None:
+    assert get(address, path, method)[0] == status
+
+
+@pytest.mark.parametrize("sent", [b"", b"GET /health HTTP/1.1\r\n"], ids=["nothing", "half a request"])
+def test_idle_sockets_delay_no_probe_and_use_a_limited_number_of_threads(
+    monkeypatch: pytest.MonkeyPatch, relays: FakeRelays, sent: bytes
+) -> None:
+    monkeypatch.setattr(server._Handler, "timeout", FOREVER)
+    monkeypatch.setattr(server, "REQUEST_TIMEOUT", FOREVER)
+    with serve(ANY_PORT, relay_routes(relays)) as bound, ExitStack() as clients:
+        before = threading.active_count()
+        for _ in range(10 * server.MAX_CONNECTIONS):
+            clients.enter_context(socket.create_connection(bound, timeout=10)).sendall(sent)
+        assert get(bound, "/health")[0] == 200
+        wait_until(lambda: threading.active_count() <= before + server.MAX_CONNECTIONS)
+
+
+def test_an_idle_socket_is_closed(monkeypatch: pytest.MonkeyPatch, address: ListenAddress) -> None:
+    monkeypatch.setattr(server._Handler, "timeout", 0.1)
+    with socket.create_connection(address, timeout=10) as client:
+        assert client.recv(100) == b""
+
+
+def test_used_port_raises_listen_error(address: ListenAddress, relays: FakeRelays) -> None:
+    with pytest.raises(ListenError, match=rf"Cannot listen on 127.0.0.1:{address.port}: Address already in use"):
+        serve(address, relay_routes(relays)).__enter__()
+
+
+@pytest.mark.parametrize("host", ["192.0.2.1", "no-such-host.invalid"])
+def test_address_of_another_machine_raises_listen_error(relays: FakeRelays, host: str) -> None:
+    with pytest.raises(ListenError):
+        serve(ListenAddress(host, 0), relay_routes(relays)).__enter__()
+
+
+@pytest.mark.parametrize(
+    "text", ["", "9464", "localhost", "127.0.0.1:", "127.0.0.1:x", "127.0.0.1:65536", "::1:80", ":-1"]
+)
+def test_invalid_address_is_rejected(text: str) -> None:
+    with pytest.raises(ConfigError):
+        ListenAddress.parse(text)
+
+
+@pytest.mark.parametrize(("text", "host"), [(":80", ""), ("[::1]:80", "::1"), ("0.0.0.0:80", "0.0.0.0")])
+def test_common_address_formats_are_parsed(text: str, host: str) -> None:
+    assert ListenAddress.parse(text) == (host, 80)
+    assert str(ListenAddress.parse(text)) == text

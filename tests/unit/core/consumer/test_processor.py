@@ -1,0 +1,68 @@
+"""The next step for each event of a batch, depending on the results of its transactions."""
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+from pillarbox import FailurePolicy, Received
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.core.consumer.database_outage import DatabaseOutage
+from pillarbox.core.consumer.handling.handlers import HandlerRegistry, UnknownTaskError, make_handler
+from pillarbox.core.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Failed
+from pillarbox.core.consumer.outcomes import Finished, NotAttempted, Park, Postpone, WaitForDatabase
+from pillarbox.core.consumer.processor import Processor
+from pillarbox.core.consumer.scheduling.key_order import Scheduler
+from pillarbox.core.consumer.stats import ConsumerStats
+from pillarbox.events.message import ID, OCCURRED_AT, TYPE
+from pillarbox.support.process.clock import FakeClock
+from tests.deadlines import FOREVER
+
+HEADERS = {TYPE: "plain", OCCURRED_AT: "2026-01-01T00:00:00Z"}
+OUTAGE = DatabaseFailure(ConnectionError("The server is restarting."))
+
+
+def handle(event: Received[Any]) -> None: ...
+
+
+def process(*transaction_results: object, bodies: Sequence[bytes] = (b"{}", b"{}")) -> list[type]:
+    """Process a batch of events without keys, and return the types of their next steps."""
+    handlers, scheduler, now = HandlerRegistry(), Scheduler(100, 1 << 20), FakeClock().monotonic
+    handlers.add(make_handler("plain", handle, {}))
+    results = iter(transaction_results)
+    processor = Processor(
+        "stock",
+        handlers,
+        FailurePolicy(),
+        ConsumerStats(),
+        instruments=SimpleNamespace(apply_events=lambda *_: next(results)),
+        unknown_types=SimpleNamespace(choose_step=lambda *_: Postpone(1.0)),
+        outage=DatabaseOutage("stock", now),
+        monotonic=now,
+        lease=FOREVER,
+        is_closed=lambda: False,
+    )
+    jobs = [
+        scheduler.add(IncomingMessage("orders", {**HEADERS, ID: f"e-{number}"}, body, None, number, False))
+        for number, body in enumerate(bodies)
+    ]
+    return [type(step) for _, step in processor.process(jobs, inbox=None)]
+
+
+def test_batch_is_not_split_during_an_outage() -> None:
+    assert process(OUTAGE) == [WaitForDatabase, NotAttempted]
+
+
+def test_outage_ends_the_separate_attempts_of_a_failed_batch() -> None:
+    assert process(Failed(ValueError()), OUTAGE) == [WaitForDatabase, NotAttempted]
+
+
+def test_event_that_its_transaction_left_out_is_not_finished() -> None:
+    assert process({0: Applied()}) == [Finished, NotAttempted]
+
+
+def test_steps_stay_in_order_if_a_later_event_cannot_be_decoded() -> None:
+    assert process({0: Applied()}, bodies=[b"{}", b"not JSON"]) == [Finished, Park]
+
+
+def test_unknown_task_follows_the_rule_for_unknown_types_instead_of_failing() -> None:
+    assert process(Failed(UnknownTaskError("send_mail")), bodies=[b"{}"]) == [Postpone]

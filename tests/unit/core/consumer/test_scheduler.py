@@ -1,0 +1,284 @@
+"""The consumer's scheduler in isolation: order per key, retry times and capacity limits."""
+
+import itertools
+from collections import defaultdict
+from math import inf
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.core.consumer.jobs import Job, Step
+from pillarbox.core.consumer.scheduling.key_order import OVERHEAD_BYTES, Scheduler
+
+MAX_MESSAGES, MAX_BYTES = 1_000, 1 << 30
+
+
+def message(key: str | None, number: int = 0, *, source: str = "orders", body: bytes = b"") -> IncomingMessage:
+    return IncomingMessage(source, {}, body, key, number, redelivered=False)
+
+
+def scheduler_of(*keys: str | None) -> tuple[Scheduler, list[Job]]:
+    scheduler = Scheduler(MAX_MESSAGES, MAX_BYTES)
+    return scheduler, [scheduler.add(message(key, number)) for number, key in enumerate(keys)]
+
+
+def test_next_event_of_a_key_waits_until_the_previous_one_is_finished() -> None:
+    scheduler, (first, second, other) = scheduler_of("a", "a", "b")
+    assert scheduler.take(0, 1) == [first]
+    assert scheduler.take(0, 1) == [other]
+    assert scheduler.take(0, 1) == []
+    scheduler.finish(first)
+    assert scheduler.take(0, 1) == [second]
+
+
+def test_events_of_the_same_key_on_two_sources_do_not_wait_for_each_other() -> None:
+    scheduler = Scheduler(MAX_MESSAGES, MAX_BYTES)
+    jobs = [scheduler.add(message("a", source=source)) for source in ("orders", "payments")]
+    assert [scheduler.take(0, 1), scheduler.take(0, 1)] == [[jobs[0]], [jobs[1]]]
+
+
+def test_events_without_a_key_never_wait() -> None:
+    scheduler, jobs = scheduler_of(None, None, None)
+    assert [scheduler.take(0, 1)[0] for _ in jobs] == jobs
+
+
+def test_postponed_event_blocks_only_its_own_key() -> None:
+    scheduler, (first, second, other) = scheduler_of("a", "a", "b")
+    scheduler.requeue(*scheduler.take(0, 1), 10.0)
+    assert scheduler.take(5, 1) == [other]
+    scheduler.finish(other)
+    assert (scheduler.take(9.9, 1), scheduler.next_due()) == ([], 10.0)
+    assert scheduler.take(10.0, 1) == [first]
+    scheduler.finish(first)
+    assert scheduler.take(10.0, 1) == [second]
+
+
+@pytest.mark.parametrize("headers", [{"ordered": "false"}, {"packedHeaders": '{"ordered":"false"}'}])
+def test_unordered_events_never_wait_although_they_have_a_key(headers: dict[str, str]) -> None:
+    scheduler, (ordered,) = scheduler_of("a")
+    unordered = [scheduler.add(message("a")._replace(headers=headers)) for _ in range(2)]
+    assert [scheduler.take(0, 1)[0] for _ in range(3)] == [ordered, *unordered]
+
+
+def test_capacity_is_limited_by_count_and_by_size_and_is_freed_on_finish() -> None:
+    scheduler = Scheduler(2, MAX_BYTES)
+    jobs = [scheduler.add(message(None)) for _ in range(2)]
+    assert (scheduler.count_free_slots(), len(scheduler)) == (0, 2)
+    scheduler.take(0, 1)
+    scheduler.finish(jobs[0])
+    assert scheduler.count_free_slots() == 1
+    size_limited = Scheduler(10, 1_000)
+    (job,) = [size_limited.add(message(None, body=bytes(1_000 - OVERHEAD_BYTES)))]
+    assert size_limited.count_free_slots() == 0
+    size_limited.take(0, 1)
+    size_limited.finish(job)
+    assert size_limited.count_free_slots() == 10
+
+
+# Batches
+
+
+def test_batch_takes_several_events_of_a_key_in_order_and_excludes_other_batches_from_that_key() -> None:
+    scheduler, jobs = scheduler_of("a", "b", "a", "a", "b", None)
+    assert scheduler.take(0, 4) == [jobs[0], jobs[1], jobs[2], jobs[3]]
+    assert scheduler.take(0, 4) == [jobs[5]]
+    for job in jobs[:4]:
+        scheduler.finish(job)
+    assert scheduler.take(0, 4) == [jobs[4]]
+
+
+def test_isolated_event_is_not_batched_with_others_again() -> None:
+    scheduler, jobs = scheduler_of("a", "b", "a", "c")
+    batch = scheduler.take(0, 10)
+    assert batch == jobs
+    jobs[0].isolated = True
+    for job in batch:
+        scheduler.requeue(job)
+    assert scheduler.take(0, 10) == [jobs[1], jobs[3]]
+    assert scheduler.take(0, 10) == [jobs[0]]
+    scheduler.finish(jobs[0])
+    assert scheduler.take(0, 10) == [jobs[2]]
+
+
+def test_isolated_event_ends_the_batch_for_its_key() -> None:
+    scheduler, jobs = scheduler_of("a", "a", "a")
+    jobs[1].isolated = True
+    for expected in jobs:
+        assert scheduler.take(0, 10) == [expected]
+        scheduler.finish(expected)
+
+
+# Revoked messages
+
+
+def test_revoked_messages_are_removed_unless_they_are_in_progress() -> None:
+    scheduler, jobs = scheduler_of("a", "a", "b", None, "c")
+    (running,) = scheduler.take(0, 1)
+    (waiting,) = scheduler.take(0, 1)
+    scheduler.requeue(waiting, 100.0)
+    assert scheduler.remove_revoked(lambda incoming: incoming.position == 4) == 3
+    assert scheduler.take(0, 1) == [jobs[4]]
+    assert (scheduler.take(1_000, 1), len(scheduler)) == ([], 2)
+    scheduler.finish(running)
+    scheduler.finish(jobs[4])
+    assert (len(scheduler), scheduler.next_due()) == (0, inf)
+
+
+def test_key_is_unblocked_when_its_waiting_event_is_revoked() -> None:
+    scheduler, (_, second) = scheduler_of("a", "a")
+    scheduler.requeue(*scheduler.take(0, 1), 100.0)
+    assert scheduler.remove_revoked(lambda incoming: incoming.position == 1) == 1
+    assert scheduler.take(0, 1) == [second]
+
+
+# Property-based tests
+
+
+class SchedulerStateMachine(RuleBasedStateMachine):
+    """For any sequence of operations, each key is handled serially and in order, and no job is lost or repeated."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.scheduler = Scheduler(12, MAX_BYTES)
+        self.now = 0.0
+        self.numbers = itertools.count()
+        self.queued: dict[object, list[Job]] = defaultdict(list)
+        self.in_progress: list[list[Job]] = []
+        self.due: dict[int, float] = {}
+
+    @precondition(lambda self: self.scheduler.count_free_slots() > 0)
+    @rule(key=st.sampled_from(["a", "b", "c", None]))
+    def arrive(self, key: str | None) -> None:
+        number = next(self.numbers)
+        job = self.scheduler.add(message(key, number))
+        self.queued[key if key is not None else number].append(job)
+
+    @rule(limit=st.integers(1, 5))
+    def take(self, limit: int) -> None:
+        jobs = self.scheduler.take(self.now, limit)
+        assert len(jobs) <= limit
+        if not jobs:
+            assert not [key for key in self.queued if self._is_ready(key)]
+            return
+        assert len(jobs) == 1 or not any(job.isolated for job in jobs)
+        for key, jobs_of_key in self._by_key(jobs).items():
+            assert self._is_ready(key)
+            assert jobs_of_key == self.queued[key][: len(jobs_of_key)]
+        self.in_progress.append(jobs)
+
+    @precondition(lambda self: self.in_progress)
+    @rule(data=st.data())
+    def settle(self, data: st.DataObject) -> None:
+        jobs = self.in_progress.pop(data.draw(st.integers(0, len(self.in_progress) - 1)))
+        blocked_keys: set[object] = set()
+        for job in jobs:
+            key = self._key_of(job)
+            if key in blocked_keys:
+                self.scheduler.requeue(job)
+                continue
+            match data.draw(st.sampled_from(["done", "later", "again"])):
+                case "done":
+                    self.queued[key].remove(job)
+                    self.scheduler.finish(job)
+                case "later":
+                    job.isolated = data.draw(st.booleans())
+                    self.due[job.sequence] = self.now + data.draw(st.sampled_from([1.0, 5.0]))
+                    self.scheduler.requeue(job, self.due[job.sequence])
+                    blocked_keys.add(key)
+                case _:
+                    self.scheduler.requeue(job)
+                    blocked_keys.add(key)
+
+    @rule(seconds=st.sampled_from([0.5, 3.0]))
+    def wait(self, seconds: float) -> None:
+        self.now += seconds
+
+    @rule(lost=st.sets(st.integers(0, 40), max_size=5))
+    def revoke(self, lost: set[int]) -> None:
+        revoked = [
+            job
+            for jobs in self.queued.values()
+            for job in jobs
+            if job.incoming.position in lost and not any(job in batch for batch in self.in_progress)
+        ]
+        assert self.scheduler.remove_revoked(lambda incoming: incoming.position not in lost) == len(revoked)
+        for job in revoked:
+            self.queued[self._key_of(job)].remove(job)
+
+    @invariant()
+    def counts_match_the_model(self) -> None:
+        assert len(self.scheduler) == sum(map(len, self.queued.values()))
+        assert sum(job.in_progress for job in self.scheduler) == sum(map(len, self.in_progress))
+        ready = [self._due(key) for key in self.queued if self.queued[key] and not self._is_in_progress(key)]
+        if self.scheduler.is_ready(self.now, Step.APPLY_NEW):
+            assert min(ready) <= self.now
+        else:
+            assert self.now < self.scheduler.next_due() == min(ready, default=inf)
+
+    def _key_of(self, job: Job) -> object:
+        return job.incoming.position if job.incoming.key is None else job.incoming.key
+
+    def _by_key(self, jobs: list[Job]) -> dict[object, list[Job]]:
+        grouped: dict[object, list[Job]] = defaultdict(list)
+        for job in jobs:
+            grouped[self._key_of(job)].append(job)
+        return grouped
+
+    def _is_in_progress(self, key: object) -> bool:
+        return any(self._key_of(job) == key for batch in self.in_progress for job in batch)
+
+    def _due(self, key: object) -> float:
+        head = self.queued[key][0]
+        return self.due.get(head.sequence, 0.0) if head.due else 0.0
+
+    def _is_ready(self, key: object) -> bool:
+        return bool(self.queued[key]) and not self._is_in_progress(key) and self._due(key) <= self.now
+
+
+TestSchedulerStateMachine = SchedulerStateMachine.TestCase
+
+
+@given(st.lists(st.sampled_from("abcdef"), max_size=60), st.integers(1, 8))
+def test_every_event_is_taken_once_and_in_key_order(keys: list[str], limit: int) -> None:
+    scheduler, jobs = scheduler_of(*keys)
+    seen: list[Job] = []
+    while batch := scheduler.take(0, limit):
+        seen += batch
+        for job in batch:
+            scheduler.finish(job)
+    assert sorted(job.sequence for job in seen) == list(range(len(jobs)))
+    for key in set(keys):
+        sequences = [job.sequence for job in seen if job.incoming.key == key]
+        assert sequences == sorted(sequences)
+    assert (len(scheduler), scheduler.count_free_slots()) == (0, MAX_MESSAGES)
+
+
+def test_size_limit_applies_to_the_sum_of_the_buffered_messages() -> None:
+    scheduler, free_slots = Scheduler(max_messages=10, max_bytes=25_000), []
+    for key in "abc":
+        scheduler.add(IncomingMessage("orders", {}, bytes(10_000), key, None, False))
+        free_slots.append(scheduler.count_free_slots())
+    assert free_slots == [9, 8, 0]
+
+
+def test_postponed_jobs_keep_their_due_times_when_another_message_is_revoked() -> None:
+    scheduler = Scheduler(10, 1 << 20)
+    late, early, _ = (scheduler.add(IncomingMessage("orders", {}, b"", key, None, False)) for key in "abc")
+    scheduler.take(0.0, 2)
+    scheduler.requeue(late, 20.0)
+    scheduler.requeue(early, 10.0)
+    assert scheduler.remove_revoked(lambda incoming: incoming.key != "c") == 1
+    assert [scheduler.take(now, 10) for now in (0.0, 10.0, 20.0)] == [[], [early], [late]]
+
+
+def test_postponed_job_that_has_become_due_can_be_parked_instead_of_run() -> None:
+    scheduler = Scheduler(10, 1 << 20)
+    job = scheduler.add(IncomingMessage("orders", {}, b"", "a", None, False))
+    scheduler.take_job(job)
+    scheduler.requeue(job, 10.0)
+    scheduler.release_due(10.0)
+    scheduler.change_step(job, Step.PARK)
+    assert (scheduler.take(10.0, 1), scheduler.take(10.0, 1, Step.PARK)) == ([], [job])

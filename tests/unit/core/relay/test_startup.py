@@ -1,0 +1,71 @@
+"""The broker timeout of a relay that runs until the outbox is empty, and the rate limit for repeated log messages."""
+
+from __future__ import annotations
+
+import logging
+import threading
+
+import pytest
+
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.publishing import Rejected
+from pillarbox.core.relay import Relay
+from pillarbox.errors import BrokerUnavailableError
+from pillarbox.support.text.logs import LOG_REPEAT_INTERVAL, MAX_LOG_SUBJECTS, LogRateLimiter
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.store import MemoryStore
+from tests.unit.core.relay.test_relay import make_relay, message, messages, running, settings
+from tests.waiting import wait_until
+
+
+def relay_with_pending_events(publisher: MemoryPublisher) -> Relay:
+    outbox = MemoryOutbox()
+    outbox.add(messages(3, 1))
+    return Relay(MemoryStore(outbox, relay_id="a", lease=3.0), publisher, settings())
+
+
+def test_until_empty_run_fails_after_the_broker_timeout() -> None:
+    publisher = MemoryPublisher()
+    publisher.down = True
+    relay = relay_with_pending_events(publisher)
+    with pytest.raises(BrokerUnavailableError, match=r"unreachable for 0 s\. The remaining events stay in the outbox"):
+        relay.run(until_empty=True, broker_timeout=0.3)
+    assert relay.stats.outages == 1
+    assert relay.stats.dead == 0
+
+
+def test_until_empty_run_succeeds_when_the_broker_recovers_in_time() -> None:
+    publisher = MemoryPublisher()
+    publisher.down = True
+    relay = relay_with_pending_events(publisher)
+    recovery = threading.Timer(0.2, lambda: setattr(publisher, "down", False))
+    recovery.start()
+    relay.run(until_empty=True, broker_timeout=20)
+    recovery.join()
+    assert len(publisher.arrived) == 3
+
+
+def test_repeated_message_is_logged_once_a_minute_with_the_suppressed_count() -> None:
+    limiter = LogRateLimiter()
+    assert [limiter.allow("x", float(now)) for now in (0, 1, 2, 3)] == [0, None, None, None]
+    assert limiter.allow("y", 3.0) == 0, "a different subject must be logged immediately"
+    assert limiter.allow("x", LOG_REPEAT_INTERVAL) == 3
+    assert limiter.allow("x", 2 * LOG_REPEAT_INTERVAL) == 0
+
+
+def test_rate_limiter_tracks_a_bounded_number_of_subjects() -> None:
+    limiter = LogRateLimiter()
+    for number in range(3 * MAX_LOG_SUBJECTS):
+        assert limiter.allow(number, 1.0) == 0
+    assert len(limiter._subjects) <= MAX_LOG_SUBJECTS
+
+
+def test_missing_exchange_is_logged_once_and_not_for_each_event(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "pillarbox.relay")
+    outbox = MemoryOutbox()
+    outbox.add([message(f"k{number}", number) for number in range(20)] + [message("other", 99, "payments")])
+    publisher = MemoryPublisher(lambda rejected: Rejected(f"no exchange {rejected.destination!r}"))
+    with running(relay := make_relay(outbox, publisher)):
+        wait_until(lambda: relay.stats.retried >= 21)
+    lines = [record.getMessage() for record in caplog.records if ": RETRY, " in record.getMessage()]
+    assert sorted(line.split(" for ")[1].split(":")[0] for line in lines) == ["'orders'", "'payments'"]

@@ -1,0 +1,159 @@
+"""The metrics that are exported to Prometheus."""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+
+import yaml
+from prometheus_client.parser import text_string_to_metric_families
+
+from pillarbox.core.relay import RelayStats
+from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.ops.facts import Backlog
+from pillarbox.ops.telemetry.backlog import BacklogCache, BacklogReading
+from pillarbox.ops.telemetry.metrics import (
+    NON_COUNTER_STATS,
+    RELAY_COUNTERS,
+    RelayCollector,
+    RelaySnapshot,
+    make_renderer,
+    metric_names,
+)
+from pillarbox.support.process.clock import FakeClock
+from pillarbox.support.process.health import Health
+from tests.paths import ROOT
+from tests.waiting import wait_until
+
+HEALTHY = Health(True, True, (), {"broker_reachable": True, "partitions_owned": 4, "moved_seconds_ago": 0.1})
+
+
+class FakeRelays:
+    def __init__(self, snapshots: Sequence[RelaySnapshot], backlogs: Mapping[str, BacklogReading]) -> None:
+        self._snapshots, self._backlogs = snapshots, backlogs
+
+    def snapshots(self) -> Sequence[RelaySnapshot]:
+        return self._snapshots
+
+    def backlogs(self, *, wait: bool = True) -> Mapping[str, BacklogReading]:
+        return self._backlogs
+
+
+def values(*snapshots: RelaySnapshot, **backlogs: BacklogReading) -> dict[tuple[str, ...], float]:
+    body, _ = make_renderer(RelayCollector(FakeRelays(snapshots, backlogs)))("")
+    return {
+        (sample.name, *sample.labels.values()): sample.value
+        for family in text_string_to_metric_families(body.decode())
+        for sample in family.samples
+    }
+
+
+def test_counters_and_gauges_are_labeled_with_the_outbox() -> None:
+    samples = values(RelaySnapshot("shop", "r1", {"sent": 7, "restarts": 2}, HEALTHY))
+    assert samples["pillarbox_relay_sent_total", "shop"] == 7
+    assert samples["pillarbox_relay_restarts_total", "shop"] == 2
+    assert samples["pillarbox_relay_ready", "shop"] == 1
+    assert samples["pillarbox_relay_partitions_owned", "shop"] == 4
+    assert not [key for key in samples if key[0] == "pillarbox_relay_partitions_entitled"]
+
+
+def test_backlog_metrics_include_empty_states_and_reasons() -> None:
+    backlog = Backlog({"READY": 3, "DEAD": 1}, {"backoff": 2}, 1.5, relays=2, unowned=0)
+    samples = values(shop=BacklogReading(backlog, age=0.5, duration=0.01, errors=0))
+    assert samples["pillarbox_outbox_deliveries", "shop", "READY"] == 3
+    assert samples["pillarbox_outbox_deliveries", "shop", "HELD"] == 0
+    assert samples["pillarbox_outbox_holds", "shop", "backoff"] == 2
+    assert samples["pillarbox_outbox_oldest_seconds", "shop"] == 1.5
+
+
+def test_backlog_metrics_are_absent_until_a_query_succeeds() -> None:
+    samples = values(shop=BacklogReading(None, age=9, duration=0, errors=3))
+    assert not [key for key in samples if key[0] == "pillarbox_outbox_deliveries"]
+    assert samples["pillarbox_outbox_refresh_errors_total", "shop"] == 3
+
+
+def test_restarting_relay_is_reported_as_not_ready() -> None:
+    samples = values(RelaySnapshot("default", "r1", {}, Health(True, False, ("waits to be started again",))))
+    assert (samples["pillarbox_relay_live", "default"], samples["pillarbox_relay_ready", "default"]) == (1, 0)
+
+
+def test_each_counter_of_a_relay_has_its_help() -> None:
+    assert {field.name for field in fields(RelayStats)} <= set(RELAY_COUNTERS) | NON_COUNTER_STATS
+
+
+def test_the_alerts_ask_for_metrics_that_exist() -> None:
+    alerts = ROOT / "deploy" / "alerts.yaml"
+    rules = [rule for group in yaml.safe_load(alerts.read_text())["groups"] for rule in group["rules"]]
+    used = {name for rule in rules for name in re.findall(r"pillarbox_\w+", rule["expr"])}
+    assert used <= set(metric_names())
+
+
+def test_every_metric_that_is_exported_is_a_documented_one() -> None:
+    backlog = Backlog({}, {}, None, relays=0, unowned=0)
+    everything = RelaySnapshot("shop", "r1", dict.fromkeys(RELAY_COUNTERS, 1), HEALTHY)
+    samples = {key[0] for key in values(everything, shop=BacklogReading(backlog, 0, 0, 0))}
+    assert {name for name in samples if name.startswith("pillarbox")} <= set(metric_names())
+
+
+# Backlog cache----------------------------------------------------------------------------------------------------
+
+EMPTY = Backlog({}, {}, None, relays=1, unowned=0)
+
+
+def first_reading(cache: BacklogCache) -> BacklogReading:
+    reading = cache.latest()
+    assert cache._first_query_done.wait(10)
+    return cache.latest() if reading.backlog is None else reading
+
+
+def test_consecutive_scrapes_run_one_query() -> None:
+    queries: list[int] = []
+
+    def query() -> Backlog:
+        queries.append(1)
+        return EMPTY
+
+    cache = BacklogCache(query, clock=FakeClock(), first_query_timeout=10)
+    assert [cache.latest().backlog, cache.latest().backlog] == [EMPTY, EMPTY]
+    assert len(queries) == 1
+
+
+def test_slow_query_is_repeated_less_often() -> None:
+    clock = FakeClock()
+    queries: list[float] = []
+
+    def query() -> Backlog:
+        queries.append(clock.monotonic())
+        clock.advance(3)
+        return EMPTY
+
+    cache = BacklogCache(query, clock=clock, first_query_timeout=10)
+    first_reading(cache)
+    clock.advance(50)
+    cache.latest()
+    assert queries == [0.0]
+    assert cache.latest().age == 50
+
+
+def test_timed_out_query_does_not_delay_detecting_the_end_of_an_outage() -> None:
+    clock = FakeClock()
+
+    def query() -> Backlog:
+        if clock.monotonic():
+            return EMPTY
+        clock.advance(8)
+        raise DatabaseUnavailableError("timed out")
+
+    cache = BacklogCache(query, clock=clock, first_query_timeout=10)
+    first_reading(cache)
+    wait_until(lambda: not cache._refreshing, 30, "the query to finish")
+    clock.advance(15)
+    wait_until(lambda: cache.latest().backlog, 30, "the next query")
+    wait_until(lambda: not cache._refreshing, 30, "the next query to finish")
+
+
+def test_unavailable_database_counts_as_a_refresh_error() -> None:
+    def query() -> Backlog:
+        raise DatabaseUnavailableError("away")
+
+    reading = first_reading(BacklogCache(query, clock=FakeClock(), first_query_timeout=10))
+    assert (reading.backlog, reading.errors) == (None, 1)
