@@ -201,20 +201,20 @@ class GroupMember:
         if others := changed - {part.id for part in parts}:
             selects.append(f"{select} AND {self._database.dialect.id_in(others, 'o.partition_id')}")
             parameters += 0, -1, self.consumer, self.id  # The range of messages is empty.
-        found = self._database.query(" UNION ALL ".join(selects), *parameters)
-        rows = {(partition_id, committed, end) for committed, end, partition_id, *_ in found}
-        is_consistent = len(rows) == len(parts) + len(others)
-        for partition_id, committed, end in rows:
+        rows = self._database.query(" UNION ALL ".join(selects), *parameters)
+        offsets = {(partition_id, committed, end) for committed, end, partition_id, *_ in rows}
+        is_consistent = len(offsets) == len(parts) + len(others)
+        for partition_id, committed, end in offsets:
             assignment = self.assignments[partition_id]
             assignment.end_offset = end
             is_consistent &= committed == assignment.committed and assignment.next_offset <= end
         if not is_consistent:
             # A stored offset can be beyond the end if the tables were not backed up at the same instant.
-            if beyond_end := [partition_id for partition_id, committed, end in rows if committed > end]:
+            if beyond_end := [partition_id for partition_id, committed, end in offsets if committed > end]:
                 first_offset = "SELECT first_offset FROM pillarbox_broker_partition p WHERE p.id = partition_id"
                 self._update_own(f"next_offset = ({first_offset})", beyond_end)
             self._report_lost_partitions()
-        return [row[2:] for row in found if row[3] is not None and row[3] < row[1]]
+        return [row[2:] for row in rows if row[3] is not None and row[3] < row[1]]
 
     def commit(self) -> None:
         """Store the offset of each partition's first unacknowledged message."""

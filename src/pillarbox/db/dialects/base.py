@@ -204,10 +204,6 @@ class Dialect(ABC):
         """
         return None
 
-    def set_transaction_lock_timeout(self, seconds: int) -> str | None:
-        """Return the statement that limits lock waits in this transaction, or None if no statement is needed."""
-        return None
-
     def limit_transaction(self, *, lock_wait: int, idle: float) -> TimeoutStatements | None:
         """Return the SQL that limits a transaction's lock waits and idle time, in seconds, or None if there is none.
 

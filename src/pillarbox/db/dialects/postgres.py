@@ -73,9 +73,6 @@ class PostgresDialect(Dialect):
         # A session keeps the lock while it is connected, so "SELECT true" is enough to check that the lock is held.
         return AdvisoryLock(f"SELECT pg_try_advisory_lock({key})", "SELECT true", f"SELECT pg_advisory_unlock({key})")
 
-    def set_transaction_lock_timeout(self, seconds: int) -> str:
-        return f"SET LOCAL lock_timeout = '{seconds:d}s'"
-
     def limit_transaction(self, *, lock_wait: int, idle: float) -> TimeoutStatements:
         name = "idle_in_transaction_session_timeout"  # If the session has its own value, that value is kept.
         return TimeoutStatements(
