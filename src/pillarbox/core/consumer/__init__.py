@@ -3,7 +3,7 @@
 from pillarbox.brokers.registry import Broker
 from pillarbox.core.consumer.consumer import Consumer
 from pillarbox.core.consumer.handling.decoding import FailedEvent, Received
-from pillarbox.core.consumer.handling.middleware import HandlerCall
+from pillarbox.core.consumer.handling.handler_calls import HandlerCall
 from pillarbox.core.consumer.handling.parsing import ForeignMessage, ParsedMessage
 from pillarbox.core.consumer.lifecycle import RunningConsumer
 from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy

@@ -15,15 +15,10 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers.registry import Broker, require_component
 from pillarbox.core.consumer.handling.decoding import Received
-from pillarbox.core.consumer.handling.handlers import (
-    HandlerKind,
-    event_type_name,
-    is_async_function,
-    make_dead_letter_callback,
-    make_handler,
-)
-from pillarbox.core.consumer.handling.middleware import Middleware
+from pillarbox.core.consumer.handling.handler_calls import Middleware
+from pillarbox.core.consumer.handling.handlers import event_type_name, make_dead_letter_callback, make_handler
 from pillarbox.core.consumer.handling.parsing import ParseFunction
+from pillarbox.core.consumer.handling.signatures import HandlerKind, is_async_function
 from pillarbox.core.consumer.lifecycle import RunningConsumer, shutdown_on_signals
 from pillarbox.core.consumer.runtime import ConsumerRuntime
 from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy

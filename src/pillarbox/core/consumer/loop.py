@@ -28,23 +28,20 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.brokers.consuming import ExclusiveSource, IncomingMessage, Source
 from pillarbox.core.consumer.acknowledging import Acknowledger
-from pillarbox.core.consumer.database_outage import DatabaseOutage
+from pillarbox.core.consumer.error_reporting import DatabaseOutage, InternalErrors, is_bug
 from pillarbox.core.consumer.handling.handler_timeout import HandlerWatchdog, ShutdownInterrupted
 from pillarbox.core.consumer.handling.handlers import HandlerRegistry
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
-from pillarbox.core.consumer.internal_errors import InternalErrors, is_bug
-from pillarbox.core.consumer.jobs import Job
+from pillarbox.core.consumer.jobs import Crashed, Job, NextStep, NotAttempted, Postpone
 from pillarbox.core.consumer.lifecycle import Flag
 from pillarbox.core.consumer.monitoring import Instruments, LoopState
-from pillarbox.core.consumer.outcomes import Crashed, NextStep, NotAttempted, Postpone
-from pillarbox.core.consumer.parking.claiming import HoldClaimer, HoldWatch
-from pillarbox.core.consumer.parking.lease_renewal import LeaseRenewer
+from pillarbox.core.consumer.parking.claiming import HoldClaimer, HoldWatch, LeaseRenewer
 from pillarbox.core.consumer.parking.poison_detection import PoisonDetector
 from pillarbox.core.consumer.parking.worker import ParkingWorker
 from pillarbox.core.consumer.processor import Processor
+from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
-from pillarbox.core.consumer.scheduling.max_parked import ParkedCapacity
 from pillarbox.core.consumer.scheduling.worker_limits import Limits
 from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy, buffer_capacity, choose_batch
 from pillarbox.core.consumer.shutdown import finish_running_handlers

@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from pillarbox.core.consumer.database_outage import DatabaseOutage
-from pillarbox.core.consumer.error_text import format_reason
+from pillarbox.core.consumer.error_reporting import DatabaseOutage, format_reason
 from pillarbox.core.consumer.handling.failure_handling import FailureHandler
 from pillarbox.core.consumer.handling.handlers import (
     DecodedEvent,
@@ -30,10 +29,9 @@ from pillarbox.core.consumer.handling.inbox_transaction import (
     Result,
 )
 from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
-from pillarbox.core.consumer.jobs import Job
-from pillarbox.core.consumer.monitoring import Instruments
-from pillarbox.core.consumer.outcomes import (
+from pillarbox.core.consumer.jobs import (
     Finished,
+    Job,
     JobOutcome,
     NextStep,
     NotAttempted,
@@ -41,6 +39,7 @@ from pillarbox.core.consumer.outcomes import (
     Succeeded,
     WaitForDatabase,
 )
+from pillarbox.core.consumer.monitoring import Instruments
 from pillarbox.core.consumer.settings import FailurePolicy
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.inbox.parking import hash_event_id, hash_key

@@ -22,32 +22,24 @@ from pillarbox.brokers.consuming import CompetingSource, IncomingMessage, Prefet
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.greenlets import check_consumer_under_greenlets
 from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
-from pillarbox.core.consumer.database_outage import describe_database_error
-from pillarbox.core.consumer.event_loops import get_default_loop
-from pillarbox.core.consumer.handling.handlers import (
-    HandlerRegistry,
-    Unhandled,
-    UnknownTaskError,
-    decode_message,
-    is_async_function,
-)
+from pillarbox.core.consumer.error_reporting import InternalErrors, describe_database_error, is_bug
+from pillarbox.core.consumer.handling.handlers import HandlerRegistry, Unhandled, UnknownTaskError, decode_message
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
-from pillarbox.core.consumer.handling.own_outbox import OwnOutbox
-from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
+from pillarbox.core.consumer.handling.signatures import is_async_function
+from pillarbox.core.consumer.handling.unknown_types import OwnOutbox, UnknownTypes
 from pillarbox.core.consumer.heartbeat import send_heartbeats
-from pillarbox.core.consumer.internal_errors import InternalErrors, is_bug
+from pillarbox.core.consumer.jobs import Succeeded
 from pillarbox.core.consumer.leased_source import LeasedSource
 from pillarbox.core.consumer.lifecycle import Flag
 from pillarbox.core.consumer.loop import MIN_RECONNECT_SECONDS, POLL_SECONDS, ConsumerLoop
 from pillarbox.core.consumer.monitoring import Instruments, LoopState, evaluate_health
-from pillarbox.core.consumer.outcomes import Succeeded
 from pillarbox.core.consumer.parking.claiming import HoldWatch
 from pillarbox.core.consumer.parking.poison_detection import is_crash_loop
 from pillarbox.core.consumer.pruning import prune_in_background
 from pillarbox.core.consumer.scheduling.worker_limits import choose_limits
 from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy, broker_prefetch, choose_batch
-from pillarbox.core.consumer.shared_connections import SharedConnections, share_connections
+from pillarbox.core.consumer.shared_connections import SharedConnections, get_default_loop, share_connections
 from pillarbox.core.consumer.start_position import StartAt, open_at_latest
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.consumer.workers import AsyncWorkers, ThreadWorkers, Workers

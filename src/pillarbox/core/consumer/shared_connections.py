@@ -4,22 +4,26 @@
 * The *parking pool* parks events, and claims and renews holds. No handler can use or block it. It connects before the
   handler pool does, and keeps one connection while any consumer is busy. So claims are renewed even if the server has
   reached its connection limit. With an async database, it has an event loop of its own.
+
+All async handlers of a process run on one event loop, so that they can share clients and engines.
+In a lifespan, that loop is the application's own. Otherwise it runs on a thread that Pillarbox starts.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from math import ceil
 from typing import Final, TypeVar
 
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.util import greenlet_spawn
 
 from pillarbox.brokers.loop_thread import LoopThread
-from pillarbox.core.consumer.event_loops import run_on_loop, start_on_loop
 from pillarbox.core.consumer.handling.connection_pool import Borrower, ConnectionPool
 from pillarbox.core.consumer.handling.handler_timeout import HandlerWatchdog
 from pillarbox.core.consumer.handling.inbox_connection import AsyncInboxConnection, InboxConnection
@@ -27,6 +31,7 @@ from pillarbox.core.consumer.scheduling.worker_limits import DEFAULT_WORKERS
 from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine
 from pillarbox.db.connections.sharing import CONSUMERS_PER_CONNECTION, Registry, database_key
 from pillarbox.db.dialects import dialect_of
+from pillarbox.support.process.futures import wait_for_future
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -157,3 +162,42 @@ def share_connections(
     if isinstance(database, str) and database.startswith("sqlite"):
         return closing(create())  # SQLite has no connection limit, and this engine's pool is sized for one consumer.
     return _registry.use((database_key(database), handler_loop), create)
+
+
+# Event loops
+
+
+_threads_by_process_id: Final[dict[int, LoopThread]] = {}
+
+
+def get_default_loop() -> asyncio.AbstractEventLoop:
+    """Return the loop for handlers outside a lifespan.
+
+    It runs until the process exits. The application's clients are bound to it, and outlive a run of a consumer.
+    """
+    if os.getpid() not in _threads_by_process_id:
+        thread = LoopThread("pillarbox-handlers")
+        if _threads_by_process_id.setdefault(os.getpid(), thread) is not thread:
+            thread.stop()
+    return _threads_by_process_id[os.getpid()].get_loop()
+
+
+def start_on_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], T]) -> Future[T]:
+    """Call ``work`` on a loop, in a greenlet in which it can use async connections."""
+    return asyncio.run_coroutine_threadsafe(greenlet_spawn(work), loop)
+
+
+def run_on_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], T], timeout: float | None) -> T:
+    """Like `start_on_loop`, but return the result. After ``timeout`` seconds, cancel it and raise TimeoutError."""
+    future = start_on_loop(loop, work)
+    try:
+        wait_for_future(future, timeout)
+        return future.result(0)
+    finally:
+        future.cancel()
+
+
+def call_on_loop(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+    """Schedule a call from any thread. Do nothing if the loop is closed, because it then has no tasks to notify."""
+    with suppress(RuntimeError):
+        loop.call_soon_threadsafe(function)

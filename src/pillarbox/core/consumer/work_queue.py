@@ -18,15 +18,18 @@ from math import inf
 from typing import Final
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.jobs import ClaimKind, Job, Mode, Step
-from pillarbox.core.consumer.lifecycle import Flag
-from pillarbox.core.consumer.monitoring import LoopState
-from pillarbox.core.consumer.outcomes import (
+from pillarbox.core.consumer.jobs import (
+    ClaimKind,
+    Job,
     JobOutcome,
+    Mode,
+    Step,
     WaitForDatabase,
 )
+from pillarbox.core.consumer.lifecycle import Flag
+from pillarbox.core.consumer.monitoring import LoopState
+from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
-from pillarbox.core.consumer.scheduling.max_parked import ParkedCapacity
 from pillarbox.core.consumer.scheduling.pending_work import PendingWork
 from pillarbox.core.consumer.scheduling.run_policy import STALL_SECONDS, RunPolicy
 from pillarbox.core.consumer.scheduling.worker_limits import Limits

@@ -23,13 +23,17 @@ from typing import Final, Protocol, TypeVar
 
 from sqlalchemy.util import await_only
 
-from pillarbox.core.consumer.event_loops import call_on_loop, start_on_loop
 from pillarbox.core.consumer.handling.connection_pool import Borrower
-from pillarbox.core.consumer.handling.event_isolation import run_isolated
+from pillarbox.core.consumer.handling.handler_calls import run_isolated
 from pillarbox.core.consumer.handling.handler_timeout import HandlerWatchdog
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.jobs import Job
-from pillarbox.core.consumer.shared_connections import AsyncSharedConnections, SharedConnections
+from pillarbox.core.consumer.shared_connections import (
+    AsyncSharedConnections,
+    SharedConnections,
+    call_on_loop,
+    start_on_loop,
+)
 from pillarbox.core.consumer.work_queue import WorkQueue
 from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.process.cpu_budget import UNLIMITED, CpuBudget

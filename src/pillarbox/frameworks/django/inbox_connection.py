@@ -19,7 +19,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from pillarbox.core.consumer.handling.connection_pool import Borrower, OpenConnection
-from pillarbox.core.consumer.handling.event_isolation import EXIT_ERRORS
+from pillarbox.core.consumer.handling.handler_calls import EXIT_ERRORS
 from pillarbox.core.consumer.handling.handler_timeout import HandlerWatchdog
 from pillarbox.core.consumer.handling.handlers import Handler, HandlerArgument
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import ConsumerSettings, Event, Pillarbox, Received, install
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.handling.own_outbox import OwnOutbox
+from pillarbox.core.consumer.handling.unknown_types import OwnOutbox
 from tests.integration.core.consumer.deployments import on_both_databases
 from tests.servers import unique
 from tests.waiting import wait_until

@@ -4,9 +4,8 @@ from math import inf
 
 import pytest
 
-from pillarbox.core.consumer.jobs import Mode, Step
-from pillarbox.core.consumer.outcomes import Crashed, Finished, Park, Postpone, Succeeded
-from pillarbox.core.consumer.scheduling.busy_keys import BACKLOG_SECONDS
+from pillarbox.core.consumer.jobs import Crashed, Finished, Mode, Park, Postpone, Step, Succeeded
+from pillarbox.core.consumer.scheduling.backlogs import BACKLOG_SECONDS
 from pillarbox.core.consumer.scheduling.pending_work import REFUSED_DELAY_SECONDS, TURN_SECONDS
 from pillarbox.core.consumer.scheduling.quick_handlers import CLAIM_AFTER_SECONDS, CheckRound
 from pillarbox.core.inbox.checks import CheckResult

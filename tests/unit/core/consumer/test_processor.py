@@ -6,10 +6,10 @@ from typing import Any
 
 from pillarbox import FailurePolicy, Received
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.database_outage import DatabaseOutage
+from pillarbox.core.consumer.error_reporting import DatabaseOutage
 from pillarbox.core.consumer.handling.handlers import HandlerRegistry, UnknownTaskError, make_handler
 from pillarbox.core.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Failed
-from pillarbox.core.consumer.outcomes import Finished, NotAttempted, Park, Postpone, WaitForDatabase
+from pillarbox.core.consumer.jobs import Finished, NotAttempted, Park, Postpone, WaitForDatabase
 from pillarbox.core.consumer.processor import Processor
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.core.consumer.stats import ConsumerStats

@@ -28,18 +28,16 @@ from sqlalchemy.orm import Session
 
 from pillarbox import FailurePolicy
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.database_outage import DatabaseOutage
+from pillarbox.core.consumer.error_reporting import DatabaseOutage, InternalErrors
 from pillarbox.core.consumer.handling.handlers import HandlerRegistry
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
-from pillarbox.core.consumer.internal_errors import InternalErrors
-from pillarbox.core.consumer.jobs import Job, Mode
+from pillarbox.core.consumer.jobs import Finished, Job, Mode, NextStep, NotAttempted, Park, Succeeded
 from pillarbox.core.consumer.lifecycle import Flag
-from pillarbox.core.consumer.outcomes import Finished, NextStep, NotAttempted, Park, Succeeded
 from pillarbox.core.consumer.parking.claiming import HoldClaimer, HoldWatch
 from pillarbox.core.consumer.parking.worker import ParkingWorker
+from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
-from pillarbox.core.consumer.scheduling.max_parked import ParkedCapacity
 from pillarbox.core.consumer.scheduling.worker_limits import Limits
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.consumer.work_queue import WorkQueue

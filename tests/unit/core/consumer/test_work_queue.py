@@ -10,10 +10,12 @@ from sqlalchemy import create_engine
 
 from pillarbox import FailurePolicy
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.jobs import Claim, ClaimKind, Job, Mode
-from pillarbox.core.consumer.lifecycle import Flag
-from pillarbox.core.consumer.outcomes import (
+from pillarbox.core.consumer.jobs import (
+    Claim,
+    ClaimKind,
     Finished,
+    Job,
+    Mode,
     NextStep,
     NotAttempted,
     Park,
@@ -21,12 +23,12 @@ from pillarbox.core.consumer.outcomes import (
     Succeeded,
     WaitForDatabase,
 )
+from pillarbox.core.consumer.lifecycle import Flag
+from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.claim_budget import MAX_EVENTS_AHEAD
-from pillarbox.core.consumer.scheduling.consumer_shares import SharedLimit
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
-from pillarbox.core.consumer.scheduling.max_parked import ParkedCapacity
 from pillarbox.core.consumer.scheduling.run_policy import STALL_SECONDS
-from pillarbox.core.consumer.scheduling.worker_limits import Limits, choose_limits
+from pillarbox.core.consumer.scheduling.worker_limits import Limits, SharedLimit, choose_limits
 from pillarbox.core.consumer.scheduling.writes import ParkAndClaim, Write
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.consumer.work_queue import WorkQueue

@@ -16,7 +16,7 @@ from typing import Any, Final
 from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
 
-from pillarbox.core.consumer.database_outage import describe_database_error
+from pillarbox.core.consumer.error_reporting import describe_database_error
 from pillarbox.core.consumer.handling.transaction_guard import TransactionGuard
 from pillarbox.db.dialects import dialect_of
 from pillarbox.support.process.futures import wait_for_future

@@ -11,16 +11,21 @@ from math import ceil
 from types import MappingProxyType
 from typing import Final
 
-from pillarbox.core.consumer.database_outage import DatabaseOutage, describe_database_error
-from pillarbox.core.consumer.error_text import format_reason, format_traceback, skip_to_handler
+from pillarbox.core.consumer.error_reporting import (
+    DatabaseOutage,
+    describe_database_error,
+    format_reason,
+    format_traceback,
+    skip_to_handler,
+)
 from pillarbox.core.consumer.handling.decoding import MalformedMessageError, OversizedMessageError, TombstoneError
 from pillarbox.core.consumer.handling.inbox_transaction import (
     DatabaseFailure,
     FailureCause,
 )
-from pillarbox.core.consumer.jobs import Job
-from pillarbox.core.consumer.outcomes import (
+from pillarbox.core.consumer.jobs import (
     Finished,
+    Job,
     NextStep,
     Park,
     Postpone,

@@ -1,34 +1,30 @@
-"""Register handlers, check their signatures, and match each message to its handlers.
-
-Signatures are checked at registration, so that a mistake is reported at import time and not at the first event.
-"""
+"""Register handlers, and match each message to its handlers."""
 
 from __future__ import annotations
 
 import inspect
 import json
+import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
-from types import SimpleNamespace
-from typing import Any, Final, Literal, NamedTuple, cast, get_args, get_origin, get_type_hints
+from typing import Any, Final, NamedTuple
 
 import msgspec
-from sqlalchemy.engine import Connection
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
-from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.handling.decoding import FailedEvent, MalformedMessageError, Received, make_received
-from pillarbox.core.consumer.handling.event_isolation import EXIT_ERRORS, await_without_exit, to_handler_error
-from pillarbox.core.consumer.handling.middleware import (
+from pillarbox.core.consumer.handling.handler_calls import (
+    EXIT_ERRORS,
     HandlerCall,
     Middleware,
+    await_without_exit,
     run_async_in_middleware,
     run_in_middleware,
+    to_handler_error,
 )
 from pillarbox.core.consumer.handling.parsing import MessageParser
-from pillarbox.core.consumer.handling.succeeded_handlers import identify_handlers
+from pillarbox.core.consumer.handling.signatures import HandlerKind, HandlerSignature, SignatureReader, function_name
 from pillarbox.core.consumer.jobs import Mode
 from pillarbox.errors import (
     DeserializationError,
@@ -41,52 +37,10 @@ from pillarbox.events.codec import find_decoding_problem, is_json
 from pillarbox.events.limits import check_name
 from pillarbox.events.message import TYPE, Message, from_wire
 from pillarbox.events.types import EventType, declared_type, find_codec, find_declared_type
-from pillarbox.support.introspection import signature_of
-
-Role = Literal["event", "events", "session", "connection"]
-"""Which value the consumer passes to a handler's parameter. ``"events"`` is the list that a batch handler takes."""
 
 HandlerArgument = Received[Any] | FailedEvent
 
 _ATOMIC: Final = Mode()
-
-
-class HandlerKind(NamedTuple):
-    """Whether a handler must be ``async def``, whether it takes a list of events, and the class of its events."""
-
-    asynchronous: bool = False
-    batched: bool = False
-    event_class: type[Any] = Received
-
-    @property
-    def event_annotation(self) -> str:
-        """The expected annotation of the event parameter, for error messages."""
-        if self.event_class is not Received:
-            return self.event_class.__name__
-        return "list[Received[T]]" if self.batched else "Received[T]"
-
-    @property
-    def session_annotations(self) -> str:
-        """The possible annotations of the session parameter, for error messages."""
-        if self.asynchronous:
-            return "AsyncSession or AsyncConnection"
-        return "sqlalchemy.orm.Session or sqlalchemy.Connection"
-
-
-class HandlerSignature(NamedTuple):
-    """How to call a handler.
-
-    Attributes:
-        roles: The name and role of each parameter that the consumer supplies.
-        payload_type: The ``T`` of ``Received[T]``, or None for plain ``Received``.
-        positional_only: The names of the parameters that cannot be passed by keyword.
-        session_class: The subclass of Session or AsyncSession that the handler requires, if any.
-    """
-
-    roles: tuple[tuple[str, Role], ...]
-    payload_type: Any | None
-    positional_only: frozenset[str]
-    session_class: type[Any] | None = None
 
 
 class Handler(NamedTuple):
@@ -107,7 +61,7 @@ class Handler(NamedTuple):
 
     @property
     def name(self) -> str:
-        return _function_name(self.function)
+        return function_name(self.function)
 
     def describe_call(self, events: Sequence[HandlerArgument]) -> str:
         """Return the function's name and the event's ID, for logs and error messages."""
@@ -189,7 +143,7 @@ class HandlerRegistry:
                 )
         self._update_session_class(handler)
         handlers = (*self.for_type(handler.event_type), handler._replace(middleware=self.middleware))
-        ids = identify_handlers([each.function for each in handlers])
+        ids = _identify_handlers([each.function for each in handlers])
         self._by_type[handler.event_type] = tuple(each._replace(id=ids[index]) for index, each in enumerate(handlers))
         atomic = any(each.atomic for each in handlers)
         shares_batch = any(each.batched for each in handlers) or (atomic and self._share_transactions)
@@ -247,20 +201,24 @@ class HandlerRegistry:
         return len(self._by_type)
 
 
-def _function_name(function: object) -> str:
-    return str(getattr(function, "__qualname__", None) or repr(function))
+def _identify_handlers(functions: Sequence[Callable[..., object]]) -> list[str]:
+    """Return an ID for each handler of one event type: its module and qualified name.
+
+    Handlers with equal names get IDs that are valid only in this process. Their positions would not be safe IDs:
+    another process may register them in another order, and would then skip the handler that has failed.
+
+    >>> _identify_handlers([secrets.token_hex, partial(secrets.token_bytes, 1)])
+    ['secrets.token_hex', 'secrets.token_bytes']
+    """
+    names = [_full_name(function) for function in functions]
+    return [name if names.count(name) == 1 else f"{name}#{secrets.token_hex(8)}" for name in names]
 
 
-def _routine_of(function: Callable[..., object]) -> object:
-    return function if inspect.isroutine(function) else getattr(function, "__call__", function)  # noqa: B004
-
-
-def is_async_function(function: Callable[..., object]) -> bool:
-    return inspect.iscoroutinefunction(_routine_of(function))
-
-
-def _full_name(cls: type) -> str:
-    return f"{cls.__module__}.{cls.__qualname__}"
+def _full_name(function: Callable[..., object]) -> str:
+    if isinstance(function, partial):
+        return _full_name(function.func)
+    named = function if hasattr(function, "__qualname__") else type(function)
+    return f"{named.__module__}.{named.__qualname__}"
 
 
 # Matching a message to its handlers
@@ -279,7 +237,7 @@ class DecodedEvent(msgspec.Struct):
 
     ``source`` is the topic or queue that delivered the event. ``hold_hashes`` identify the holds that prevent the event
     from running: first the one for its own ID, then the one for its key. A claimed event has none.
-    ``succeeded_handlers`` has the IDs of the handlers to skip (see ``succeeded_handlers.py``).
+    ``succeeded_handlers`` has the IDs of the handlers to skip (see `Job`).
     """
 
     event_id: str
@@ -369,7 +327,7 @@ def make_handler(
             fix="Put the decorator directly above a function definition.",
         )
     type_name = event_type_name(event_type)
-    signature = _SignatureReader(function, local_names, kind).read()
+    signature = SignatureReader(function, local_names, kind).read()
     payload_type = signature.payload_type
     if payload_type is None:
         payload_type = Any if isinstance(event_type, str) else event_type
@@ -397,166 +355,10 @@ def make_dead_letter_callback(
     function: Callable[..., object], local_names: Mapping[str, Any], *, asynchronous: bool
 ) -> Handler:
     """Check a function like a handler, except that it takes a `FailedEvent`."""
-    signature = _SignatureReader(function, local_names, HandlerKind(asynchronous, event_class=FailedEvent)).read()
+    signature = SignatureReader(function, local_names, HandlerKind(asynchronous, event_class=FailedEvent)).read()
     return Handler(function, "", bytes, signature)
 
 
 def event_type_name(event_type: type | str) -> str:
     """Return the type name that messages carry. A class without one raises UndeclaredEventTypeError (PB-015)."""
     return check_name("event type", event_type) if isinstance(event_type, str) else declared_type(event_type).name
-
-
-class _SignatureReader:
-    """Assigns a role to each parameter of a handler, or raises InvalidHandlerError (PB-040)."""
-
-    def __init__(self, function: Callable[..., object], local_names: Mapping[str, Any], kind: HandlerKind) -> None:
-        self._function = function
-        self._local_names = local_names
-        self._kind = kind
-        self._name = _function_name(function)
-        self._expected = f"{kind.event_annotation}, {kind.session_annotations}"
-        self._fix = (
-            f"Annotate one parameter with {kind.event_annotation} and at most one with {kind.session_annotations}."
-        )
-
-    def read(self) -> HandlerSignature:
-        self._check_function_kind()
-        roles: list[tuple[str, Role]] = []
-        positional_only: set[str] = set()
-        payload_type: Any = None
-        session_class: type[Any] | None = None
-        for parameter in self._parameters():
-            annotation = self._resolve_annotation(parameter)
-            role = self._choose_role(parameter, annotation)
-            if role is None:
-                continue
-            roles.append((parameter.name, role))
-            if parameter.kind is parameter.POSITIONAL_ONLY:
-                positional_only.add(parameter.name)
-            if role in ("event", "events"):
-                received = get_args(annotation)[0] if role == "events" else annotation
-                payload_type = get_args(received)[0] if get_args(received) else None
-            if role == "session" and annotation not in (Session, AsyncSession):
-                session_class = self._check_session_class(annotation)
-        self._check_role_counts([role for _, role in roles])
-        return HandlerSignature(tuple(roles), payload_type, frozenset(positional_only), session_class)
-
-    def _check_function_kind(self) -> None:
-        routine = _routine_of(self._function)
-        if inspect.isgeneratorfunction(routine) or inspect.isasyncgenfunction(routine):
-            raise InvalidHandlerError(
-                f"The handler {self._name!r} is a generator, so its body would never run.", fix="Remove the `yield`."
-            )
-        if inspect.iscoroutinefunction(routine) and not self._kind.asynchronous:
-            raise InvalidHandlerError(
-                f"The handler {self._name!r} is async, but the consumer's engine is not.",
-                fix="Give the consumer an AsyncEngine, or write `def` and take a sync Session or Connection.",
-            )
-        if self._kind.asynchronous and not inspect.iscoroutinefunction(routine):
-            raise InvalidHandlerError(
-                f"The handler {self._name!r} is not async, so it would block the consumer's event loop.",
-                fix="Write `async def`, or give the consumer a synchronous engine.",
-            )
-
-    def _parameters(self) -> list[inspect.Parameter]:
-        """Return all parameters except those that have a default and no annotation.
-
-        If only one parameter remains and it has no annotation, it is annotated as the event parameter.
-        """
-        try:
-            parameters = list(signature_of(self._function).parameters.values())
-        except (TypeError, ValueError) as error:
-            raise InvalidHandlerError(
-                f"The handler {self._name!r} has no readable signature: {error}.", fix="Wrap it in a Python function."
-            ) from error
-        empty = inspect.Parameter.empty
-        parameters = [item for item in parameters if item.annotation is not empty or item.default is empty]
-        if len(parameters) == 1 and parameters[0].annotation is empty:
-            annotation = list[Received] if self._kind.batched else self._kind.event_class  # type: ignore[type-arg]
-            return [parameters[0].replace(annotation=annotation)]
-        return parameters
-
-    def _resolve_annotation(self, parameter: inspect.Parameter) -> object:
-        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-        if is_variadic or parameter.annotation is parameter.empty:
-            raise InvalidHandlerError(
-                f"The parameter {parameter.name!r} of handler {self._name!r} is not annotated with {self._expected}.",
-                fix=self._fix,
-            )
-        function = inspect.unwrap(self._function)
-        global_names = getattr(getattr(function, "__func__", function), "__globals__", {})
-        if not global_names and not inspect.isroutine(function):
-            global_names = getattr(type(function).__call__, "__globals__", {})
-        # Resolve only this parameter, so that a return type imported under TYPE_CHECKING causes no error.
-        holder = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
-        try:
-            return get_type_hints(holder, dict(global_names), dict(self._local_names))[parameter.name]
-        except (NameError, AttributeError, TypeError, SyntaxError) as error:
-            raise InvalidHandlerError(
-                f"The annotation {parameter.annotation!r} of parameter {parameter.name!r} of handler {self._name!r} "
-                f"cannot be resolved: {error}.",
-                fix="Import the name at run time (not only under TYPE_CHECKING), at the top of the module.",
-            ) from error
-
-    def _choose_role(self, parameter: inspect.Parameter, annotation: object) -> Role | None:
-        """Return which value the consumer passes to the parameter, or None if the parameter keeps its default."""
-        kind = self._kind
-        if kind.event_class in (annotation, get_origin(annotation)) and not kind.batched:
-            return "event"
-        if kind.batched and get_origin(annotation) in (list, Sequence) and _is_received(get_args(annotation)[0]):
-            return "events"
-        # Subclasses of Session are allowed because libraries such as SQLModel define their own.
-        is_session = isinstance(annotation, type) and issubclass(annotation, (Session, AsyncSession))
-        if is_session or annotation in (Connection, AsyncConnection):
-            is_async = issubclass(cast("type", annotation), (AsyncSession, AsyncConnection))
-            if is_async is not kind.asynchronous:
-                actual, expected = ("asynchronous", "synchronous") if is_async else ("synchronous", "asynchronous")
-                raise InvalidHandlerError(
-                    f"The parameter {parameter.name!r} of handler {self._name!r} is {actual}, but the consumer's "
-                    f"engine is {expected}.",
-                    fix=f"Annotate it with {kind.session_annotations}.",
-                )
-            return "session" if is_session else "connection"
-        if parameter.default is not parameter.empty:
-            return None
-        annotation_name = annotation.__qualname__ if isinstance(annotation, type) else str(annotation)
-        raise InvalidHandlerError(
-            f"The parameter {parameter.name!r} of handler {self._name!r} is annotated {annotation_name}, "
-            f"not {self._expected}.",
-            fix=self._fix,
-        )
-
-    def _check_session_class(self, session_class: Any) -> type[Any]:
-        """Reject a Session subclass that overrides ``get_bind``, because it could bypass the consumer's connection."""
-        fix = "Annotate the parameter with sqlalchemy.orm.Session."
-        try:
-            session = session_class(close_resets_only=False)
-        except TypeError as error:
-            raise InvalidHandlerError(
-                f"The handler {self._name!r} takes a {session_class.__qualname__}, which does not accept the arguments "
-                f"of a Session: {error}.",
-                fix=fix,
-            ) from error
-        if type(getattr(session, "sync_session", session)).get_bind is not Session.get_bind:
-            raise InvalidHandlerError(
-                f"The handler {self._name!r} takes a {session_class.__qualname__}, which chooses its engine itself. "
-                "The handler's writes would not commit together with the inbox record.",
-                fix=fix,
-            )
-        return cast("type[Any]", session_class)
-
-    def _check_role_counts(self, roles: list[Role]) -> None:
-        event_parameters = roles.count("events" if self._kind.batched else "event")
-        if event_parameters != 1:
-            raise InvalidHandlerError(
-                f"The handler {self._name!r} must take exactly one {self._kind.event_annotation} parameter, "
-                f"but takes {event_parameters}."
-            )
-        if len(roles) > 2:
-            raise InvalidHandlerError(
-                f"The handler {self._name!r} takes more than one Session or Connection, but runs in one transaction."
-            )
-
-
-def _is_received(annotation: object) -> bool:
-    return annotation is Received or get_origin(annotation) is Received

@@ -15,10 +15,10 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from pillarbox.core.consumer.handling.event_isolation import run_isolated
+from pillarbox.core.consumer.handling.handler_calls import run_isolated
 from pillarbox.core.consumer.handling.handlers import DecodedEvent
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.outcomes import Succeeded
+from pillarbox.core.consumer.jobs import Succeeded
 from pillarbox.core.inbox.deduplication_sql import delete_record, insert_records, insert_records_nowait, record_exists
 from pillarbox.core.inbox.parking import find_holds
 from pillarbox.db.dialects import MYSQL

@@ -19,7 +19,7 @@ from uuid import UUID
 import msgspec
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.error_text import format_reason
+from pillarbox.core.consumer.error_reporting import format_reason
 from pillarbox.core.consumer.handling.decoding import MalformedMessageError, OversizedMessageError, TombstoneError
 from pillarbox.db.raw_sql import encode_json
 from pillarbox.errors import DeserializationError

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from pillarbox.core.consumer.database_outage import DatabaseOutage, describe_database_error, is_outage
+from pillarbox.core.consumer.error_reporting import DatabaseOutage, describe_database_error, is_bug, is_outage
 from pillarbox.core.consumer.handling.inbox_connection import LOCK_WAIT_SECONDS, InboxConnection
-from pillarbox.core.consumer.internal_errors import is_bug
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.consumer.work_queue import WorkQueue
 from pillarbox.core.inbox.checks import CheckResult, record_and_check

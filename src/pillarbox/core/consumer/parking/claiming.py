@@ -1,26 +1,30 @@
-"""Claim the holds that are due, including those whose process has crashed."""
+"""Claim the holds that are due, including those whose process has crashed.
+
+The claims of running handlers are renewed, so that no other process starts a second copy.
+"""
 
 from __future__ import annotations
 
+import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from pillarbox.core.consumer.database_outage import DatabaseOutage
+from pillarbox.core.consumer.error_reporting import DatabaseOutage, describe_database_error, is_bug
 from pillarbox.core.consumer.handling.handlers import HandlerRegistry
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
-from pillarbox.core.consumer.internal_errors import is_bug
 from pillarbox.core.consumer.jobs import ClaimKind
 from pillarbox.core.consumer.parking.poison_detection import count_allowed_suspects, required_uptime
 from pillarbox.core.consumer.parking.unparsed import park_parsed_messages
+from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.claim_budget import POLL_SECONDS
-from pillarbox.core.consumer.scheduling.max_parked import ParkedCapacity
 from pillarbox.core.consumer.work_queue import WorkQueue
 from pillarbox.core.inbox.claims import PAGE_SIZE, Claimant, ClaimedHold
 from pillarbox.core.inbox.parking import Hold, read_usage
@@ -28,6 +32,7 @@ from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.expiry_watch import ExpiryWatch
 from pillarbox.db.raw_sql import execute
 from pillarbox.support import faultpoints
+from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -224,3 +229,57 @@ class HoldClaimer:
         """Return whether this process has parked events to run now. Any thread may call this method."""
         # An event that has caused crashes counts too. It is postponed until a process has run for a while.
         return self._claimant.has_work(connection) or bool(self._find_awaited(connection))
+
+
+class LeaseRenewer:
+    """A thread that renews the claims whose handlers are slow. It connects only while it has something to renew.
+
+    Args:
+        with_connection: Calls a function with a new connection. It must not depend on the consumer's workers.
+    """
+
+    def __init__(
+        self,
+        claimant: Claimant,
+        queue: WorkQueue,
+        monotonic: Callable[[], float],
+        with_connection: Callable[[Callable[[InboxConnection], Any]], Any],
+    ) -> None:
+        self._claimant = claimant
+        self._queue = queue
+        self._monotonic = monotonic
+        self._with_connection = with_connection
+        self._stopped = threading.Event()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Run the thread until the block ends."""
+        create_thread(target=self._main, name=f"pillarbox-leases-{self._claimant.consumer}", daemon=True).start()
+        try:
+            yield
+        finally:
+            self._stopped.set()
+
+    def _main(self) -> None:
+        lease = self._claimant.lease
+        while not self._stopped.wait(lease / 10):
+            with self._queue.pending_work() as work:
+                now, claims = self._monotonic(), work.claims.copy()
+            if not any(now - claim.renewed_at >= lease / 10 for claim in claims.values() if not claim.is_lost):
+                continue
+            renew = partial(self._claimant.renew, hashes=[key for key, claim in claims.items() if not claim.is_lost])
+            try:
+                renewed, lost = self._with_connection(partial(InboxConnection.write, work=renew))
+            except Exception as error:  # noqa: BLE001 - the workers report an outage, and this thread must try again
+                reason = describe_database_error(error)
+                _log.info("consumer %s: could not renew its claims: %s", self._claimant.consumer, reason)
+                continue
+            for key_hash in renewed:
+                claims[key_hash].renewed_at = now
+            with self._queue.pending_work() as work:
+                lost = {key_hash for key_hash in lost if work.is_running(claims[key_hash])}
+            if lost:
+                template = "consumer %s: %d claims expired while their handlers ran, so the events may run twice"
+                _log.warning(template, self._claimant.consumer, len(lost))
+            for key_hash in lost:
+                claims[key_hash].is_lost = True

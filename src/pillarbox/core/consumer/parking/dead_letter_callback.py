@@ -10,7 +10,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.database_outage import describe_database_error
+from pillarbox.core.consumer.error_reporting import describe_database_error
 from pillarbox.core.consumer.handling.decoding import FailedEvent
 from pillarbox.core.consumer.handling.handlers import Handler
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection

@@ -23,8 +23,7 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.jobs import Job
-from pillarbox.core.consumer.outcomes import JobOutcome, Park, Postpone
+from pillarbox.core.consumer.jobs import Job, JobOutcome, Park, Postpone
 from pillarbox.core.consumer.processor import ProcessJobs
 from pillarbox.core.inbox import heartbeats
 from pillarbox.core.inbox.parking import Failure

@@ -12,7 +12,7 @@ from functools import partial
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.database_outage import describe_database_error
+from pillarbox.core.consumer.error_reporting import describe_database_error
 from pillarbox.core.consumer.handling.decoding import MalformedMessageError
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.handling.parsing import MessageParser

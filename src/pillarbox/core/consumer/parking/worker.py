@@ -8,7 +8,7 @@ in one transaction.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple
@@ -16,13 +16,16 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
-from pillarbox.core.consumer.database_outage import DatabaseOutage, describe_database_error, is_outage
+from pillarbox.core.consumer.error_reporting import (
+    DatabaseOutage,
+    InternalErrors,
+    describe_database_error,
+    is_bug,
+    is_outage,
+)
 from pillarbox.core.consumer.handling.handlers import HandlerRegistry
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.handling.succeeded_handlers import store_succeeded_handlers
-from pillarbox.core.consumer.internal_errors import InternalErrors, is_bug
-from pillarbox.core.consumer.jobs import Claim, ClaimKind, Job
-from pillarbox.core.consumer.outcomes import Park, Succeeded
+from pillarbox.core.consumer.jobs import Claim, ClaimKind, Job, Park, Succeeded
 from pillarbox.core.consumer.parking.checking import Checker
 from pillarbox.core.consumer.parking.claiming import HoldClaimer
 from pillarbox.core.consumer.parking.dead_letter_callback import (
@@ -33,7 +36,7 @@ from pillarbox.core.consumer.parking.dead_letter_callback import (
 )
 from pillarbox.core.consumer.parking.early_retries import EarlyRetries
 from pillarbox.core.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER
-from pillarbox.core.consumer.scheduling.max_parked import ParkedCapacity
+from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.writes import ParkAndClaim, ParkEvents, ReleaseClaim, Write
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.consumer.work_queue import WorkQueue
@@ -43,7 +46,7 @@ from pillarbox.core.inbox.operator_actions import Operator
 from pillarbox.core.inbox.parking import STATEMENT_BYTES, Failure, NewEvent, ParkResult
 from pillarbox.db.dialects import MYSQL
 from pillarbox.db.errors import ErrorKind, classify_error
-from pillarbox.db.raw_sql import chunked, execute
+from pillarbox.db.raw_sql import chunked, encode_json, execute
 from pillarbox.support import faultpoints
 from pillarbox.support.config import retry
 from pillarbox.support.text.logs import LogRateLimiter, get_logger
@@ -160,7 +163,7 @@ class ParkingWorker:
                 raise
 
     def _refuse_backlogs(self, writes: Sequence[Write], inbox: InboxConnection) -> Sequence[Write]:
-        """Return the writes to store. Those that would add to a busy key's backlog need room (``max_parked.py``)."""
+        """Return the writes to store. Those that would add to a busy key's backlog need room (``backlogs.py``)."""
         if self._capacity.accepts_backlog:
             return writes
         waiting = [write for write in writes if not isinstance(write, ReleaseClaim) and write.may_be_refused]
@@ -288,7 +291,7 @@ class ParkingWorker:
             failed_ids |= {event.event_id for event in events if event.failure} & result.stored
         unfinished = [job for job, _ in plan.new_events]
         unfinished += [job for first, release in plan.releases if release.failed for job in first.queue.jobs.copy()]
-        store_succeeded_handlers(connection, self._name, unfinished)
+        _store_succeeded_handlers(connection, self._name, unfinished)
         return result, failed_ids
 
     def _check_size(self, job: Job, inbox: InboxConnection) -> None:
@@ -395,3 +398,12 @@ def _to_new_event(job: Job, failure: Failure | None) -> NewEvent:
     key_hash = parking.hash_key(*ordering_key) if ordering_key and holds_key else parking.hash_event_id(event_id)
     message = (incoming.source, incoming.origin, incoming.key, incoming.headers, incoming.body)
     return NewEvent(key_hash, event_id, *message, failure)
+
+
+def _store_succeeded_handlers(connection: Connection, consumer: str, jobs: Iterable[Job]) -> None:
+    """Store the new IDs of parked jobs, in the transaction that has locked their holds."""
+    sql = "UPDATE pillarbox_inbox_parked SET succeeded_handlers = ? WHERE event_id = ? AND consumer = ?"
+    for job in jobs:
+        stored_ids = job.parked.succeeded_handlers if job.parked else ()
+        if job.succeeded_handlers.difference(stored_ids):
+            execute(connection, sql, encode_json(sorted(job.succeeded_handlers)), job.event_id, consumer)

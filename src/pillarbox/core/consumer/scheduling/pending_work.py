@@ -11,23 +11,27 @@ from math import inf
 from typing import Final, assert_never
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.jobs import Claim, ClaimKind, Job, KeyQueue, Mode, Step
-from pillarbox.core.consumer.outcomes import (
+from pillarbox.core.consumer.jobs import (
+    Claim,
+    ClaimKind,
     Crashed,
     Finished,
+    Job,
     JobOutcome,
+    KeyQueue,
+    Mode,
     NextStep,
     NotAttempted,
     Park,
     Postpone,
+    Step,
     Succeeded,
     WaitForDatabase,
 )
-from pillarbox.core.consumer.scheduling import stalled_workers
-from pillarbox.core.consumer.scheduling.busy_keys import BACKLOG_SECONDS, find_busy_keys
+from pillarbox.core.consumer.scheduling import backlogs
+from pillarbox.core.consumer.scheduling.backlogs import BACKLOG_SECONDS, ParkedCapacity, find_busy_keys
 from pillarbox.core.consumer.scheduling.claim_budget import ClaimBudget
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
-from pillarbox.core.consumer.scheduling.max_parked import ParkedCapacity
 from pillarbox.core.consumer.scheduling.quick_handlers import CheckRound, QuickHandlers
 from pillarbox.core.consumer.scheduling.run_policy import RunPolicy
 from pillarbox.core.consumer.scheduling.writes import ParkAndClaim, ParkEvents, ReleaseClaim, Write
@@ -135,7 +139,7 @@ class PendingWork:
             job = claim.queue.jobs[0]
             if not job.is_ready:
                 continue
-            if release_all or stalled_workers.should_release(job, self._scheduler, self._policy, self.budget, now):
+            if release_all or backlogs.should_release(job, self._scheduler, self._policy, self.budget, now):
                 self._scheduler.take_job(job)
                 self._release(job, claim, Park())
 
@@ -144,8 +148,8 @@ class PendingWork:
         scheduler, policy = self._scheduler, self._policy
         if not self.capacity.accepts_backlog:
             return
-        if self.capacity.usage.events < stalled_workers.MAX_EVENTS_FOR_OTHER_PROCESSES:
-            for job in stalled_workers.find_unordered_events(scheduler, policy, now):
+        if self.capacity.usage.events < backlogs.MAX_EVENTS_FOR_OTHER_PROCESSES:
+            for job in backlogs.find_unordered_events(scheduler, policy, now):
                 scheduler.change_step(job, Step.PARK)
         for queue in find_busy_keys(scheduler, policy, now) if buffer_is_full else ():
             self._park_backlog(queue, now)

@@ -1,22 +1,82 @@
-"""How many handlers a consumer runs at the same time."""
+"""How many handlers a consumer runs at the same time.
+
+Busy consumers in one process get equal shares of the workers. A consumer that is busy alone gets all of them.
+"""
 
 from __future__ import annotations
 
 import threading
+from collections import Counter
+from collections.abc import Hashable
 from dataclasses import dataclass
+from math import ceil
 from typing import Final
 from weakref import WeakValueDictionary
 
 from sqlalchemy import Engine
 
-from pillarbox.core.consumer.scheduling.consumer_shares import SharedLimit
 from pillarbox.db.dialects import dialect_of
+
+RESERVATION_SECONDS: Final = 0.5
+"""How long a consumer's share stays reserved after it was refused a worker. It asks again several times per second."""
 
 DEFAULT_WORKERS: Final = 5
 """The default limit for handlers that need a thread or a connection. It is a third of SQLAlchemy's default pool."""
 
 DEFAULT_ASYNC_WORKERS: Final = 100
 """The default limit for async handlers without a transaction. It equals httpx's and aiohttp's connection limits."""
+
+
+class SharedLimit:
+    """A limit on the running handlers of all consumers that use one database. It is thread-safe.
+
+    Attributes:
+        retries: The lower limit that also applies to retries (``run_policy.py``), or None if this is that limit.
+    """
+
+    def __init__(self, size: int, retries: SharedLimit | None = None) -> None:
+        self.retries = retries
+        self._lock = threading.Lock()
+        self._size = self._free = size
+        self._busy = Counter[Hashable]()
+        self._refused_at: dict[Hashable, float] = {}
+
+    def request(self, consumer: Hashable, now: float) -> bool:
+        """Return whether a consumer may start a handler. If not, reserve its share of the workers that become free."""
+        with self._lock:
+            return self._request(consumer, now)
+
+    def acquire(self, consumer: Hashable, now: float, *, force: bool) -> bool:
+        """Count a handler if the limit allows it, or in any case with ``force``."""
+        with self._lock:
+            if not (force or self._request(consumer, now)):
+                return False
+            self._free -= 1
+            self._busy[consumer] += 1
+            return True
+
+    def release(self, consumer: Hashable) -> None:
+        with self._lock:
+            self._free += 1
+            self._busy[consumer] -= 1
+            if not self._busy[consumer]:
+                del self._busy[consumer]
+
+    def _request(self, consumer: Hashable, now: float) -> bool:
+        if self._free > 0 and (not self._refused_at or self._is_within_share(consumer, now)):
+            return True
+        self._refused_at[consumer] = now
+        return False
+
+    def _is_within_share(self, consumer: Hashable, now: float) -> bool:
+        self._refused_at = {other: at for other, at in self._refused_at.items() if now - at < RESERVATION_SECONDS}
+        others = self._refused_at.keys() - {consumer}
+        share, busy = self._size / (len(others) + 1), self._busy[consumer]
+        if busy < int(share):
+            return True
+        # The workers that remain after the division go to the first consumers that ask, one to each.
+        reserved = sum(max(0, int(share) - self._busy[other]) for other in others)
+        return busy < ceil(share) and self._free > reserved
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from pillarbox.core.consumer.jobs import Claim, Job
-from pillarbox.core.consumer.outcomes import Finished, NextStep, Park, Succeeded
+from pillarbox.core.consumer.jobs import Claim, Finished, Job, NextStep, Park, Succeeded
 
 
 @dataclass(eq=False, slots=True)
