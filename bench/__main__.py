@@ -31,7 +31,6 @@ from bench.commands import (
     sizing,
     sources,
     takeover,
-    throughput,
     web,
     write,
 )
@@ -48,7 +47,6 @@ COMMANDS = (
     web,
     write,
     consume,
-    throughput,
     history,
     shards,
     sizing,

@@ -19,8 +19,7 @@ Part = Literal["take", "publish", "settle"]
 class Job:
     """A request to drain the outbox at the URL ``database`` to the URL ``broker``, which may be ``null:``.
 
-    With ``one_at_a_time``, the raw loop waits for each confirmation before it sends the next message. ``raw_module``
-    names the module whose ``open_publisher`` the raw loop uses. By default, the broker's URL selects the publisher.
+    With ``one_at_a_time``, the raw loop waits for each confirmation before it sends the next message.
     """
 
     side: Side
@@ -31,7 +30,6 @@ class Job:
     profile: bool = False
     one_at_a_time: bool = False
     traced: bool = False
-    raw_module: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,15 +34,11 @@ class NoServerError(RuntimeError):
 
 @dataclass(frozen=True, slots=True)
 class Broker:
-    """The destination of one round. ``arrived`` counts its messages, and is None for the null broker.
-
-    ``source`` is the topic or queue that a consumer reads, if its name differs from the destination's.
-    """
+    """The destination of one round. ``arrived`` counts its messages, and is None for the null broker."""
 
     url: str
     destination: str
     arrived: Callable[[], int] | None
-    source: str = ""
 
     def child_config(self, database: str) -> dict[str, Any]:
         """Return the base config of a child process: the database, the broker and the destination."""

@@ -109,9 +109,7 @@ class TestDrain:
 
 class TestConsume:
     @pytest.mark.long
-    @pytest.mark.parametrize(
-        ("database", "broker"), [("postgres", "nats"), ("mysql", "rabbitmq"), ("postgres", "kafka")]
-    )
+    @pytest.mark.parametrize(("database", "broker"), [("mysql", "rabbitmq"), ("postgres", "kafka")])
     def test_consumer_and_raw_loop_read_the_backlog_of_a_real_broker(
         self, capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest, database: str, broker: str
     ) -> None:
@@ -124,17 +122,6 @@ class TestConsume:
         rates = result["events_per_second"]
         assert result["ratio"] == pytest.approx(rates["product"] / rates["raw"], abs=0.05)
         assert 1 <= result["events_per_call"]["product"] <= 30
-
-
-class TestThroughput:
-    @pytest.mark.long
-    @pytest.mark.usefixtures("postgres_url", "sqs_url")
-    def test_relay_and_consumer_are_compared_with_raw_loops(self, capsys: pytest.CaptureFixture[str]) -> None:
-        assert main(["throughput", "sqs", "--events", "100", "--consumed", "30", "--rounds", "1", "--json"]) == 0
-
-        table = render_sections({"throughput-sqs": json.loads(capsys.readouterr().out)})["brokers"]
-        assert "Relay, PostgreSQL → SQS" in table
-        assert "Consumer, SQS" in table
 
 
 QUICK = {

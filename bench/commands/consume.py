@@ -34,9 +34,8 @@ from pillarbox.events.codec import JSON
 from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.message import Message
 from tests import servers
-from tests.nats_server import Streams
 
-BROKERS = ("kafka", "rabbitmq", "nats")
+BROKERS = ("kafka", "rabbitmq")
 SIDES = ("raw", "product")
 NAME = "bench"
 EFFECT = Table(
@@ -122,7 +121,7 @@ def measure(side: Callable[[Subscription], None], subscription: Subscription) ->
     side(replace(subscription, handler=timed_handler))
     with subscription.engine.connect() as connection:
         rows, distinct = connection.execute(select(func.count(), func.count(EFFECT.c.event_id.distinct()))).one()
-    if rows != distinct or rows < subscription.events:  # If the backlog is longer, the last batch may add more rows.
+    if rows != distinct or rows != subscription.events:
         raise RuntimeError(f"{subscription.events} events produced {rows} rows, for {distinct} distinct events")
     (start, start_cpu), (end, end_cpu) = min(starts), max(ends)
     return Round(rows / (end - start), (end_cpu - start_cpu) / rows * 1e6, rows / len(ends))
@@ -154,7 +153,7 @@ def consume(subscription: Subscription) -> None:
 
 
 class Backlog(NamedTuple):
-    """A topic, queue or subject. After each call of ``prepare``, all events are waiting in it."""
+    """A topic or queue. After each call of ``prepare``, all events are waiting in it."""
 
     url: str
     source: str
@@ -187,21 +186,7 @@ def rabbitmq_backlog(events: int) -> Iterator[Backlog]:
         yield Backlog(broker.url, broker.destination, lambda: publish(broker.url, broker.destination, events))
 
 
-@contextmanager
-def nats_backlog(events: int) -> Iterator[Backlog]:
-    """Publish once, and delete the durable consumer before each round."""
-    with closing(Streams(find_server("nats").url)) as streams:
-        stream = streams.make()
-
-        def delete_durables() -> None:
-            for durable in streams.api(f"CONSUMER.NAMES.{stream}")["consumers"] or ():
-                streams.api(f"CONSUMER.DELETE.{stream}.{durable}")
-
-        publish(streams.url, stream, events)
-        yield Backlog(streams.url, stream, delete_durables)
-
-
-BACKLOGS = {"kafka": kafka_backlog, "rabbitmq": rabbitmq_backlog, "nats": nats_backlog}
+BACKLOGS = {"kafka": kafka_backlog, "rabbitmq": rabbitmq_backlog}
 
 
 def publish(url: str, destination: str, events: int) -> None:

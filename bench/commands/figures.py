@@ -32,7 +32,6 @@ SERVERS = {
     "sqlite": "SQLite",
     "kafka": "Kafka",
     "rabbitmq": "RabbitMQ",
-    "nats": "NATS",
     "debezium": "Debezium",
     "null": "no broker",
 }
@@ -178,7 +177,6 @@ def render_sections(results: Results) -> dict[str, str]:
         "history": table("history", _history, "Database", *history),
         "hand-written": table("drain", _relays, *comparison),
         "consumers": table("consume", _consumers, *comparison),
-        "brokers": table("throughput", _brokers, *comparison),
         "handlers": table("handlers", handlers_report.rows, *handlers_report.HEADINGS),
         "scenarios": table("scenarios", _scenarios, "Situation", "Measurement", "Result"),
         "shards": table("shards", _shards, "", "One outbox", "32 outboxes"),
@@ -322,13 +320,6 @@ def _consumers(summary: Summary) -> Iterator[Row]:
     mode = "single events" if summary["batch"] == 1 else f"batches of {summary['batch']}"
     for broker, figures in summary["brokers"].items():
         yield _comparison(f"{SERVERS[broker]} → {SERVERS[summary['database']]}, {mode}", *_read_rates(figures))
-
-
-def _brokers(summary: Summary) -> Iterator[Row]:
-    database, broker = SERVERS[summary["database"]], summary["title"]
-    labels = {"relay": f"Relay, {database} → {broker}", "consumer": f"Consumer, {broker} → {database}"}
-    for part, label in labels.items():
-        yield _comparison(label, *_read_rates(summary[part]))
 
 
 def _read_rates(figures: Summary) -> list[Figure]:

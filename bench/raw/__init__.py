@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from importlib import import_module
 
 from sqlalchemy import make_url
 
@@ -14,10 +13,7 @@ from bench.raw.loop import OneAtATime, Position, RawBroker, RawDatabase, Row, dr
 def run(job: Job, watch: Stopwatch) -> None:
     """Connect and drain the outbox."""
     database = open_database(job.database)
-    if job.raw_module:
-        broker = import_module(job.raw_module).open_publisher(job)
-    else:
-        broker = open_broker(job.broker, job.destination, job.batch, one_at_a_time=job.one_at_a_time)
+    broker = open_broker(job.broker, job.destination, job.batch, one_at_a_time=job.one_at_a_time)
     drain(database, broker, job.batch, watch)
     broker.close()
 

@@ -1,22 +1,19 @@
 """Hand-written batch consumers without error handling: fetch, decode, write inbox records, handle, commit, acknowledge.
 
 Each uses its broker's usual client with the settings that make it fast: a prefetch of four batches, no pause in
-librdkafka's fetching, and one acknowledgement for a whole batch where the protocol allows it.
+librdkafka's fetching, and one acknowledgement for a whole batch.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
-import nats
 import pika
 from confluent_kafka import Consumer
-from nats.js.api import ConsumerConfig
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
@@ -35,7 +32,7 @@ Handler = Callable[[Sequence[tuple[str, Any]], Session], None]
 
 @dataclass(frozen=True, slots=True)
 class Subscription:
-    """A request to pass ``events`` events from the topic, queue or subject ``source`` to ``handler``."""
+    """A request to pass ``events`` events from the topic or queue ``source`` to ``handler``."""
 
     name: str
     broker: str
@@ -50,13 +47,11 @@ def consume(subscription: Subscription) -> None:
     """Consume the events, and return when all of them are acknowledged."""
     if subscription.broker.startswith("kafka"):
         _kafka(subscription)
-    elif subscription.broker.startswith("nats"):
-        asyncio.run(_nats(subscription))
     else:
         _rabbitmq(subscription)
 
 
-def apply(subscription: Subscription, bodies: dict[str, bytes]) -> None:
+def _apply(subscription: Subscription, bodies: dict[str, bytes]) -> None:
     """Apply the events, given by ID, in one transaction."""
     with Session(subscription.engine) as session, session.begin():
         connection = session.connection()
@@ -87,7 +82,7 @@ def _kafka(subscription: Subscription) -> None:
             messages: list[Any] = consumer.consume(min(subscription.batch, remaining), FETCH_TIMEOUT)
             if not messages:
                 raise RuntimeError(f"{remaining} events did not arrive")
-            apply(subscription, {dict(message.headers())["id"].decode(): message.value() for message in messages})
+            _apply(subscription, {dict(message.headers())["id"].decode(): message.value() for message in messages})
             consumer.commit(asynchronous=True)
             remaining -= len(messages)
 
@@ -104,22 +99,8 @@ def _rabbitmq(subscription: Subscription) -> None:
             bodies[properties.message_id] = body
             remaining -= 1
             if len(bodies) == subscription.batch or not remaining:
-                apply(subscription, bodies)
+                _apply(subscription, bodies)
                 channel.basic_ack(method.delivery_tag, multiple=True)
                 bodies = {}
             if not remaining:
                 return
-
-
-async def _nats(subscription: Subscription) -> None:
-    client = await nats.connect(subscription.broker)
-    stream, config = client.jetstream(), ConsumerConfig(max_ack_pending=20_000)
-    puller = await stream.pull_subscribe(subscription.source, subscription.name, config=config)
-    remaining = subscription.events
-    while remaining:
-        messages: list[Any] = await puller.fetch(min(subscription.batch, remaining), FETCH_TIMEOUT)
-        apply(subscription, {message.headers["id"]: message.data for message in messages})
-        for message in messages:  # The ack policy "all" would be wrong as soon as two processes share the durable.
-            await message.ack()
-        remaining -= len(messages)
-    await client.close()
