@@ -42,7 +42,7 @@ from tests.unit.events.schemas.test_protobuf import encode
 from tests.waiting import wait_until
 
 BY_RECORD_NAME = {"subject.name.strategy": record_subject_name_strategy}
-PATIENT = {"timeout": 60}
+LONG_TIMEOUT = {"timeout": 60}
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def create_consumer(database: Any, broker: Any, *sources: str, retry: RetryPolic
 
 def resolve_avro(url: str) -> Any:
     """Return the class of a producer, which shares no cache with the test's consumer."""
-    registry = SchemaRegistry(url, PATIENT)
+    registry = SchemaRegistry(url, LONG_TIMEOUT)
     registry.resolve_schemas(cls := declare_avro(registry))
     return cls
 
@@ -66,7 +66,7 @@ def resolve_avro(url: str) -> Any:
 def test_confluents_classes_read_our_records_and_would_write_the_same_bytes(
     shop: Shop, registry_url: str, kafka_url: str, make_topic: MakeTopic
 ) -> None:
-    topic, registry, engine = make_topic(1), SchemaRegistry(registry_url, PATIENT), relay_engine(shop.database)
+    topic, registry, engine = make_topic(1), SchemaRegistry(registry_url, LONG_TIMEOUT), relay_engine(shop.database)
     created = declare_avro(registry)(1)
     refunded = declare_protobuf(registry, "OrderRefunded")(cents=3)
     paid = declare_protobuf(registry, "OrderPaid")(total={"cents": 7}, at={"seconds": 1})
@@ -83,7 +83,7 @@ def test_confluents_classes_read_our_records_and_would_write_the_same_bytes(
     assert bodies == [bytes(payload) for (payload,) in shop.rows("SELECT payload FROM pillarbox_event ORDER BY id")]
     context = SerializationContext(topic, MessageField.VALUE)
     settings = BY_RECORD_NAME | {"auto.register.schemas": False}
-    with SchemaRegistryClient({"url": registry_url, **PATIENT}) as client:
+    with SchemaRegistryClient({"url": registry_url, **LONG_TIMEOUT}) as client:
         assert AvroDeserializer(client, conf=BY_RECORD_NAME)(bodies[0], context) == {"cents": 1}
         assert AvroSerializer(client, json.dumps(SCHEMA_V1), conf=settings)({"cents": 1}, context) == bodies[0]
         for payload, body in zip((refunded, paid), bodies[1:], strict=True):
@@ -94,11 +94,11 @@ def test_confluents_classes_read_our_records_and_would_write_the_same_bytes(
 def test_a_parser_chooses_the_type_of_confluents_records_by_topic_or_header(
     shop: Shop, registry_url: str, kafka_url: str, make_topic: MakeTopic
 ) -> None:
-    topic, registry = make_topic(1), SchemaRegistry(registry_url, PATIENT)
+    topic, registry = make_topic(1), SchemaRegistry(registry_url, LONG_TIMEOUT)
     created, paid = declare_avro(registry, SCHEMA_V2), declare_protobuf(registry, "OrderPaid")
     producer = confluent_kafka.Producer({"bootstrap.servers": bootstrap_of(kafka_url)})
     context, payment = SerializationContext(topic, MessageField.VALUE), paid(total={"cents": 7})
-    with SchemaRegistryClient({"url": registry_url, **PATIENT}) as client:
+    with SchemaRegistryClient({"url": registry_url, **LONG_TIMEOUT}) as client:
         order = AvroSerializer(client, json.dumps(SCHEMA_V1), conf=BY_RECORD_NAME)({"cents": 1}, context)
         producer.produce(topic, order, "a")
         body = ProtobufSerializer(paid, client, BY_RECORD_NAME)(payment, context)
@@ -118,7 +118,7 @@ def test_a_parser_chooses_the_type_of_confluents_records_by_topic_or_header(
 
 @pytest.mark.parametrize("kind", ["avro", "protobuf"])
 def test_the_subject_is_an_argument_and_registering_can_be_turned_off(registry_url: str, kind: str) -> None:
-    registry = SchemaRegistry(registry_url, PATIENT)
+    registry = SchemaRegistry(registry_url, LONG_TIMEOUT)
     options = {"subject": f"{kind}-value"}
     cls = declare_avro(registry, **options) if kind == "avro" else declare_protobuf(registry, "Other", **options)
     with pytest.raises(SchemaLookupError, match=f"'{kind}-value'"):
@@ -127,16 +127,16 @@ def test_the_subject_is_an_argument_and_registering_can_be_turned_off(registry_u
     registered = encode(cls(1) if kind == "avro" else cls()).payload
     registry.resolve_schemas(cls, register=False)
     assert encode(cls(1) if kind == "avro" else cls()).payload == registered
-    with SchemaRegistryClient({"url": registry_url, **PATIENT}) as client:
+    with SchemaRegistryClient({"url": registry_url, **LONG_TIMEOUT}) as client:
         assert client.get_version(f"{kind}-value", 1).schema_id == int.from_bytes(registered[1:5], "big")
 
 
 @pytest.mark.parametrize("registry_url", [pytest.param("apicurio", marks=ON_APICURIO)], indirect=True)
 def test_an_incompatible_schema_stops_the_producer_at_start_up(registry_url: str) -> None:
     resolve_avro(registry_url)
-    with SchemaRegistryClient({"url": registry_url, **PATIENT}) as client:
+    with SchemaRegistryClient({"url": registry_url, **LONG_TIMEOUT}) as client:
         client.set_compatibility("shop.OrderCreated", "BACKWARD")
-    registry = SchemaRegistry(registry_url, PATIENT)
+    registry = SchemaRegistry(registry_url, LONG_TIMEOUT)
     with pytest.raises(SchemaLookupError, match="409"):
         registry.resolve_schemas(declare_avro(registry, record(cents="long", note="string")))
 
