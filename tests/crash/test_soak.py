@@ -106,16 +106,19 @@ def check_soak(name: str, folder: Path, *, seconds: int, min_seconds_of_kills: i
     assert result.kills >= min_seconds_of_kills / kill_every, failure_report(result)
 
 
+TEN_MINUTE_PAIRS = ["mysql-kafka", "postgres-database"]
+
+
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("name", PAIRS)
+@pytest.mark.parametrize("name", [name for name in PAIRS if name not in TEN_MINUTE_PAIRS])
 def test_one_minute_of_kills_and_server_restarts(name: str, tmp_path: Path) -> None:
     check_soak(name, tmp_path, seconds=60, min_seconds_of_kills=45)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1500)
-@pytest.mark.parametrize("name", ["mysql-kafka", "postgres-database"])
+@pytest.mark.parametrize("name", TEN_MINUTE_PAIRS)
 def test_ten_minutes_of_kills_and_server_restarts(name: str, tmp_path: Path) -> None:
     check_soak(name, tmp_path, seconds=600, min_seconds_of_kills=500)
 

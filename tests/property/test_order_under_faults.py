@@ -15,7 +15,6 @@ import pytest
 
 from pillarbox.core.relay import housekeeping, leases, watermark
 from pillarbox.core.relay.sql import crash_detector
-from tests.matrix import in_rounds
 from tests.property.harnesses import MemoryHarness, SqlHarness
 from tests.property.rounds import RoundResult
 from tests.property.runner import run_rounds
@@ -78,21 +77,9 @@ def test_invariants_hold_in_memory() -> None:
 @pytest.mark.services
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("server", SERVERS)
-@in_rounds(12, long=30)
 @pytest.mark.matrix("each_case")
-def test_invariants_hold_on_a_database(harnesses: list[SqlHarness], rounds: int) -> None:
-    report(run_rounds(harnesses, seeds(1_000, rounds)))
-
-
-@pytest.mark.services
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("server", SERVERS)
-@pytest.mark.long
-def test_invariants_hold_when_relay_processes_are_killed_and_paused(
-    harnesses: list[SqlHarness], tmp_path: Path
-) -> None:
-    """Relays receive SIGKILL at any moment, or SIGSTOP for longer than the lease."""
-    report(run_rounds(harnesses, seeds(2_000, 2), tmp_path))
+def test_invariants_hold_on_a_database(harnesses: list[SqlHarness]) -> None:
+    report(run_rounds(harnesses, seeds(1_000, 12)))
 
 
 @pytest.mark.services
@@ -100,6 +87,7 @@ def test_invariants_hold_when_relay_processes_are_killed_and_paused(
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("server", SERVERS)
 def test_50_rounds_with_processes(harnesses: list[SqlHarness], tmp_path: Path) -> None:
+    """Relays receive SIGKILL at any moment, or SIGSTOP for longer than the lease."""
     report(run_rounds(harnesses, seeds(20_000, 50), tmp_path))
 
 
