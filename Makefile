@@ -43,8 +43,6 @@ check: $(VENV)/.check  ## Check lint, formatting, types and import rules (needs 
 	@$(VENV)/bin/ruff check .
 	@$(VENV)/bin/ruff format --check .
 	@$(VENV)/bin/mypy --platform linux
-	@$(VENV)/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin src lab/src
-	@$(VENV)/bin/mypy --platform win32 --cache-dir .mypy_cache/win32 src lab/src
 	@$(VENV)/bin/lint-imports
 
 docs: $(VENV)/.docs  ## Build the documentation site in site/; fails on a broken link
@@ -63,7 +61,7 @@ bench: $(VENV)/.dev  ## Run a benchmark on real servers; ARGS=--help lists the b
 	@$(PY) -m services run -- $(PY) -m bench $(ARGS)
 
 long: $(VENV)/.browser $(VENV)/.docs  ## Run the slow tests in parts, skipping parts that have passed; PARTS="crash relay" picks some
-	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m services run -- $(PY) -m tests.long $(PARTS) --pytest $(ARGS)
+	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m services run --no-fsync -- $(PY) -m tests.long $(PARTS) --pytest $(ARGS)
 
 browser: $(VENV)/.browser $(VENV)/.docs  ## Test the dashboard, its accessibility and the site's search in Chromium
 	@$(PY) -m services run -- $(PY) -m pytest -m long tests/integration/ops/dashboard tests/docs/test_search.py $(ARGS)

@@ -13,6 +13,7 @@ from services import apt, control, faults
 from services.control import Outcome
 from services.layout import Layout
 from services.process import ServiceError
+from services.registry import ON_DEMAND
 
 MIB = 1 << 20
 # Exit statuses: a server failed to start, or root must first install packages.
@@ -23,7 +24,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m services", description=control.__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     for name, text in [
-        ("up", "download and start servers (default: all except connect, rocketmq, sns and apicurio)"),
+        ("up", f"download and start servers (default: all except {', '.join(ON_DEMAND)})"),
         ("fetch", "download servers without starting them"),
         ("down", "stop servers and keep their data"),
     ]:

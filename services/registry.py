@@ -17,7 +17,7 @@ from services.redis import Redis
 from services.rocketmq import RocketMQ
 from services.server import Server
 
-ON_DEMAND = {"connect": ["kafka"], "rocketmq": [], "sns": [], "apicurio": []}
+ON_DEMAND = {"connect": ["kafka"], "rocketmq": [], "sns": [], "apicurio": [], "mariadb102": []}
 """The servers that start only on request, and the other servers that each one needs."""
 
 

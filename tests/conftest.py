@@ -14,12 +14,12 @@ import pytest
 from tests.paths import python_path
 
 pytest_plugins = [
+    "tests.tiers",  # first, because other plugins import it
     "tests.kafka_fixtures",
     "tests.long",
     "tests.matrix",
     "tests.server_versions",
     "tests.services_fixtures",
-    "tests.tiers",
 ]
 
 # By default, Hypothesis fails a test whose examples are slow. That depends on how busy the machine is.
@@ -31,6 +31,7 @@ def pytest_configure() -> None:
     # A background job starts with SIGINT ignored, and the processes that a test interrupts would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     _reuse_pymysql_tls_context()
+    gc.disable()  # until the tests are collected, which creates many objects and little garbage
 
 
 def _reuse_pymysql_tls_context() -> None:
@@ -43,6 +44,7 @@ def _reuse_pymysql_tls_context() -> None:
 def pytest_collection_finish() -> None:
     """Exclude the collected tests and their imports from garbage collection, which would slow down every test."""
     gc.freeze()
+    gc.enable()
     os.environ.setdefault("PYTHONPATH", python_path())
     # Some tests run pytest themselves. These plugins would take most of its start-up time.
     os.environ["PYTEST_ADDOPTS"] = "-p no:faker -p no:hypothesispytest -p no:xdist -p no:xdist.looponfail"

@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass
 import pytest
 
 from tests.paths import ROOT
+from tests.tiers import LAB_INTERNALS, MODEL_CHECKS
 
 RESULTS = ROOT / ".long"  # not in .cache, which a build of the documentation empties
 
@@ -53,7 +54,7 @@ SERVER_SETUPS = [
 LAB_MATRIX = "integration/lab/test_real_servers.py::test_full_matrix"
 PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "other": Part([""]),
-    "models": Part(["unit/core/inbox/test_parking_model.py", "unit/core/relay/test_model.py"]),
+    "models": Part(MODEL_CHECKS),
     "conformance": Part(["conformance/"]),
     "storage": Part(
         [f"integration/{name}/" for name in ("db", "effects", "ops", "core/inbox", "core/outbox", "core/retention")]
@@ -79,6 +80,7 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "ordering": Part(["property/"]),
     "ordering-500": Part(["property/test_order_under_faults.py::test_500_rounds_on_a_database"]),
     "debezium": Part(["integration/ops/debezium/"], workers=1),
+    "lab-internals": Part(LAB_INTERNALS),
     "lab": Part(["integration/lab/"], workers=1),
     "lab-mysql-kafka": Part([f"{LAB_MATRIX}_on_mysql_and_kafka_with_debezium_and_rocketmq"], workers=1),
     "lab-postgres-rabbitmq": Part([f"{LAB_MATRIX}_on_postgresql_and_rabbitmq"], workers=1),

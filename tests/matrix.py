@@ -21,6 +21,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.tiers import is_within
+
 MAIN_DATABASES = ("mysql", "postgres")
 DATABASE_PARAMETER = re.compile(
     r"\b(sqlite|postgres|mysql\d*|mariadb\d*)\b(?:\+\w+|-\w*(?:sqlite|pg2?|mysql|mysqldb|asyncmy)\b)?"
@@ -95,11 +97,6 @@ def select_in_file(tests: Mapping[str, tuple[str, Sequence[str]]], unmarked: Col
     return selected
 
 
-def in_rounds(always: int, long: int) -> pytest.MarkDecorator:
-    """Parametrize a test's ``rounds`` argument with one value for CI and a larger one for ``make long``."""
-    return pytest.mark.parametrize("rounds", [always, pytest.param(long, marks=pytest.mark.long)])
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--reduce-matrix",
@@ -138,5 +135,5 @@ def _find_strategy(item: pytest.Item) -> str:
         return ""
     if item.function.__module__.startswith("pillarbox_lab.conformance"):
         return ""
-    has_dialects = any(map(item.path.is_relative_to, DIALECT_PATHS))
+    has_dialects = is_within(item.path, DIALECT_PATHS)
     return "each_case_on_mysql_and_postgres" if has_dialects else "each_case"

@@ -17,6 +17,8 @@ from typing import NoReturn, Protocol
 import pytest
 from confluent_kafka.admin import AdminClient
 
+import services
+from services.registry import ON_DEMAND
 from tests.servers import (
     AWS_CREDENTIALS,
     BROKERS,
@@ -248,9 +250,17 @@ def _probe_once(config: pytest.Config, name: str) -> Found:
 
 
 def require_server(request: pytest.FixtureRequest, name: str) -> Found:
-    if not request.config.stash[CURRENT_TEST].get_closest_marker("integration"):
+    test = request.config.stash[CURRENT_TEST]
+    if not test.get_closest_marker("integration"):
         pytest.fail(f"This test uses {name}, but `make test` starts no servers. Mark it with `pytest.mark.services`.")
+    if name in ON_DEMAND and not test.get_closest_marker("long"):
+        pytest.fail(f"This test uses {name}, but CI does not start it. Mark it with `pytest.mark.long`.")
     probe = _probe_once(request.config, name)
+    if probe.problem and name in ON_DEMAND:  # `make long` stops it together with the other servers.
+        (outcome,) = services.up([name])
+        if outcome.problem:
+            skip_or_fail(outcome.problem)
+        probe = request.config.stash[PROBES][name] = look_for(name, read_settings())
     if probe.problem:
         skip_or_fail(probe.problem)
     return probe

@@ -57,7 +57,6 @@ def run_drain(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, 
 
 
 class TestDrain:
-    @pytest.mark.long
     def test_product_and_raw_loop_drain_sqlite(self, capsys: pytest.CaptureFixture[str]) -> None:
         summary = run_drain(capsys, "--database", "sqlite", "--broker", "null", "--profile")
 
@@ -74,7 +73,6 @@ class TestDrain:
         assert "function calls" in str(summary["profile"])
 
     @pytest.mark.usefixtures("postgres_url")  # Only requires the server; the benchmark creates its own databases.
-    @pytest.mark.long
     def test_product_and_raw_loop_drain_postgresql(self, capsys: pytest.CaptureFixture[str]) -> None:
         summary = run_drain(capsys, "--database", "postgres", "--broker", "null")
 
@@ -84,7 +82,6 @@ class TestDrain:
         work = product["database_work_per_event"]
         assert work["rows_written"] == pytest.approx(2, abs=0.2)  # Plus a few rows per partition.
 
-    @pytest.mark.long
     def test_hotkey_measures_ordered_and_unordered_events(self, capsys: pytest.CaptureFixture[str]) -> None:
         sizes = ["--events", "200", "--unordered-events", "300", "--batch", "100", "--rounds", "1"]
         assert main(["hotkey", *sizes, "--json"]) == 0
@@ -108,7 +105,6 @@ class TestDrain:
 
 
 class TestConsume:
-    @pytest.mark.long
     @pytest.mark.parametrize(("database", "broker"), [("mysql", "rabbitmq"), ("postgres", "kafka")])
     def test_consumer_and_raw_loop_read_the_backlog_of_a_real_broker(
         self, capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest, database: str, broker: str
@@ -131,13 +127,11 @@ QUICK = {
     "history": "--sent 2000 --pending 500 --batch 100",
     "memory": "--pending 500",
 }
-SLOW = dict.fromkeys(("latency", "idle"), pytest.mark.long)
 
 
 class TestEachCommand:
     @pytest.mark.usefixtures("postgres_url", "kafka_url", "rabbitmq_url")
-    @pytest.mark.parametrize("command", [pytest.param(command, marks=SLOW.get(command, ())) for command in QUICK])
-    @pytest.mark.matrix("once")
+    @pytest.mark.parametrize("command", QUICK)
     def test_command_runs_and_reports_machine_details(self, command: str, capsys: pytest.CaptureFixture[str]) -> None:
         assert main([command, *QUICK[command].split(), "--json"]) == 0
 
@@ -148,7 +142,6 @@ class TestEachCommand:
         if section := {"history": "history", "write": "writes", "idle": "idle"}.get(command):
             assert render_sections({command: summary})[section].startswith("|")
 
-    @pytest.mark.long
     @pytest.mark.usefixtures("postgres_url")
     def test_latency_compares_writers_with_and_without_waking(self, capsys: pytest.CaptureFixture[str]) -> None:
         assert main(["latency", "--broker", "null", "--writers", "2", "--seconds", "0.5", "--rounds", "1"]) == 0
@@ -160,7 +153,6 @@ class TestEachCommand:
         assert len({benchmark.name for benchmark in RUNS}) == len(RUNS)
 
 
-@pytest.mark.long
 @pytest.mark.services
 def test_sizing_counts_at_least_the_rows_and_bytes_that_an_event_must_write(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sizing", "--events", "10", "--stored", "500", "--json"]) == 0
@@ -171,7 +163,6 @@ def test_sizing_counts_at_least_the_rows_and_bytes_that_an_event_must_write(caps
     assert min(summary["disk"]["outbox"], summary["disk"]["broker"], summary["session"]["log_bytes"]) > 300
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("postgres_url")
 def test_requests_are_measured_with_and_without_a_relay(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["web", "--events=50000", "--seconds=0.5", "--warm-up=0.2", "--rounds=1", "--json"]) == 0
@@ -366,7 +357,6 @@ class TestHandlers:
         assert pipeline.measure_rate(10) >= 10
         assert pipeline.rate == pytest.approx(500)
 
-    @pytest.mark.long
     @pytest.mark.timeout(600)
     @pytest.mark.usefixtures("postgres_url", "redis_url")
     @pytest.mark.parametrize("case", ["latency", "wait", "connection", "network", "equal-connections"])
@@ -380,7 +370,6 @@ class TestHandlers:
         assert sections["handlers"].startswith("|")
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("postgres_url")
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_scenario_is_measured(scenario: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -390,7 +379,6 @@ def test_scenario_is_measured(scenario: str, capsys: pytest.CaptureFixture[str])
     assert render_sections({scenario: summary})["scenarios"].startswith("|")
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("mysql_url", "postgres_url", "rabbitmq_url")
 def test_orders_fail_as_often_as_requested(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["orders", "--failures", "20", "--rate", "10", "--json"]) == 0
@@ -428,7 +416,6 @@ class TestPeers:
             with pytest.raises(RuntimeError, match="of 3 events arrived"):
                 queue.receive(range(3))
 
-    @pytest.mark.long
     @pytest.mark.timeout(600)
     @pytest.mark.usefixtures("postgres_url", "mysql_url", "rabbitmq_url")
     def test_every_peer_is_measured_and_shown(self, capsys: pytest.CaptureFixture[str]) -> None:

@@ -9,7 +9,7 @@ from sqlalchemy.exc import DBAPIError, ProgrammingError
 
 import services
 from services.versions import get_version
-from tests.servers import DATABASES, fresh_database, look_for, read_settings, wait_for_removals
+from tests.servers import DATABASES, fresh_database, wait_for_removals
 from tests.services_fixtures import MakeTopic
 
 SKIP_LOCKED = "SELECT id FROM event ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
@@ -25,7 +25,6 @@ def version_of(url: str) -> str:
 
 
 @pytest.mark.parametrize("database_name", DATABASES, indirect=True)
-@pytest.mark.matrix("each_case_and_database")
 def test_each_database_server_has_the_selected_version(database_name: str, database_url: str) -> None:
     expected = {"mysql57": "5.7", "mariadb102": "10.2"}.get(database_name) or get_version(database_name)
     actual = version_of(database_url)
@@ -34,7 +33,6 @@ def test_each_database_server_has_the_selected_version(database_name: str, datab
 
 
 @pytest.mark.parametrize("database_name", DATABASES, indirect=True)
-@pytest.mark.matrix("each_case_and_database")
 def test_only_the_newer_servers_skip_locked_rows(database_name: str, database_url: str) -> None:
     engine = create_engine(database_url)
     with engine.begin() as connection:
@@ -61,11 +59,8 @@ def test_mysql_servers_keep_their_default_isolation_and_durability(database_url:
 
 
 @pytest.mark.parametrize("database_name", DATABASES, indirect=True)
-def test_each_test_gets_its_own_database_which_is_dropped_afterwards(database_name: str) -> None:
-    probe = look_for(database_name, read_settings())
-    if probe.problem:
-        pytest.skip(probe.problem)
-    with fresh_database(probe.url) as first, fresh_database(probe.url) as second:
+def test_each_test_gets_its_own_database_which_is_dropped_afterwards(database_url: str) -> None:
+    with fresh_database(database_url) as first, fresh_database(database_url) as second:
         assert make_url(first).database != make_url(second).database
         engine = create_engine(first)
         forgotten = engine.connect()  # in a transaction, as a careless test leaves it
@@ -124,7 +119,6 @@ def test_a_killed_server_comes_back_with_what_was_committed(mysql57_url: str) ->
 
 
 @pytest.mark.fault
-@pytest.mark.long
 def test_a_killed_broker_is_gone_and_registers_again(kafka_admin: AdminClient) -> None:
     if "kafka" not in services.running():
         pytest.skip("the cluster was provided by the user, so the test must not kill it")

@@ -1,9 +1,12 @@
-"""Splits the tests between ``make test`` and ``make test-integration``.
+"""Splits the tests between ``make test``, ``make test-integration`` and ``make long``.
 
 ``make test`` must stay quick and must work without root and without servers. It runs the tests in ``QUICK_PATHS``,
 except those that need a server. Every other test gets the marker ``integration``.
+
+The tests in ``LONG_PATHS`` and the tests on MariaDB 10.2 get the marker ``long``, so CI does not run them.
 """
 
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -24,18 +27,47 @@ QUICK_PATHS = [
         "integration/core/retention/test_retention.py",
     )
 ]
+LAB_INTERNALS = [
+    "unit/lab/",
+    "acceptance/test_lab.py",
+    "acceptance/lab/test_mistakes.py",
+    "conformance/test_lab_broker_sandboxes.py",
+    "conformance/test_lab_database_sandboxes.py",
+    "conformance/test_naive_publishers.py",
+    "crash/test_lab_killed.py",
+]
+"""CI still runs the demo, and the lab's whole matrix on SQLite."""
+MODEL_CHECKS = ["unit/core/inbox/test_parking_model.py", "unit/core/relay/test_model.py"]
+LONG_PATHS = [
+    TESTS / path for path in (*LAB_INTERNALS, *MODEL_CHECKS, "integration/lab", "test_bench.py", "test_services.py")
+]
+"""These test the project's own tools and the design of its protocols, and not the code of the package."""
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import the other test files for ``make test``. Each worker would need seconds for that."""
-    if config.option.markexpr != "not integration and not long":
-        return None
-    is_needed = any(collection_path.is_relative_to(path) or collection_path in path.parents for path in QUICK_PATHS)
-    return None if is_needed else True
+    """Do not import a file if the markers would deselect all of its tests. Each worker would need seconds for that."""
+    markers = config.option.markexpr
+    if markers == "not integration and not long":
+        is_parent = any(collection_path in path.parents for path in QUICK_PATHS)
+        return None if is_parent or is_within(collection_path, QUICK_PATHS) else True
+    if markers.startswith("fault and ") and collection_path.match("test_*.py"):
+        return None if "mark.fault" in collection_path.read_text(encoding="utf-8") else True
+    return None
 
 
 @pytest.hookimpl(trylast=True)  # after tests.services_fixtures has added its markers
 def pytest_itemcollected(item: pytest.Item) -> None:
     needs_server = item.get_closest_marker("services") or item.get_closest_marker("fault")
-    if needs_server or not any(item.path.is_relative_to(path) for path in QUICK_PATHS):
+    if needs_server or not is_within(item.path, QUICK_PATHS):
         item.add_marker(pytest.mark.integration)
+    uses_mariadb102 = "mariadb102" in item.name or "mariadb102_url" in getattr(item, "fixturenames", ())
+    if uses_mariadb102 or is_within(item.path, LONG_PATHS):
+        item.add_marker(pytest.mark.long)
+
+
+def is_within(path: Path, places: Iterable[Path]) -> bool:
+    """Return whether ``path`` is one of these files, or is in one of these folders.
+
+    ``Path.is_relative_to`` would take seconds for all tests.
+    """
+    return any(path.parts[: len(place.parts)] == place.parts for place in places)

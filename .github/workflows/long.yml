@@ -42,6 +42,7 @@ jobs:
           - ordering
           - ordering-500
           - debezium
+          - lab-internals
           - lab
           - lab-mysql-kafka
           - lab-postgres-rabbitmq

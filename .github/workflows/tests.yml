@@ -25,6 +25,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: make check
+      - run: .venv/bin/pytest -m long tests/platforms/test_types.py
 
   test:
     runs-on: ubuntu-latest

@@ -13,7 +13,6 @@ from tests.acceptance.processes import Cli, Inline
 from tests.unit.lab.samples import RUN_FACTS, ghost_cell, sample_run
 
 
-@pytest.mark.long
 def test_run_loses_events_without_an_outbox_but_not_with_one(cli: Cli) -> None:
     result = cli.run(
         *("lab", "run", "--window", "W2", "--strategy", "S2", "--strategy", "s5"),
@@ -39,7 +38,6 @@ def test_run_loses_events_without_an_outbox_but_not_with_one(cli: Cli) -> None:
     assert [str(cell.key) for cell in run.cells] == ["W2-S2", "W2-S5"]
 
 
-@pytest.mark.long
 def test_run_ignores_the_configuration_file_and_the_environment(cli: Cli) -> None:
     (cli.folder / "pillarbox.toml").write_text("not TOML", encoding="utf-8")
     arguments = ("lab", "run", "--window", "W4", "--strategy", "C2", "--rounds", "1")
@@ -47,7 +45,6 @@ def test_run_ignores_the_configuration_file_and_the_environment(cli: Cli) -> Non
     assert result.code == 0, result.out + result.err
 
 
-@pytest.mark.matrix("once")
 def test_ctrl_c_keeps_and_reports_the_finished_cells(cli: Cli) -> None:
     with cli.started("lab", "run", "--window", "B1", "--rounds", "12", "--parallel", "1", "--out", "kept") as running:
         running.wait_for("B1-S1: ")

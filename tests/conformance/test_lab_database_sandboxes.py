@@ -8,7 +8,6 @@ from pathlib import Path
 from uuid import UUID, uuid4
 
 import pytest
-from _pytest.mark import ParameterSet
 from sqlalchemy import Connection, Engine, create_engine, insert, make_url, text
 
 from pillarbox import Event, Inbox, Outbox, relay_for
@@ -32,11 +31,6 @@ from tests.servers import fresh_database
 from tests.services_fixtures import require_server
 
 
-def long(name: str) -> ParameterSet:
-    """Mark a parameter as long, because creating and dropping two databases takes seconds on that server."""
-    return pytest.param(name, marks=pytest.mark.long)
-
-
 @pytest.fixture(autouse=True, scope="module")
 def state_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
@@ -44,7 +38,7 @@ def state_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="module", params=["sqlite", "postgres", "mysql", long("mariadb")])
+@pytest.fixture(scope="module", params=["sqlite", "postgres", "mysql", "mariadb"])
 def database_name(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
@@ -211,7 +205,7 @@ class TestSettings:
         assert make_url(proxy_url) == url.set(host="127.0.0.1", port=20_001)
 
 
-@pytest.mark.parametrize("database_name", ["sqlite", "postgres", *map(long, ("mysql", "mariadb"))], indirect=True)
+@pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql", "mariadb"], indirect=True)
 class TestIsolation:
     def test_second_sandbox_is_isolated_and_is_dropped_after_an_error_despite_open_locks(
         self, server: str | None, sandbox: DatabaseSandbox, shop: Engine

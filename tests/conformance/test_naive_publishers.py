@@ -129,7 +129,6 @@ LATE_START = Suite.test_publisher_that_starts_during_an_outage_recovers_without_
 NO_ACKNOWLEDGEMENT = Suite.test_message_that_arrives_without_an_acknowledgement_is_unknown
 
 
-@pytest.mark.long
 class TestCorrectPublisher(Suite):
     @pytest.fixture
     def proxied(self, make_proxied: MakeProxied) -> Proxied:
@@ -143,9 +142,9 @@ class TestCorrectPublisher(Suite):
         (Rejects, CUT, "must not count as an attempt"),
         (IgnoresOrder, CUT, "1 out of order"),
         (Raises, LATE_START, "must not raise ConnectionRefusedError"),
-        pytest.param(ClaimsNothingWasSent, NO_ACKNOWLEDGEMENT, "It arrived, but is", marks=pytest.mark.long),
-        pytest.param(NeverReconnects, CUT, "did not recover", marks=pytest.mark.long),
-        pytest.param(HasNoTimeout, FREEZE, "did not return in time", marks=pytest.mark.long),
+        (ClaimsNothingWasSent, NO_ACKNOWLEDGEMENT, "It arrived, but is"),
+        (NeverReconnects, CUT, "did not recover"),
+        (HasNoTimeout, FREEZE, "did not return in time"),
     ],
     ids=lambda value: value.__name__ if isinstance(value, type) else "",
 )

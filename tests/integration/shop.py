@@ -37,8 +37,8 @@ SYNC = {
     "mysql-pymysql": ("mysql", "mysql+pymysql"),
     "mysql-mysqldb": ("mysql", "mysql+mysqldb"),
     "mysql57-pymysql": ("mysql57", "mysql+pymysql"),
-    "mariadb-pymysql": ("mariadb", "mysql+pymysql"),
-    "mariadb102-pymysql": ("mariadb102", "mariadb+pymysql"),
+    "mariadb-pymysql": ("mariadb", "mariadb+pymysql"),
+    "mariadb102-pymysql": ("mariadb102", "mysql+pymysql"),
 }
 ASYNC = {
     "sqlite-aiosqlite": ("sqlite", "sqlite+aiosqlite"),

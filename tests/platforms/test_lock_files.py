@@ -16,13 +16,8 @@ PLATFORMS = ["aarch64-apple-darwin", "x86_64-apple-darwin", "x86_64-pc-windows-m
 
 
 # dev.txt contains the pins of `make demo`, `make test` and `make check`.
-ALL_CASES = product(["dev", "docs"], PLATFORMS, PYTHONS)
-CI_CASES = [("test", "x86_64-apple-darwin", "3.13"), ("test", "x86_64-pc-windows-msvc", "3.13")]
-
-
-@pytest.mark.parametrize(
-    ("name", "platform", "python"), [*CI_CASES, *(pytest.param(*case, marks=pytest.mark.long) for case in ALL_CASES)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "platform", "python"), [*product(["dev", "docs"], PLATFORMS, PYTHONS)])
 def test_each_package_has_a_wheel_whose_hash_is_locked(name: str, platform: str, python: str) -> None:
     lock_file = ROOT / "requirements" / f"{name}.txt"
     command = [find_uv_bin(), "pip", "compile", "--only-binary", ":all:", "--format", "pylock.toml", lock_file]

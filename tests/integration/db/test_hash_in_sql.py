@@ -2,6 +2,7 @@
 
 from uuid import uuid4
 
+import pytest
 from sqlalchemy import create_engine, text
 
 from pillarbox import install, relay_for
@@ -33,9 +34,9 @@ def check_sql_writer(url: str, sql: str) -> None:
     assert relay.stats.sent == len(KEYS)
 
 
-def test_the_sql_for_mysql_and_mariadb(mysql_url: str, mysql57_url: str, mariadb_url: str, mariadb102_url: str) -> None:
-    for url in (mysql_url, mysql57_url, mariadb_url, mariadb102_url):
-        check_sql_writer(url, MYSQL)
+@pytest.mark.parametrize("database_name", ["mysql", "mysql57", "mariadb", "mariadb102"], indirect=True)
+def test_the_sql_for_mysql_and_mariadb(database_url: str) -> None:
+    check_sql_writer(database_url, MYSQL)
 
 
 def test_the_sql_for_postgresql(postgres_url: str) -> None:

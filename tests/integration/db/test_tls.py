@@ -25,6 +25,7 @@ from pillarbox.errors import ConfigError
 from pillarbox.ops.debezium.manager import identify_connector
 from pillarbox.ops.debezium.settings import ConnectorOptions, connector_settings
 from services.layout import user_for
+from services.versions import get_version
 from tests.certificates import Authority
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
@@ -175,7 +176,7 @@ def test_mysql_uses_a_replaced_ca_file_without_a_restart(
     assert first_row(engine, CIPHER)[1]
 
 
-@pytest.mark.parametrize("database_name", ["mariadb102"], indirect=True)
+@pytest.mark.parametrize("database_name", ["mysql57"], indirect=True)
 @pytest.mark.parametrize("driver", ["pymysql", "mysqldb", "aiomysql", "asyncmy"])
 def test_a_verifying_mode_sends_no_login_to_a_server_without_tls(
     request: pytest.FixtureRequest, database_url: str, certificates: Path, driver: str
@@ -204,7 +205,7 @@ def record_reply(listener: socket.socket, greeting: bytes) -> bytes:
     return b""
 
 
-@pytest.mark.parametrize("database_name", ["mariadb102"], indirect=True)
+@pytest.mark.parametrize("database_name", ["mysql57"], indirect=True)
 def test_a_server_without_tls_is_asked_for_it_only_once(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     spy = Mock(wraps=pymysql.connect)
     monkeypatch.setattr(pymysql, "connect", spy)
@@ -213,8 +214,10 @@ def test_a_server_without_tls_is_asked_for_it_only_once(database_url: str, monke
     assert ["ssl" in call.kwargs for call in spy.call_args_list] == [True, False, False, False]
 
 
-@pytest.mark.parametrize("database_name", ["mariadb102"], indirect=True)  # MariaDB 11 generates a certificate.
+@pytest.mark.parametrize("database_name", ["mariadb"], indirect=True)
 def test_mysql_drivers_refuse_a_server_without_tls(database_url: str) -> None:
+    if get_version("mariadb") != "10.11":
+        pytest.skip("MariaDB 11 generates a certificate")
     with pytest.raises(exc.OperationalError, match="SSL is required"):
         first_row(relay_engine(f"{database_url}?ssl=true"))
     with pytest.raises(exc.OperationalError, match="SSL is required"):

@@ -14,7 +14,7 @@ from pillarbox_lab.sandboxes.rocketmq_admin import create_topic, delete_topic, l
 from services.rocketmq import RocketMQ
 from tests.integration.lab.test_real_servers import assert_expected_outcomes
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 def test_server_listens_only_on_localhost(rocketmq: RocketMQ) -> None:

@@ -64,7 +64,6 @@ def test_retry_with_idempotence_creates_no_duplicates(proxied_kafka: KafkaBroker
 
 
 @pytest.mark.services
-@pytest.mark.long
 def test_resend_from_a_new_session_creates_duplicates_despite_idempotence(
     proxied_kafka: KafkaBroker, via: KafkaProxies
 ) -> None:
@@ -83,7 +82,6 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.long
 @pytest.mark.services
 @pytest.mark.timeout(180)
 def test_early_leader_failure_loses_acknowledged_records_unless_acks_is_all(cluster: Cluster) -> None:
@@ -99,7 +97,6 @@ def test_early_leader_failure_loses_acknowledged_records_unless_acks_is_all(clus
     assert "0 acknowledged" in acks_all.notes[0]  # before the leader was killed
 
 
-@pytest.mark.long
 @pytest.mark.services
 @pytest.mark.timeout(180)
 def test_only_in_sync_replica_acknowledges_unless_min_insync_replicas_is_two(cluster: Cluster) -> None:
@@ -160,7 +157,6 @@ def assert_responses_can_be_dropped(via: KafkaProxies, topic: str, partitions: i
     assert reports == [None] * (2 * partitions)
 
 
-@pytest.mark.long
 @pytest.mark.services
 @pytest.mark.timeout(120)
 def test_clients_do_not_bypass_the_proxies_of_a_cluster(cluster: Cluster) -> None:

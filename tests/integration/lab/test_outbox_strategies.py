@@ -12,7 +12,6 @@ from tests.own_postgres import own_postgres
 from tests.servers import read_settings
 
 
-@pytest.mark.long
 def test_events_whose_kafka_acknowledgements_are_lost_are_sent_again(mysql_url: str, kafka_url: str) -> None:
     """Without ``--kafka-via`` there is no proxy, so the relay's own process has to discard the acknowledgements."""
     run = run_lab(LabOptions(mysql_url, kafka_url, windows=("W3",), strategies=("S5",), rounds=2))
@@ -21,7 +20,6 @@ def test_events_whose_kafka_acknowledgements_are_lost_are_sent_again(mysql_url: 
     assert [cell.count(Outcome.DUPLICATE) for cell in run.cells] == [2]
 
 
-@pytest.mark.long
 def test_cell_is_skipped_with_a_reason_if_logical_replication_is_off(kafka_url: str) -> None:
     home = Connect(Layout.of_checkout()).home()
     with own_postgres() as server:
@@ -30,7 +28,6 @@ def test_cell_is_skipped_with_a_reason_if_logical_replication_is_off(kafka_url: 
     assert "wal_level" in cell.plan.reason
 
 
-@pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_debezium_has_no_ghost_messages_or_losses_on_postgresql(postgres_url: str, kafka_url: str) -> None:
     """The full matrix in ``test_real_servers.py`` covers MySQL."""

@@ -33,7 +33,6 @@ def assert_expected_outcomes(run: Run) -> None:
     assert {str(cell.key): cell.surprises for cell in planned if cell.surprises} == {}
 
 
-@pytest.mark.long
 def test_mysql_and_kafka_lose_events_after_commit_except_with_the_outbox(mysql_url: str, kafka_url: str) -> None:
     cells = run_cells(mysql_url, kafka_url, "W2-S2", "B4-S4", "W2-S5")
     assert cells["W2-S2"].count(Outcome.LOSS) == 2
@@ -44,7 +43,6 @@ def test_mysql_and_kafka_lose_events_after_commit_except_with_the_outbox(mysql_u
     assert cells["W2-S2"].settings["sender.idempotence"] is True
 
 
-@pytest.mark.long
 def test_lost_responses_on_postgresql_and_rabbitmq(postgres_url: str, rabbitmq_url: str) -> None:
     cells = run_cells(postgres_url, rabbitmq_url, "W3-S5", "B2-S2")
     assert cells["W3-S5"].count(Outcome.DUPLICATE) > 0
@@ -53,21 +51,18 @@ def test_lost_responses_on_postgresql_and_rabbitmq(postgres_url: str, rabbitmq_u
     assert cells["B2-S5"].count(Outcome.NOTHING) == 2
 
 
-@pytest.mark.long
 def test_only_events_that_the_broker_stored_count_as_affected(postgres_url: str, rabbitmq_url: str) -> None:
     """Without confirmations from RabbitMQ, the relay sends only the first event of each key."""
     cell = run_cells(postgres_url, rabbitmq_url, "W3-S5", rounds=40)["W3-S5"]
     assert cell.settings["affected_events"] == cell.count(Outcome.DUPLICATE) < 40
 
 
-@pytest.mark.long
 def test_racing_rabbitmq_consumers_apply_twice_without_an_inbox(postgres_url: str, rabbitmq_url: str) -> None:
     cells = run_cells(postgres_url, rabbitmq_url, "W4r-C1", "W4r-C2")
     assert cells["W4r-C1"].count(Outcome.APPLIED_TWICE) == 2
     assert cells["W4r-C2"].count(Outcome.NOTHING) == 2
 
 
-@pytest.mark.long
 def test_kafka_transaction_covers_the_output_but_not_the_row_or_sms(mysql_url: str, kafka_url: str) -> None:
     cells = run_cells(mysql_url, kafka_url, "W4-C3", "W4r-C4", "W4-C5")
     for window in ("W4", "W4r"):
@@ -79,7 +74,6 @@ def test_kafka_transaction_covers_the_output_but_not_the_row_or_sms(mysql_url: s
     assert any("fenced" in process_exit.cause for process_exit in cells["W4r-C3"].exits)
 
 
-@pytest.mark.long
 def test_killed_and_racing_kafka_consumers(mysql_url: str, kafka_url: str) -> None:
     cells = run_cells(mysql_url, kafka_url, "W4-C2", "W4r-C1", "W4-CA")
     assert cells["W4r-C1"].count(Outcome.APPLIED_TWICE) == 2
@@ -87,7 +81,6 @@ def test_killed_and_racing_kafka_consumers(mysql_url: str, kafka_url: str) -> No
     assert cells["W4-CA"].count(Outcome.NOT_APPLIED) == 2
 
 
-@pytest.mark.long
 def test_kafka_responses_are_dropped_on_the_network(mysql_url: str) -> None:
     """The broker advertises the address of the lab's proxy, so all clients connect through it."""
     with kafka_broker() as broker:
@@ -108,7 +101,6 @@ def test_kafka_responses_are_dropped_on_the_network(mysql_url: str) -> None:
     assert cells["S1"].count(Outcome.GHOST) == 3
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("window", "strategy", "outcome"),
     [("W3", "S1", Outcome.GHOST), ("W3", "S4", Outcome.NOTHING), ("B2", "S2", Outcome.LOSS)],
@@ -132,7 +124,6 @@ def test_slow_request_reaches_the_server_although_another_response_is_dropped_fi
     assert [cell.count(outcome) for cell in run.cells] == [2]
 
 
-@pytest.mark.long
 @pytest.mark.timeout(1_800)
 def test_full_matrix_on_mysql_and_kafka_with_debezium_and_rocketmq(
     mysql_url: str, kafka_url: str, rocketmq_url: str
@@ -143,7 +134,6 @@ def test_full_matrix_on_mysql_and_kafka_with_debezium_and_rocketmq(
     assert {cell.key.strategy for cell in run.cells if cell.ran} == {cell.key.strategy for cell in run.cells}
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_full_matrix_on_postgresql_and_rabbitmq(postgres_url: str, rabbitmq_url: str) -> None:
     run = run_lab(LabOptions(postgres_url, rabbitmq_url))

@@ -27,9 +27,6 @@ SCENARIOS = {
     "a crash": initial_state(1, failures=1, crashes=1),
     "a rebalance": initial_state(1, failures=1, rebalances=1),
     "an expired lease": initial_state(1, failures=1, expiries=1, renewals=1),
-}
-LARGE = (pytest.mark.long, pytest.mark.timeout(900))
-LARGE_SCENARIOS = {
     "a crash behind a failure": initial_state(3, failures=1, crashes=1),
     "a rebalance behind a failure": initial_state(2, failures=1, rebalances=1),
     "an expired lease behind two failures": initial_state(2, failures=1, dead_letters=1, expiries=1),
@@ -40,9 +37,10 @@ LARGE_SCENARIOS = {
 
 
 @pytest.mark.parametrize("atomic", [True, False], ids=["in a transaction", "without a transaction"])
-@pytest.mark.parametrize("scenario", [*SCENARIOS, *(pytest.param(name, marks=LARGE) for name in LARGE_SCENARIOS)])
+@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.timeout(900)
 def test_no_interleaving_violates_an_invariant(scenario: str, atomic: bool) -> None:
-    result = check_model((SCENARIOS | LARGE_SCENARIOS)[scenario], Algorithm(atomic))
+    result = check_model(SCENARIOS[scenario], Algorithm(atomic))
     assert not result.violation, result.path
     assert result.ends
 

@@ -115,7 +115,6 @@ def test_model_check_fails_without_this_rule(rule: str) -> None:
     assert not check_model(start, algorithm).violation, "the scenario fails even with the rule"
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("algorithm", "start"),
