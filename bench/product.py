@@ -17,6 +17,7 @@ from pillarbox.brokers.publishing import (
 )
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.core.relay import Relay, RelaySettings
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.wakeup.watcher import CommitWatcher
 from pillarbox.db.connections.engines import relay_engine
@@ -49,7 +50,7 @@ def make_relay(
     """Build a relay. ``watch`` times its reads and settlements. Without ``wake``, it only polls."""
     engine = relay_engine(database)
     store: Any = SqlStore(engine, relay_id=relay_id, lease=settings.lease)
-    return Relay(
+    return RelayRunner(
         store if watch is None else TimedStore(store, watch),
         publisher,
         settings,

@@ -10,7 +10,6 @@ from collections.abc import Callable
 
 INTERNAL_METHODS = (
     "pillarbox.ConsumerStats.increment",
-    "pillarbox.Relay.__init__",
     "pillarbox.RunningConsumer.__init__",
     "pillarbox.ops.DeadLetters.__init__",
 )

@@ -14,7 +14,8 @@ from collections.abc import Collection, Sequence
 
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.publishing import Outcome, Rejected, Withheld
-from pillarbox.core.relay import Relay, RelaySettings, crash_recovery
+from pillarbox.core.relay import RelaySettings, crash_recovery
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
@@ -41,7 +42,7 @@ class CrashingPublisher(DatabasePublisher):
         ]
 
 
-def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool = False) -> Relay:
+def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool = False) -> RelayRunner:
     """Return a relay with short intervals that uses the crashing publisher."""
     # The default window, a sixteenth of this short lease, could end before the poison event is published.
     crash_recovery.BLAME_WINDOW_FRACTION = 1.0  # type: ignore[misc]
@@ -55,7 +56,7 @@ def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool
         due_interval=0.05,
     )
     store = SqlStore(relay_engine(database), relay_id=name, lease=lease)
-    return Relay(store, crashing_publisher, settings, election=store.election)
+    return RelayRunner(store, crashing_publisher, settings, election=store.election)
 
 
 def main(database: str, broker: str, lease: str, count: str, role: str) -> None:

@@ -9,7 +9,8 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from pillarbox.core.relay import Relay, housekeeping, leases, watermark
+from pillarbox.core.relay import housekeeping, leases, watermark
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql import crash_detector
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.wakeup.watcher import CommitWatcher
@@ -71,7 +72,7 @@ def relay(task: Task, lab: LabConnection) -> None:
     injector = SelfKillingInjector(task["relay"], broker, random)
     faultpoints.attach(injector.boundary)
     publisher = FaultyPublisher(broker, injector, random_fault_rates(random), random)
-    child_relay = Relay(
+    child_relay = RelayRunner(
         store,
         publisher,
         settings,

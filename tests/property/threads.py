@@ -6,10 +6,11 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from pillarbox.core.relay import Relay
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.store import CrashDetector
 from pillarbox.core.relay.wakeup.watcher import CommitWatcher
 from pillarbox.support.config.relay import RelaySettings
+from pillarbox.support.process.clock import SystemClock
 from tests.property.broker import Broker, FaultyPublisher, random_fault_rates
 from tests.property.faults import FaultInjector, FaultyStore, SuspendedClock
 from tests.property.harnesses import Harness
@@ -45,14 +46,14 @@ class ThreadRelay:
         publisher = FaultyPublisher(broker, self._injector, random_fault_rates(random), random)
         real_store = harness.store(name, settings.lease)
         store = FaultyStore(real_store, self._injector)
-        clock = SuspendedClock(self._injector) if self._suspends else None
+        clock = SuspendedClock(self._injector) if self._suspends else SystemClock()
         detector = getattr(real_store, "crash_detector", None)
         if detector is not None:
             detector = KillableDetector(detector)
             self._injector.on_death = detector.stop  # The connections of a killed process close.
         engine = getattr(real_store, "_engine", None)  # None in memory
         create_watcher = None if engine is None else partial(CommitWatcher, engine)
-        self._relay = Relay(
+        self._relay = RelayRunner(
             store,
             publisher,
             settings,

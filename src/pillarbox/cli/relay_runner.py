@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from pillarbox.core.relay.health import RelayStats
+from pillarbox.core.relay.relay import RelayStats
 from pillarbox.db.connections.credentials import url_of
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.inspection import is_inbox_only

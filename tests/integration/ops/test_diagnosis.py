@@ -10,9 +10,9 @@ from sqlalchemy import NullPool, create_engine, exc, text
 
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.core.relay.batch import Batch
-from pillarbox.core.relay.journal import RelayState
 from pillarbox.core.relay.retries import FailureRules, decide
 from pillarbox.core.relay.sql import journal
+from pillarbox.core.relay.sql.journal import RelayState
 from pillarbox.core.relay.store import Attempt, DeliveryKey
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions

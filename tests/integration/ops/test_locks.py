@@ -8,7 +8,8 @@ from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.outbox.sql import insert
-from pillarbox.core.relay import Relay, RelaySettings
+from pillarbox.core.relay import RelaySettings
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox_lab.conformance.store_harness import ManualRelay, event, hold_on, park
@@ -77,7 +78,7 @@ def test_a_relay_does_not_wait_for_events_that_are_not_committed(outbox: SqlOutb
             outbox.add([event(key=f"key-{n}") for n in range(count)])
             expected += count
             settings = RelaySettings(batch=max(5, count // 2), lease=30.0, broker_timeout=10.0)
-            Relay(store, publisher, settings).run(until_empty=True)
+            RelayRunner(store, publisher, settings).run(until_empty=True)
             assert len(publisher.arrived) == expected
         application.rollback()
 

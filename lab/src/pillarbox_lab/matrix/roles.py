@@ -18,7 +18,8 @@ from pillarbox import __version__
 from pillarbox.brokers.publishing import Outcome, Publisher, Unknown
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.core.outbox import Outbox
-from pillarbox.core.relay import Relay, RelaySettings
+from pillarbox.core.relay import RelaySettings
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.wakeup.watcher import CommitWatcher
 from pillarbox.db.connections.engines import relay_engine, sqlite_engine
@@ -86,7 +87,7 @@ def run_relay(task: Task, lab: LabConnection) -> None:
         publisher = _AckDroppingPublisher(publisher)
     engine, host = relay_engine(task["shop_url"]), socket.gethostname()
     store = SqlStore(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
-    relay = Relay(store, publisher, settings, create_watcher=partial(CommitWatcher, engine))
+    relay = RelayRunner(store, publisher, settings, create_watcher=partial(CommitWatcher, engine))
     lab.on_stop_request(relay.stop)
     relay.run()
 

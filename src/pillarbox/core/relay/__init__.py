@@ -1,11 +1,10 @@
 """The relay, which publishes committed events from the outbox to the broker.
 
-Start with ``loop.py``, which takes an event through the four steps: claim partitions, read, publish and settle. The
-modules outside ``sql/`` and ``wakeup/`` do not contain SQL. They use the ``Store`` protocol in ``store.py``.
+Start with `RelayLoop._process_batch` in ``loop.py``, which names the steps of a batch. The modules outside ``sql/`` and
+``wakeup/`` do not contain SQL. They read and write the outbox through the ``Store`` protocol in ``store.py``.
 """
 
-from pillarbox.core.relay.health import RelayStats
-from pillarbox.core.relay.relay import Relay
+from pillarbox.core.relay.relay import Relay, RelayStats
 from pillarbox.support.config.relay import RelaySettings
 
 __all__ = ["Relay", "RelaySettings", "RelayStats"]

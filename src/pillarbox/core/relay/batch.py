@@ -1,21 +1,19 @@
-"""A batch: the deliveries that are read, published and recorded together."""
+"""A batch of deliveries that are read, published and settled together, and the decision about its outcomes."""
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
+from pillarbox.brokers.publishing import Failure, Outcome, is_interrupted
 from pillarbox.core.relay.partitions import OwnedPartition
-from pillarbox.core.relay.store import Delivery, FailureCause, Hold, OrderingKey, Parked, Sent
-from pillarbox.events.message import Message
+from pillarbox.core.relay.store import Attempt, Delivery, FailureCause, Hold, OrderingKey, Parked, Sent, SentParked
 from pillarbox.events.partitions import is_ordered
 
-_new_tuple: Any = tuple.__new__  # Faster than the constructor of a named tuple.
 
-
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Batch:
     """The rows of one read, from either ``pillarbox_ready`` or ``pillarbox_parked``.
 
@@ -54,6 +52,10 @@ class Batch:
         """The ordering keys that `dead_letter` has blocked. Their later events must not be published."""
         return {hold.ordering_key for hold in self.holds}
 
+    def was_interrupted_alone(self, outcomes: Sequence[Outcome]) -> bool:
+        """Return True if the broker seemed to fail while only one event was in flight, namely this batch's."""
+        return self.is_isolated and len(outcomes) == 1 and is_interrupted(outcomes[0])
+
     def max_ids(self) -> dict[int, int]:
         """Return the highest row ID to publish in each partition."""
         return {number: max(row_ids) for number, row_ids in group_ids_by_partition(self.deliveries).items()}
@@ -89,25 +91,41 @@ class Batch:
             self.draining = {key: more for key, more in self.draining.items() if key.partition_no != partition_no}
 
 
+class Scope(NamedTuple):
+    """What is unavailable: a destination, or only a ``part`` of it, such as a routing key."""
+
+    destination: str
+    part: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.destination} ({self.part})" if self.part else self.destination
+
+
+@dataclass(slots=True)
+class Decision:
+    """The rows to write for a batch, and what its outcomes show about the broker."""
+
+    sent: Sequence[Sent] = field(default_factory=list)
+    sent_parked: list[SentParked] = field(default_factory=list)  # Like `sent`, but for the deliveries of a drain.
+    parked: list[Parked] = field(default_factory=list)
+    holds: dict[OrderingKey, Hold] = field(default_factory=dict)
+    freed: list[OrderingKey] = field(default_factory=list)  # Holds to remove, because they block no more rows.
+    # For each partition, the lowest row ID among the batch's rows that were neither sent nor parked.
+    first_remaining_ids: dict[int, int] = field(default_factory=dict)
+    broker_outage: Failure | None = None  # The first outcome that shows that the broker is unreachable.
+    interrupted: Sequence[Delivery] = ()  # The deliveries that may have caused that outage (see outages.py).
+    broker_answered: bool = False
+    unknown: int = 0  # The number of deliveries that the broker neither confirmed nor rejected.
+    skipped: int = 0  # The number of failed deliveries that got no hold, because `on_failure` is "skip".
+    destination_outages: dict[Scope, str] = field(default_factory=dict)  # The error message for each scope.
+    rejections: Counter[str] = field(default_factory=Counter)  # Permanent rejections by destination.
+    attempts: list[Attempt] = field(default_factory=list)
+
+
 def park_behind(hold: Hold, delivery: Delivery) -> Parked:
     """Return the parked row that makes a delivery wait for the failed event. `hold.head_id` is that event's row ID."""
     reason = f"held: waiting for event row {hold.head_id}, which has the same key"
     return Parked(delivery.key, delivery.ordering_key, "HELD", None, delivery.attempts, reason)
-
-
-def all_sent(deliveries: Sequence[Delivery], outcomes: Sequence[Any]) -> list[Sent]:
-    """Return the rows of a batch in which every outcome is ``Confirmed``, which is a partition and an offset."""
-    return [_new_tuple(Sent, delivery[:1] + outcome) for delivery, outcome in zip(deliveries, outcomes, strict=True)]
-
-
-def get_messages(deliveries: Sequence[Delivery]) -> Sequence[Message]:
-    """Return the message of each delivery."""
-    return [delivery.message for delivery in deliveries]
-
-
-def get_key_hashes(deliveries: Sequence[Delivery]) -> Sequence[int]:
-    """Return the key hash of each delivery."""
-    return [delivery.key_hash for delivery in deliveries]
 
 
 def group_ids_by_partition(rows: Sequence[Any]) -> Mapping[int, Sequence[int]]:

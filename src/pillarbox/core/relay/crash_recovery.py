@@ -61,11 +61,8 @@ class CrashRecovery:
     settings: RelaySettings
     monotonic: Callable[[], float]
 
-    def __post_init__(self) -> None:
-        self._stored_crash_loops: set[int] = set()  # The partitions whose crash count in the database is above 1.
-
     def record_in_flight(self, batch: Batch) -> Sequence[Lease]:
-        """Make sure that the stored ``in_flight_max_id`` covers the batch, before the batch is published.
+        """Mark the batch's partitions as busy, and make sure that the stored ``in_flight_max_id`` covers the batch.
 
         Usually a high enough value was stored with the previous batch's outcomes, and nothing is written.
 
@@ -74,6 +71,7 @@ class CrashRecovery:
         """
         owned = self.partitions.by_number
         previous_bounds = {number: partition.in_flight_max_id for number, partition in owned.items()}
+        batch.set_busy(True)
         try:
             progress = [
                 batch.partitions[number].progress()
@@ -84,6 +82,7 @@ class CrashRecovery:
                 progress = sorted(progress + self._raise_other_bounds(batch))
             lost_leases = self.store.settle(Settlement(progress)).lost if progress else ()
         except DatabaseError:
+            batch.set_busy(False)
             for number, bound in previous_bounds.items():
                 owned[number].in_flight_max_id = bound
             raise
@@ -137,29 +136,18 @@ class CrashRecovery:
                 hold = self.settings.on_failure == "hold"
                 batch.dead_letter(delivery, reason, "crash-loop", hold=hold)
 
-    def clear_suspects(self, now: float) -> None:
-        """Store "nothing is in flight" when a blame window ends, so that a later crash is not blamed on the suspect."""
+    def clear_outdated_state(self, now: float) -> None:
+        """Remove the stored suspects and crash loops that no longer apply."""
         blame_window = self.settings.lease * BLAME_WINDOW_FRACTION
         for partition in self.partitions:
-            if partition.isolated_at is None or now - partition.isolated_at <= blame_window:
-                continue
-            partition.isolated_at = None
-            if partition.busy and partition.in_flight_max_id:
-                partition.in_flight_max_id = 0
-                self.store.settle(Settlement([partition.progress()]))
-
-    def has_crash_loop(self) -> bool:
-        """Return True if a partition has a crash count above 1, either in memory or in the database."""
-        return bool(self._stored_crash_loops) or any(partition.crashes > 1 for partition in self.partitions)
-
-    def record_ended_crash_loops(self) -> None:
-        """Store crash counts that were reset in memory, so that operators do not see a crash loop that has ended."""
-        for partition in self.partitions:
-            if partition.crashes > 1:
-                self._stored_crash_loops.add(partition.number)
-            elif partition.number in self._stored_crash_loops and not partition.busy:
-                self.store.settle(Settlement([partition.progress()]))
-                self._stored_crash_loops.remove(partition.number)
+            if partition.isolated_at is not None and now - partition.isolated_at > blame_window:
+                partition.isolated_at = None  # The relay has survived the suspect, so it must not be blamed later.
+                if partition.busy and partition.in_flight_max_id:
+                    partition.in_flight_max_id = 0
+                    self.store.settle(Settlement([partition.progress()]))
+            if partition.has_stored_crash_loop and partition.crashes <= 1 and not partition.busy:
+                self.store.settle(Settlement([partition.progress()]))  # Otherwise operators would still see the loop.
+                partition.has_stored_crash_loop = False
 
 
 def group_size(crashes: int, batch_size: int) -> int:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from pillarbox.brokers.publishing import (
@@ -64,6 +64,7 @@ class FailureHistory:
     def __init__(self) -> None:
         self._routes: dict[_RouteName, _Route] = {}  # ordered by the time of the last failure
         self._failures: dict[DeliveryKey, tuple[_Route, int]] = {}  # the route, and its score at the last failure
+        self._connection = _ConnectionHistory()
 
     def is_down(self, message: Message) -> bool:
         """Return True if the message's route fails for other events too."""
@@ -74,36 +75,42 @@ class FailureHistory:
         """Return True if this is one of the first few deliveries that failed since their route accepted an event."""
         return key in self._failures and key in self._failures[key][0].new_failures
 
-    def attribute(
-        self, deliveries: Sequence[Delivery], outcomes: Sequence[Outcome], now: float, *, may_count: bool = True
-    ) -> Sequence[Outcome]:
-        """Record a batch. Return its outcomes, in which the failures that their event causes count as attempts.
+    def attribute(self, batch: Batch, outcomes: Sequence[Outcome], now: float) -> Sequence[Outcome]:
+        """Record a batch, and return its outcomes. A failure gets a narrower scope if the history supports that.
 
-        Without ``may_count``, the failures are only recorded.
+        * A failure that its event causes gets the scope "event", so it counts as an attempt.
+        * Any other event that was interrupted alone gets the scope "destination", so only its key has to wait.
         """
-        while self._routes:
-            name, oldest = next(iter(self._routes.items()))
-            if len(self._routes) <= _MAX_ROUTES and now - oldest.last_failure_at <= _MAX_AGE:
-                break
-            del self._routes[name]
-        if not self._routes:
-            self._failures.clear()
-            if {*map(type, outcomes)} <= {Confirmed}:
-                return outcomes
+        self._connection.record(batch, outcomes, now)
+        self._forget_old_routes(now)
+        if not self._routes and {*map(type, outcomes)} <= {Confirmed}:
+            return outcomes
+        is_alone = batch.was_interrupted_alone(outcomes)
         failures = []
-        for index, (delivery, outcome) in enumerate(zip(deliveries, outcomes, strict=True)):
+        for index, (delivery, outcome) in enumerate(zip(batch.deliveries, outcomes, strict=True)):
             if isinstance(outcome, Confirmed):
                 self._record_confirmed(delivery)
-            elif not isinstance(outcome, Withheld) and _looks_like_outage(outcome):
+            elif not isinstance(outcome, Withheld) and (is_alone or _looks_like_outage(outcome)):
                 failures.append((index, delivery, outcome))
         # Record the whole batch first, because its order says nothing about the order in which the broker answered.
         routes = [self._record_failure(delivery, outcome, now) for _, delivery, outcome in failures]
+        may_count = not (is_alone and now < self._connection.unreliable_until)
         attributed = list(outcomes)
         for route, (index, delivery, outcome) in zip(routes, failures, strict=True):
             if not outcome.certain and self._fails_alone(delivery.key, route) and may_count:
                 outcome_class = Unknown if isinstance(outcome, Unknown) else Rejected
                 attributed[index] = outcome_class(outcome.reason, scope="event")
+            elif is_alone:
+                attributed[index] = replace(outcome, scope="destination")
         return attributed
+
+    def _forget_old_routes(self, now: float) -> None:
+        while self._routes:
+            name, oldest = next(iter(self._routes.items()))
+            if len(self._routes) <= _MAX_ROUTES and now - oldest.last_failure_at <= _MAX_AGE:
+                return
+            del self._routes[name]
+        self._failures.clear()
 
     def _record_confirmed(self, delivery: Delivery) -> None:
         message = delivery.message
@@ -133,19 +140,16 @@ class FailureHistory:
         return previous_route is route and route.score > previous_score and not route.is_down
 
 
-class ConnectionHistory:
+class _ConnectionHistory:
     """Detects a broker connection that breaks whichever events are sent, such as behind a faulty load balancer.
 
     If all events of an interrupted batch are confirmed later, none of them was the cause. For the next minute, an
-    interruption is then no evidence against an event. `broker_outage` defines "interrupted" and "isolated".
+    interruption is then no evidence against an event. `outages` defines "interrupted" and "isolated".
     """
 
     def __init__(self) -> None:
         self._unconfirmed: deque[set[DeliveryKey]] = deque(maxlen=_MAX_INTERRUPTED_BATCHES)  # one set for each batch
-        self._forget_at = self._unreliable_until = float("-inf")
-
-    def is_unreliable(self, now: float) -> bool:
-        return now < self._unreliable_until
+        self._forget_at = self.unreliable_until = float("-inf")
 
     def record(self, batch: Batch, outcomes: Sequence[Outcome], now: float) -> None:
         if now >= self._forget_at:
@@ -157,7 +161,7 @@ class ConnectionHistory:
         for keys in filter(None, self._unconfirmed):
             keys.difference_update(keys & confirmed)  # The intersection iterates over only the smaller set.
             if not keys:
-                self._unreliable_until = now + _UNRELIABLE_SECONDS
+                self.unreliable_until = now + _UNRELIABLE_SECONDS
         # If the batch is not isolated, an event of another batch may have broken the connection.
         if batch.is_isolated and (keys := {delivery.key for delivery, outcome in results if is_interrupted(outcome)}):
             self._unconfirmed.append(keys)

@@ -13,8 +13,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.core.relay.health import RelayStats
 from pillarbox.core.relay.partitions import OwnedPartitions
+from pillarbox.core.relay.relay import RelayStats
 from pillarbox.core.relay.store import Lease, PendingWork, Span, Store
 from pillarbox.core.relay.watermark import WatermarkTracker
 from pillarbox.errors import DatabaseError
@@ -72,12 +72,13 @@ class Housekeeping:
         return self.store.has_work(self._spans())
 
     def prepare_pending_work(self, pending: PendingWork, now: float) -> bool:
-        """Run the tasks that a poll has found to be necessary. Return False if there is nothing to publish."""
+        """Run the tasks that a poll has found to be necessary. Return False if there is nothing to read."""
         if pending.due:
             self._move_due_rows(now)
         if pending.drain:
             self._load_released_holds(now)
-        return pending.ready or pending.due or self._any_hold_due(now)
+        has_crash_loop = any(partition.crashes > 1 for partition in self.partitions)  # Only a read can end it.
+        return pending.ready or pending.due or self._any_hold_due(now) or has_crash_loop
 
     def is_outbox_empty(self, now: float) -> bool:
         """Return True if the relay's partitions have nothing to publish. If it owns none, check all partitions."""

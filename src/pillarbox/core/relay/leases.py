@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
 from pillarbox.core.relay import crash_recovery
-from pillarbox.core.relay.health import RelayStats
 from pillarbox.core.relay.partitions import OwnedPartitions
+from pillarbox.core.relay.relay import RelayStats
+from pillarbox.core.relay.run_state import RunState
 from pillarbox.core.relay.store import Lease, Members, PendingWork, Store
-from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import DatabaseError, DuplicateRelayIdError
 from pillarbox.support.config.relay import RelaySettings
 from pillarbox.support.process.background_work import create_thread
@@ -37,10 +37,7 @@ class Heartbeat:
 
     Args:
         store: The store that holds the leases.
-        lease: The duration of a lease in seconds.
-        monotonic: The relay's clock.
-        stats: The relay's counters.
-        database_outage: The tracker that logs failed renewals.
+        run_state: The relay's settings, clock and counters, and the tracker that logs failed renewals.
         on_tick: Called every second while the database is reachable. Its argument is True for the final call.
 
     Attributes:
@@ -48,19 +45,17 @@ class Heartbeat:
     """
 
     store: Store
-    lease: float
-    monotonic: Callable[[], float]
-    stats: RelayStats
-    database_outage: OutageTracker
+    run_state: RunState
     on_tick: Callable[[bool], None]
 
     def __post_init__(self) -> None:
+        self._seconds, self._monotonic = self.run_state.settings.lease, self.run_state.clock.monotonic
         self.failing = False
         self._lock = threading.Lock()
         self._leases: tuple[Lease, ...] = ()
         self._lost: list[Lease] = []
         self._error: BaseException | None = None
-        self._renewed_at = self.monotonic()
+        self._renewed_at = self._monotonic()
         self._reached_database_at = time.monotonic()
         self._no_takeover_until = 0.0
         self._wakeup = threading.Event()
@@ -69,7 +64,7 @@ class Heartbeat:
 
     def start(self) -> None:
         """Start the thread. Call this right after the relay has registered."""
-        self._renewed_at, self._reached_database_at = self.monotonic(), time.monotonic()
+        self._renewed_at, self._reached_database_at = self._monotonic(), time.monotonic()
         self._thread.start()
 
     def set_leases(self, leases: Sequence[Lease]) -> None:
@@ -91,7 +86,7 @@ class Heartbeat:
     @property
     def leases_are_fresh(self) -> bool:
         """True if the last renewal is less than two thirds of a lease ago. The relay may start a batch only then."""
-        return self.monotonic() - self._renewed_at < self.lease * 2 / 3
+        return self._monotonic() - self._renewed_at < self._seconds * 2 / 3
 
     @property
     def may_take_over(self) -> bool:
@@ -104,7 +99,7 @@ class Heartbeat:
 
     @property
     def _has_renewal_gap(self) -> bool:
-        return time.monotonic() - self._reached_database_at > self.lease / 2
+        return time.monotonic() - self._reached_database_at > self._seconds / 2
 
     def renew_now(self) -> None:
         """Request a renewal ahead of schedule."""
@@ -115,10 +110,10 @@ class Heartbeat:
         self._stopping = True
         self._wakeup.set()
         if self._thread.is_alive():
-            self._thread.join(timeout=self.lease)
+            self._thread.join(timeout=self._seconds)
 
     def _run(self) -> None:
-        renew_at = time.monotonic() + self.lease / 3
+        renew_at = time.monotonic() + self._seconds / 3
         while True:
             requested = self._wakeup.wait(min(1.0, renew_at - time.monotonic()))
             if requested:
@@ -126,7 +121,7 @@ class Heartbeat:
             stopping = self._stopping
             try:
                 if not stopping and (requested or time.monotonic() >= renew_at):
-                    delay = self.lease / 3 if self._renew() else min(1.0, self.lease / 10)
+                    delay = self._seconds / 3 if self._renew() else min(1.0, self._seconds / 10)
                     renew_at = time.monotonic() + delay
                 if not self.failing:
                     self.on_tick(stopping)
@@ -138,22 +133,22 @@ class Heartbeat:
                 return
 
     def _renew(self) -> bool:
-        started_at, leases = self.monotonic(), self._leases
+        started_at, leases = self._monotonic(), self._leases
         try:
-            lost = self.store.renew(self.lease, leases)
+            lost = self.store.renew(self._seconds, leases)
         except DatabaseError as error:
-            self.stats.database_errors += 1
+            self.run_state.stats.database_errors += 1
             self.failing = True
-            self.database_outage.record_failure(error, 0.0)
+            self.run_state.database_outage.record_failure(error, 0.0)
             return False
         self.failing = False
         if self._has_renewal_gap:
-            self._no_takeover_until = time.monotonic() + self.lease / 2
+            self._no_takeover_until = time.monotonic() + self._seconds / 2
         self._reached_database_at = time.monotonic()
         with self._lock:
             self._lost.extend(lost)
             self._renewed_at = started_at
-        self.stats.renewed += len(leases) - len(lost)
+        self.run_state.stats.renewed += len(leases) - len(lost)
         return True
 
 
@@ -194,8 +189,8 @@ class Rebalancer:
             self._rebalance(now)
 
     def rebalance_while_idle(self, now: float, pending: PendingWork) -> None:
-        """Rebalance if the store asks for it, the number of relays has changed, or the idle interval has passed."""
-        if pending.needs_rebalance or pending.relays != self.relay_count or now >= self._idle_due_at:
+        """Rebalance if the number of relays has changed, or the idle interval has passed."""
+        if pending.relays != self.relay_count or now >= self._idle_due_at:
             self._rebalance(now)
 
     def _rebalance(self, now: float) -> None:

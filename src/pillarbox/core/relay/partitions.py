@@ -1,17 +1,21 @@
-"""The in-memory state of the partitions that a relay owns."""
+"""The in-memory state of the partitions that a relay owns: each one's lease, low watermark and holds."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import heapq
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Final
+from itertools import chain, islice
+from typing import Final, NamedTuple
 
-from pillarbox.core.relay.holds import Holds
-from pillarbox.core.relay.store import DeliveryKey, Lease, Partition, Progress, Span
-from pillarbox.events.partitions import hash_of
+from pillarbox.core.relay.store import EVERY_KEY, DeliveryKey, Hold, Lease, OrderingKey, Partition, Progress, Span
 
 ALWAYS_READ_IDS: Final = 1_000
 """Rows up to this ID are always read. Finding such a row below the low watermark shows that the IDs were reset."""
+
+MAX_PROBE_DELAY: Final = 15.0
+"""The longest delay, in seconds, before an unavailable destination is tried again."""
 
 
 @dataclass(slots=True)
@@ -27,7 +31,7 @@ class OwnedPartition:
     busy: bool = False  # A batch of this partition is in flight. There is never more than one.
     releasing: bool = False  # The partition will be released as soon as it is not busy.
     consecutive_drains: int = 0  # Drains (batches from pillarbox_parked) since pillarbox_ready was last read.
-    interrupted_rows: int = 0  # The number of ready rows to read before other partitions (see broker_outage.py).
+    interrupted_rows: int = 0  # The number of ready rows to read before other partitions (see outages.py).
 
     # The low watermark (see watermark.py)
     settled_max_id: int = 0  # Up to this ID, every row that the relay has read is no longer in pillarbox_ready.
@@ -41,6 +45,7 @@ class OwnedPartition:
     recovery_paused: bool = False  # All events left to recover are blocked by holds that are not due yet.
     warmup_until: float = 0.0  # No suspect is published before this time.
     recovery_checked: bool = False  # The relay has looked for events to recover at least once.
+    has_stored_crash_loop: bool = False  # The crash count in the database is above 1.
 
     @property
     def number(self) -> int:
@@ -93,16 +98,6 @@ class OwnedPartitions:
         """Return the total number of holds. Safe to call from any thread."""
         return sum(len(partition.holds) for partition in list(self))
 
-    def count_held_keys(self, destination: str) -> int:
-        """Return the number of a destination's holds that the relay will retry."""
-        destination_hash = hash_of(destination)
-        return sum(partition.holds.counts[destination_hash] for partition in self)
-
-    def retry_within(self, seconds: float, destination: str, now: float) -> None:
-        """Make every hold that waits for an outage of this destination due within ``seconds``."""
-        for partition in self:
-            partition.holds.reschedule_outage_holds(seconds, now, hash_of(destination))
-
     def add(self, acquired: Partition, now: float) -> OwnedPartition:
         """Add a newly acquired partition.
 
@@ -117,6 +112,7 @@ class OwnedPartitions:
             settled_max_id=acquired.low_watermark,
             next_watermark=acquired.low_watermark,
         )
+        partition.has_stored_crash_loop = partition.crashes > 1
         self.by_number[partition.number] = partition
         return partition
 
@@ -131,3 +127,122 @@ class OwnedPartitions:
         """Return the matching partitions from which a batch may be read, sorted by number."""
         matches = (partition for partition in self if partition.is_available and predicate(partition))
         return sorted(matches, key=lambda partition: partition.number)
+
+
+class HoldEntry(NamedTuple):
+    """A hold and the monotonic time at which it is due. ``due_at`` is None if only an operator can release it."""
+
+    hold: Hold
+    due_at: float | None
+
+
+class Holds:
+    """The holds of one partition, with a schedule of when they are due. `Hold` describes the modes.
+
+    A hold is due when the relay should try to publish its events again. A hold in mode "drain" is always due.
+
+    There may be a million holds in mode "dead". To save memory, each of them keeps only the dead letter's row ID (about
+    100 bytes per hold). The destination and reason of every hold are dropped, because the relay never uses them.
+    """
+
+    def __init__(self, holds: Iterable[Hold], now: float) -> None:
+        self._entries: dict[OrderingKey, HoldEntry] = {}  # All holds except those in mode "dead".
+        self.counts: Counter[int] = Counter()  # The number of those holds, by destination hash.
+        # For holds in mode "dead": (partition, destination hash) -> key hash -> row ID of the dead letter.
+        self._dead_head_ids: dict[tuple[int, int], dict[int, int]] = {}
+        self._schedule: list[tuple[float, OrderingKey]] = []  # A heap. It may contain outdated items.
+        for hold in holds:
+            self.put(hold, now)
+        # A due time may be far in the future if the clock was set too far ahead when that time was stored.
+        self.reschedule_outage_holds(MAX_PROBE_DELAY, now)
+
+    def __len__(self) -> int:
+        return len(self._entries) + sum(map(len, list(self._dead_head_ids.values())))
+
+    def __bool__(self) -> bool:
+        return bool(self._entries) or any(self._dead_head_ids.values())
+
+    @property
+    def scheduled(self) -> Iterator[HoldEntry]:
+        """The holds that have a due time. This includes the holds whose mode is `drain`."""
+        return (entry for entry in self._entries.values() if entry.due_at is not None)
+
+    def get(self, key: OrderingKey) -> HoldEntry | None:
+        """Return the hold on exactly this ordering key."""
+        entry = self._entries.get(key)
+        if entry is not None or not self._dead_head_ids:
+            return entry
+        partition_no, key_hash, destination_hash = key
+        head_id = self._dead_head_ids.get((partition_no, destination_hash), {}).get(key_hash)
+        return None if head_id is None else HoldEntry(Hold(key, "dead", head_id, None, "", ""), None)
+
+    def blocking(self, key: OrderingKey) -> Hold | None:
+        """Return the hold that blocks this ordering key: a hold on the key itself, or on its whole destination."""
+        entry = self.get(key) or self.get(key._replace(key_hash=EVERY_KEY))
+        return None if entry is None else entry.hold
+
+    def key_hashes(self, limit: int) -> list[int]:
+        """Return up to ``limit`` hashes of keys that have their own hold."""
+        key_hashes = chain((key.key_hash for key in self._entries), *self._dead_head_ids.values())
+        return list(islice((key_hash for key_hash in key_hashes if key_hash != EVERY_KEY), limit))
+
+    def put(self, hold: Hold, now: float) -> None:
+        """Add a hold, or replace the hold on the same ordering key."""
+        self.remove(hold.ordering_key)
+        if hold.mode == "dead":
+            partition_no, key_hash, destination_hash = hold.ordering_key
+            self._dead_head_ids.setdefault((partition_no, destination_hash), {})[key_hash] = hold.head_id
+            return
+        due_at = 0.0 if hold.mode == "drain" else None if hold.due_in is None else now + hold.due_in
+        self._entries[hold.ordering_key] = HoldEntry(hold._replace(destination="", reason=""), due_at)
+        self.counts[hold.ordering_key.destination_hash] += 1
+        if due_at is not None:
+            heapq.heappush(self._schedule, (due_at, hold.ordering_key))
+            if len(self._schedule) > 2 * len(self._entries) + 64:  # Rebuild the heap without its outdated items.
+                self._schedule = [
+                    (entry.due_at, key) for key, entry in self._entries.items() if entry.due_at is not None
+                ]
+                heapq.heapify(self._schedule)
+
+    def reschedule_outage_holds(self, max_delay: float, now: float, destination_hash: int | None = None) -> None:
+        """Spread "outage" holds evenly over the next `max_delay` seconds if they would otherwise be due later."""
+        late_holds = [
+            hold
+            for hold, due_at in self._entries.values()
+            if hold.mode == "outage" and (due_at or 0) > now + max_delay
+            if destination_hash in (None, hold.ordering_key.destination_hash)
+        ]
+        for position, hold in enumerate(late_holds, start=1):
+            self.put(hold._replace(due_in=max_delay * position / len(late_holds)), now)
+
+    def remove(self, key: OrderingKey) -> None:
+        partition_no, key_hash, destination_hash = key
+        if self._entries.pop(key, None) is not None:
+            self.counts[destination_hash] -= 1
+            if not self.counts[destination_hash]:
+                del self.counts[destination_hash]
+        if self._dead_head_ids:
+            self._dead_head_ids.get((partition_no, destination_hash), {}).pop(key_hash, None)
+
+    def due(self, now: float, limit: int) -> list[Hold]:
+        """Return up to ``limit`` holds that are due. A key's hold is postponed while its destination is failing."""
+        due_holds: list[Hold] = []
+        items_to_push: list[tuple[float, OrderingKey]] = []
+        seen: set[OrderingKey] = set()  # A hold that was put twice with the same due time is in the heap twice.
+        while self._schedule and self._schedule[0][0] <= now and len(due_holds) < limit:
+            due_at, key = heapq.heappop(self._schedule)
+            entry = self._entries.get(key)
+            if entry is None or entry.due_at != due_at or key in seen:
+                continue
+            seen.add(key)
+            destination_entry = self.get(key._replace(key_hash=EVERY_KEY)) if key.key_hash != EVERY_KEY else None
+            if destination_entry is not None and destination_entry.hold.mode in ("outage", "dead"):
+                postponed_to = max(destination_entry.due_at or 0.0, now + 1.0)
+                self._entries[key] = entry._replace(due_at=postponed_to)
+                items_to_push.append((postponed_to, key))
+                continue
+            items_to_push.append((due_at, key))  # The hold stays due until it is replaced or removed.
+            due_holds.append(entry.hold)
+        for item in items_to_push:
+            heapq.heappush(self._schedule, item)
+        return due_holds

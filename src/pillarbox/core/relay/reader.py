@@ -14,7 +14,7 @@ from math import ceil
 from typing import Final, NamedTuple
 
 from pillarbox.core.relay import crash_recovery
-from pillarbox.core.relay.batch import Batch, get_messages, group_ids_by_partition, park_behind
+from pillarbox.core.relay.batch import Batch, group_ids_by_partition, park_behind
 from pillarbox.core.relay.partitions import OwnedPartition, OwnedPartitions
 from pillarbox.core.relay.store import DanglingDelivery, Delivery, Hold, OrderingKey, Parked, ReadResult, Store
 
@@ -89,7 +89,7 @@ class BatchReader:
         self._next_drain_partition = 0
         self._last_batch_was_drain = False
 
-    def next_batch(self, limit: int, max_bytes: int, now: float, *, isolated: bool = False) -> Batch | None:
+    def next_batch(self, limit: int, max_bytes: int, now: float, *, isolated: bool) -> Batch | None:
         """Read up to ``limit`` events and ``max_bytes`` of payload, or return None if there are no events.
 
         The first event may exceed ``max_bytes``. With ``isolated``, a drain reads the events of only one hold.
@@ -275,7 +275,7 @@ def build_ready_batch(
                 raise PayloadNeededError
             else:
                 deliveries.append(delivery)
-    size = sum([len(message.payload) for message in get_messages(deliveries)])
+    size = sum([len(delivery.message.payload) for delivery in deliveries])
     return Batch(partitions, deliveries, parked, _read_up_to(row_ids, read_partitions, more=result.more), None, size)
 
 

@@ -9,9 +9,8 @@ This module does not do any I/O, so every combination of outcomes can be tested 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from typing import Literal, NamedTuple, assert_never
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Literal, NamedTuple, assert_never
 
 from pillarbox.brokers.publishing import (
     Confirmed,
@@ -20,19 +19,13 @@ from pillarbox.brokers.publishing import (
     Rejected,
     Unknown,
     Withheld,
+    is_interrupted,
     rejects_destination,
 )
-from pillarbox.core.relay.batch import Batch, all_sent, park_behind
+from pillarbox.core.relay.batch import Batch, Decision, Scope, park_behind
 from pillarbox.core.relay.invalid_rows import InvalidRow
-from pillarbox.core.relay.outages import (
-    MAX_CONSECUTIVE_REJECTIONS,
-    MAX_HELD_KEYS,
-    MAX_PROBE_DELAY,
-    Scope,
-    extra_probe_delay,
-    partial_scope,
-    route_scope,
-)
+from pillarbox.core.relay.outages import MAX_CONSECUTIVE_REJECTIONS, MAX_HELD_KEYS, extra_probe_delay, route_scope
+from pillarbox.core.relay.partitions import MAX_PROBE_DELAY
 from pillarbox.core.relay.store import (
     EVERY_KEY,
     Attempt,
@@ -50,25 +43,18 @@ from pillarbox.events.message import Message
 from pillarbox.events.partitions import is_ordered
 from pillarbox.support.config.retry import RetryPolicy
 
-OutcomeKind = Literal[
-    "confirmed", "permanent", "retryable", "unavailable", "unknown", "unknown-in-outage", "destination-outage"
-]
+FailureKind = Literal["permanent", "retryable", "unavailable", "unknown", "unknown-in-outage", "destination-outage"]
+
+_new_tuple: Any = tuple.__new__  # Faster than the constructor of a named tuple.
 
 
-def classify(outcome: Outcome) -> OutcomeKind:
-    """Return the kind of a publisher's outcome, which determines whether it counts towards the retry limit.
+def classify(outcome: Failure) -> FailureKind:
+    """Return the kind of a failure, which determines whether it counts towards the retry limit.
 
     "unknown" means that the broker did not answer, so it may or may not have stored the message. The destination
     showed no sign of an outage, so the message itself may be the cause, and the failure counts as an attempt. The kinds
     that describe an outage do not count: "unavailable", "unknown-in-outage" and "destination-outage".
-
-    ``Withheld`` is unrelated to holds. It means that the publisher did not send the message, because an earlier message
-    with the same key was not confirmed or because time ran out. It does not count as an attempt either.
     """
-    if isinstance(outcome, Confirmed):
-        return "confirmed"
-    if isinstance(outcome, Withheld):
-        return "unavailable"
     match outcome.scope:
         case "event":
             return "unknown" if isinstance(outcome, Unknown) else "permanent" if outcome.certain else "retryable"
@@ -81,18 +67,16 @@ def classify(outcome: Outcome) -> OutcomeKind:
 
 
 class NextState(NamedTuple):
-    """The state of a delivery after a publish. ``UNCHANGED`` means that an outage prevented the attempt."""
+    """The state of a delivery after a failure. ``UNCHANGED`` means that an outage prevented the attempt."""
 
-    state: Literal["SENT", "RETRY", "DEAD", "UNCHANGED"]
+    state: Literal["RETRY", "DEAD", "UNCHANGED"]
     attempts: int  # The new value of the delivery's counter of failed attempts.
     due_in: float | None = None  # Seconds until the retry.
 
 
-def next_state(kind: OutcomeKind, attempts: int, policy: RetryPolicy, random_fraction: float) -> NextState:
+def next_state(kind: FailureKind, attempts: int, policy: RetryPolicy, random_fraction: float) -> NextState:
     """Apply the retry policy to a delivery that had ``attempts`` failed attempts before this outcome."""
     match kind:
-        case "confirmed":
-            return NextState("SENT", attempts)
         case "permanent":
             return NextState("DEAD", attempts + 1)
         case "retryable" | "unknown":
@@ -130,34 +114,13 @@ class FailureRules(NamedTuple):
     count_held_keys: Callable[[str], int] = lambda destination: 0
 
 
-@dataclass(slots=True)
-class Decision:
-    """The rows to write for a batch, and what its outcomes show about the broker."""
-
-    sent: Sequence[Sent] = field(default_factory=list)
-    sent_parked: list[SentParked] = field(default_factory=list)  # Like `sent`, but for the deliveries of a drain.
-    parked: list[Parked] = field(default_factory=list)
-    holds: dict[OrderingKey, Hold] = field(default_factory=dict)
-    freed: list[OrderingKey] = field(default_factory=list)  # Holds to remove, because they block no more rows.
-    # For each partition, the lowest row ID among the batch's rows that were neither sent nor parked.
-    first_remaining_ids: dict[int, int] = field(default_factory=dict)
-    broker_outage: Failure | None = None  # The first outcome that shows that the broker is unreachable.
-    broker_answered: bool = False
-    unknown: int = 0  # The number of deliveries that the broker neither confirmed nor rejected.
-    skipped: int = 0  # The number of failed deliveries that got no hold, because `on_failure` is "skip".
-    destination_outages: dict[Scope, str] = field(default_factory=dict)  # The error message for each scope.
-    rejections: Counter[str] = field(default_factory=Counter)  # Permanent rejections by destination.
-    attempts: list[Attempt] = field(default_factory=list)
-
-
 def decide(batch: Batch, outcomes: Sequence[Outcome], rules: FailureRules) -> Decision:
     """Decide what to record for a published batch. ``outcomes`` has one item for each delivery, in the same order."""
     if not batch.is_drain and {*map(type, outcomes)} <= {Confirmed}:  # The fast path, taken by nearly every batch.
-        decision = Decision(sent=all_sent(batch.deliveries, outcomes))
-    else:
-        decision = _DecisionBuilder(batch, outcomes, rules).build()
-    decision.broker_answered = decision.broker_answered or bool(decision.sent or decision.sent_parked)
-    return decision
+        results: Iterable[Any] = zip(batch.deliveries, outcomes, strict=True)
+        sent = [_new_tuple(Sent, delivery[:1] + outcome) for delivery, outcome in results]  # key, partition, offset
+        return Decision(sent=sent, broker_answered=bool(sent))
+    return _DecisionBuilder(batch, outcomes, rules).build()
 
 
 class _DecisionBuilder:
@@ -165,13 +128,13 @@ class _DecisionBuilder:
 
     def __init__(self, batch: Batch, outcomes: Sequence[Outcome], rules: FailureRules) -> None:
         self._sent: list[Sent] = []
-        self._decision = Decision(sent=self._sent)
         self._batch = batch
         self._results = list(zip(batch.deliveries, outcomes, strict=True))
         self._rules = rules
         self._working_destinations = {
             delivery.message.destination for delivery, outcome in self._results if isinstance(outcome, Confirmed)
         }
+        self._decision = Decision(sent=self._sent, broker_answered=bool(self._working_destinations))
         self._deferred: list[tuple[Delivery, OrderingKey]] = []  # Not confirmed, but not counted as an attempt.
         self._blocked_keys: set[OrderingKey] = set()  # Keys with an unconfirmed event in this batch.
         self._failed_keys: Counter[str] = Counter()  # By destination, the keys that this batch holds for an outage.
@@ -189,7 +152,7 @@ class _DecisionBuilder:
                 # `delivery.key` is the primary key of the delivery's row, not its ordering key.
                 decision.attempts.append(Attempt(delivery.key, "unknown", outcome.reason))
             is_blocked = ordering_key in self._blocked_keys or self._find_new_hold(ordering_key) is not None
-            if isinstance(outcome, Withheld) or is_blocked:
+            if isinstance(outcome, Withheld) or is_blocked:  # Withheld means that the publisher did not send it.
                 self._deferred.append((delivery, ordering_key))
             else:
                 self._add_failure(delivery, ordering_key, outcome)
@@ -199,6 +162,8 @@ class _DecisionBuilder:
         still_held = self._unfinished_holds | decision.holds.keys() | self._batch.dead_lettered_keys
         has_more_by_hold = self._batch.draining or {}
         decision.freed = [key for key, has_more in has_more_by_hold.items() if not has_more and key not in still_held]
+        if decision.broker_outage is not None:
+            decision.interrupted = [delivery for delivery, outcome in self._results if is_interrupted(outcome)]
         return decision
 
     def _add_confirmed(self, delivery: Delivery, outcome: Confirmed) -> None:
@@ -224,7 +189,6 @@ class _DecisionBuilder:
             decision.broker_outage = decision.broker_outage or outcome
             self._deferred.append((delivery, ordering_key))
             return
-        assert state != "SENT"
         reason = f"{kind}: {outcome.reason}"
         if isinstance(outcome, Rejected):
             decision.attempts.append(Attempt(delivery.key, "rejected", outcome.reason))
@@ -259,7 +223,7 @@ class _DecisionBuilder:
         if outcome.scope == "route":
             scope = route_scope(delivery.message)
         elif destination in self._working_destinations:
-            scope = partial_scope(destination)
+            scope = Scope(destination, "some keys")  # For example, one partition of a Kafka topic.
         else:
             scope = Scope(destination)
         reason = f"{'the destination rejects every event' if was_rejected else 'destination-outage'}: {outcome.reason}"

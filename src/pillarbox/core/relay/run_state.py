@@ -1,18 +1,21 @@
-"""The state that a relay keeps when it restarts its loop."""
+"""The state that a relay keeps when it restarts its loop, and the rules for its liveness and readiness."""
 
 from __future__ import annotations
 
 import os
 import threading
-from contextlib import suppress
-from typing import Final
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Final, NamedTuple
 
-from pillarbox.core.relay.broker_outage import BrokerOutage
-from pillarbox.core.relay.health import NOT_LIVE_AFTER, LivenessTracker, RelayStats
+from pillarbox.core.relay.outages import BrokerOutage
+from pillarbox.core.relay.relay import RelayStats
 from pillarbox.db.outages import OutageTracker
-from pillarbox.errors import UsedAfterForkError
+from pillarbox.errors import BrokerUnavailableError, DatabaseError, DatabaseUnavailableError, UsedAfterForkError
 from pillarbox.support.config.relay import RelaySettings
 from pillarbox.support.process.clock import Clock
+from pillarbox.support.process.cpu_budget import UNLIMITED
+from pillarbox.support.process.health import Health
 from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.relay")
@@ -20,16 +23,29 @@ log = get_logger("pillarbox.relay")
 FAST_STOP_TIMEOUT: Final = 0.4
 """Seconds that the application waits for the relay to stop while the broker or the database is unavailable."""
 
+NOT_READY_AFTER: Final = 5.0
+"""Seconds without a loop iteration after which the relay is not ready. The usual cause is a slow server."""
+
+NOT_LIVE_AFTER: Final = 60.0
+"""Seconds without a loop iteration after which the relay is not live. If the lease is longer, its duration applies.
+
+Every call to a server has a shorter timeout, so a slow server alone cannot fail the liveness check.
+"""
+
 
 class RunState:
-    """The counters, outages and stop request of a `Relay`. Each `RelayLoop` that it creates uses the same object.
+    """The counters, outages and stop request of a relay. All its loops use the same object.
 
     Attributes:
+        settings: The settings for the loop. An embedded relay has a smaller default batch size.
+        budget: Limits the CPU time of an embedded relay.
         until_empty: The argument of `Relay.run`.
         broker_timeout: The argument of `Relay.run`.
     """
 
     def __init__(self, settings: RelaySettings, clock: Clock) -> None:
+        self.settings = settings
+        self.budget = UNLIMITED
         self.clock = clock
         self.stats = RelayStats()
         self.liveness = LivenessTracker(max(settings.lease, NOT_LIVE_AFTER), clock)
@@ -60,3 +76,112 @@ class RunState:
                 f"This relay was created in process {self._pid}, but is being used in process {os.getpid()}.",
                 fix="Create and start the relay in the worker, after the fork. Each worker then runs its own relay.",
             )
+
+    def check_broker_timeout(self) -> None:
+        duration = self.broker_outage.duration(self.clock.monotonic())
+        if self.broker_timeout is not None and duration >= self.broker_timeout:
+            raise BrokerUnavailableError(
+                f"The broker has been unreachable for {duration:.0f} s. The remaining events stay in the outbox, and"
+                " the outage does not count towards their retry limit.",
+                fix="Check that the broker is running and that its URL is correct, then run the command again.",
+            )
+
+    def record_database_error(self, error: DatabaseError) -> float:
+        """Log and count the error, and return the number of seconds to wait before the next attempt.
+
+        With ``until_empty``, raise the error instead if only an operator can resolve it.
+        """
+        if self.until_empty and not isinstance(error, DatabaseUnavailableError):
+            raise error
+        self.stats.database_errors += 1
+        self.liveness.record_iteration(database_reachable=False)
+        return self.database_outage.record_failure(error, self.settings.probe_interval)
+
+
+class HealthInputs(NamedTuple):
+    running: bool
+    last_iteration_age: float | None  # In seconds. None before the first iteration of the loop.
+    database_reachable: bool
+    broker_reachable: bool
+    owned: int | None = None  # The number of partitions that the relay owns, if known.
+    fair_share: int | None = None  # The number of partitions that it should own, if known.
+
+
+def evaluate_health(inputs: HealthInputs, timeout: float, details: Mapping[str, object] | None = None) -> Health:
+    """Decide whether a relay is live and ready.
+
+    A relay is live if its loop has iterated within ``timeout`` seconds. An unavailable broker or database does not
+    affect liveness, because a restart would not help.
+
+    A relay is ready if its loop has iterated recently, it reaches both servers, and it owns partitions. A standby
+    relay, which is not expected to own partitions, is also ready, so that a rolling update does not wait for it.
+
+    >>> evaluate_health(HealthInputs(True, 0.1, True, False), timeout=60).problems
+    ('the broker is unreachable',)
+    """
+    age = inputs.last_iteration_age or 0.0
+    checks = {
+        "the relay is not running": not inputs.running,
+        f"the loop has made no progress for {age:.0f} s": inputs.running and age > NOT_READY_AFTER,
+        "the relay is starting": inputs.running and inputs.last_iteration_age is None,
+        "the database is unreachable": not inputs.database_reachable,
+        "the broker is unreachable": not inputs.broker_reachable,
+        "the relay does not own a partition yet": inputs.owned == 0 and inputs.fair_share != 0,
+    }
+    problems = tuple(problem for problem, applies in checks.items() if applies)
+    return Health(inputs.running and age <= timeout, not problems, problems, details or {})
+
+
+class LivenessTracker:
+    """Records when the relay's loop last iterated. The relay is not live after ``timeout`` seconds without progress.
+
+    Any thread may read the tracker without a lock, because every update is a single assignment.
+    """
+
+    def __init__(self, timeout: float, clock: Clock) -> None:
+        self._timeout = timeout
+        self._clock = clock
+        self._running = False
+        self._iterated_at: float | None = None
+        self._database_reachable = True
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        self._running = True
+        try:
+            yield
+        finally:
+            self._running = False
+
+    def is_stalled(self, seconds: float) -> bool:
+        """Return True if the loop has not iterated in the last ``seconds``, or has not started."""
+        return self._iterated_at is None or self._clock.monotonic() - self._iterated_at > seconds
+
+    def record_iteration(self, *, database_reachable: bool = True) -> None:
+        self._database_reachable = database_reachable
+        self._iterated_at = self._clock.monotonic()
+
+    def expect_sleep(self, seconds: float) -> None:
+        """Record that the loop is about to sleep, so that the pause does not count as a stall."""
+        if self._iterated_at is not None:
+            self._iterated_at = self._clock.monotonic() + seconds
+
+    def health(
+        self,
+        *,
+        broker_reachable: bool,
+        owned: int | None = None,
+        fair_share: int | None = None,
+        details: Mapping[str, object] | None = None,
+    ) -> Health:
+        """Return the current health. The relay owns ``owned`` partitions, and should own ``fair_share``."""
+        age = None if self._iterated_at is None else max(0.0, self._clock.monotonic() - self._iterated_at)
+        inputs = HealthInputs(self._running, age, self._database_reachable, broker_reachable, owned, fair_share)
+        common_details = {
+            "database_reachable": self._database_reachable,
+            "broker_reachable": broker_reachable,
+            "moved_seconds_ago": None if age is None else round(age, 3),  # The time since the last loop iteration.
+        }
+        if owned is not None:
+            common_details |= {"partitions_owned": owned, "partitions_entitled": fair_share}
+        return evaluate_health(inputs, self._timeout, common_details | dict(details or {}))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from pillarbox.brokers.publishing import InFlightBatch, Outcome, Publisher, to_unavailable
 from pillarbox.core import tracing
-from pillarbox.core.relay.batch import Batch, get_key_hashes, get_messages
+from pillarbox.core.relay.batch import Batch
 from pillarbox.core.relay.invalid_rows import begin_valid
 from pillarbox.errors import BrokerError
 from pillarbox.events.partitions import UNORDERED
@@ -169,9 +169,9 @@ class Sender:
         except BrokerError as error:
             outcomes: list[Outcome] = [to_unavailable(error)] * len(batch.deliveries)
             return lambda timeout: outcomes
-        messages = get_messages(batch.deliveries)
+        messages = [delivery.message for delivery in batch.deliveries]
         # UNORDERED is the highest bit of a key hash. It is set for events that were added with `ordered=False`.
-        unordered = [index for index, key_hash in enumerate(get_key_hashes(batch.deliveries)) if key_hash >= UNORDERED]
+        unordered = [index for index, delivery in enumerate(batch.deliveries) if delivery.key_hash >= UNORDERED]
         return begin_valid(messages, unordered, self._publisher.begin)
 
     def _wait_for_oldest(self) -> None:
@@ -184,7 +184,7 @@ class Sender:
         if outcomes is not None:  # None means that the wait timed out.
             self._started.popleft()
             if tracing.is_enabled():
-                self._spans.record(get_messages(batch.deliveries), outcomes, started_ns)
+                self._spans.record([delivery.message for delivery in batch.deliveries], outcomes, started_ns)
             cpu_seconds = self._budget.uncharged_seconds() - cpu_before
             self._budget.charge(min(cpu_seconds, len(outcomes) * _MAX_CPU_SECONDS_PER_EVENT))
             self._waiting_since = time.monotonic()

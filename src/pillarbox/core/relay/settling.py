@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.core.relay.batch import Batch, group_ids_by_partition
+from pillarbox.core.relay.batch import Batch, Decision, group_ids_by_partition
 from pillarbox.core.relay.crash_recovery import IN_FLIGHT_MARGIN
-from pillarbox.core.relay.health import RelayStats
 from pillarbox.core.relay.leases import Rebalancer
-from pillarbox.core.relay.retries import Decision
+from pillarbox.core.relay.run_state import RunState
+from pillarbox.core.relay.sql.journal import Journal
 from pillarbox.core.relay.store import Hold, Parked, Progress, Sent, SentParked, Settlement, SettleResult, Store
 from pillarbox.errors import DatabaseError
 from pillarbox.events.message import Message
@@ -21,6 +21,7 @@ log = get_logger("pillarbox.relay")
 
 _LOG_LEVELS: Final = {"HELD": logging.DEBUG, "RETRY": logging.INFO, "DEAD": logging.ERROR}
 _RETRY_DELAY: Final = 0.2  # Seconds between attempts to settle while the database is unavailable.
+_TIMEOUT_LEASES: Final = 4  # For how many lease durations the attempts continue. This outlasts a database restart.
 
 
 @dataclass(eq=False)
@@ -29,31 +30,32 @@ class Settler:
 
     Args:
         store: The store to write to.
-        stats: The relay's counters.
         rebalancer: Makes the relay stop using partitions whose lease is lost or whose stored state is unknown.
-        timeout: How many seconds to keep retrying while the database is unavailable.
-        monotonic: The relay's clock.
-        wait_after_error: Reports a database error and sleeps for the given number of seconds.
-        is_stopping: Returns True if the relay is shutting down, which ends the retries.
+        run_state: The relay's counters, clock and stop request.
+        journal: Records the outcomes for operators.
     """
 
     store: Store
-    stats: RelayStats
     rebalancer: Rebalancer
-    timeout: float
-    monotonic: Callable[[], float]
-    wait_after_error: Callable[[DatabaseError, float], None]
-    is_stopping: Callable[[], bool]
+    run_state: RunState
+    journal: Journal | None = None
 
     def __post_init__(self) -> None:
+        self._stats, self._monotonic = self.run_state.stats, self.run_state.clock.monotonic
         self._log_limiter = LogRateLimiter()
 
     def settle(self, batch: Batch, decision: Decision) -> None:
-        """Record the outcomes of a batch.
+        """Record the outcomes of a batch in one transaction, and then update the partitions in memory.
+
+        The write includes the lease of each partition. The store skips a partition that another relay has taken over.
 
         Raises:
             DatabaseUnavailableError: The outcomes could not be recorded, so the events will be published again.
         """
+        self._stats.unknown += decision.unknown
+        self._stats.skipped += decision.skipped
+        if self.journal is not None:
+            self.journal.add(batch, decision)
         parked = [*batch.parked, *decision.parked]
         holds = {**{hold.ordering_key: hold for hold in batch.holds}, **decision.holds}
         settlement = Settlement(
@@ -82,21 +84,22 @@ class Settler:
         The write may have committed despite the error, and may have stored holds that this relay does not have in
         memory. The partitions are therefore dropped, and acquired again when their leases expire.
         """
-        self.stats.unrecorded += outcome_count
+        self._stats.unrecorded += outcome_count
         batch.set_busy(False)
         self.rebalancer.abandon([partition.lease for partition in batch.partitions.values()])
 
     def _write_with_retries(self, settlement: Settlement) -> SettleResult:
-        deadline = self.monotonic() + self.timeout
+        deadline = self._monotonic() + self.run_state.settings.lease * _TIMEOUT_LEASES
         while True:
             try:
                 return self.store.settle(settlement)
             except DatabaseError as error:
-                if self.monotonic() >= deadline or self.is_stopping():
-                    self.stats.database_errors += 1
+                if self._monotonic() >= deadline or self.run_state.stopping:
+                    self._stats.database_errors += 1
                     log.error("could not record the outcomes of a batch, so it will be published again: %s", error)
                     raise
-                self.wait_after_error(error, _RETRY_DELAY)
+                self.run_state.record_database_error(error)
+                self.run_state.sleep(_RETRY_DELAY)
 
     def _advance_partitions(self, batch: Batch, decision: Decision, parked: Sequence[Parked]) -> list[Progress]:
         """Update each partition's `low_watermark`, `settled_max_id` and `in_flight_max_id`. Return the state to store.
@@ -124,7 +127,7 @@ class Settler:
         return [partition.progress() for partition in batch.partitions.values()]
 
     def _update_holds(self, batch: Batch, decision: Decision, new_holds: Sequence[Hold], result: SettleResult) -> None:
-        now = self.monotonic()
+        now = self._monotonic()
         for hold in new_holds:
             if (partition := batch.partitions.get(hold.ordering_key.partition_no)) is not None:
                 partition.holds.put(hold, now)
@@ -141,7 +144,7 @@ class Settler:
                 holds.put(entry.hold._replace(mode="drain", due_in=0.0), now)
 
     def _update_stats(self, batch: Batch, settlement: Settlement, result: SettleResult) -> None:
-        stats = self.stats
+        stats = self._stats
         stats.sent += result.sent
         stats.vanished += len(result.vanished)
         parked = [*settlement.parked, *settlement.parked_again]
@@ -163,7 +166,7 @@ class Settler:
         level, suffix = _LOG_LEVELS[row.state], ""
         if row.state == "RETRY":  # Limit these lines: a missing exchange, for example, fails every event the same way.
             destination = row.key.destination_no if message is None else message.destination
-            suppressed_count = self._log_limiter.allow((destination, row.error), self.monotonic())
+            suppressed_count = self._log_limiter.allow((destination, row.error), self._monotonic())
             level = logging.DEBUG if suppressed_count is None else level  # None means that this line is over the limit.
             suffix = f" ({suppressed_count} more in the previous minute)" if suppressed_count else ""
         if message is None:

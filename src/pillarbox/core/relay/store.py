@@ -126,7 +126,6 @@ class PendingWork(NamedTuple):
     due: bool  # There are parked rows that are due.
     drain: bool  # There are released holds, whose blocked events can now be published.
     relays: int  # The number of running relays.
-    needs_rebalance: bool = False  # The relay should check who owns the partitions, even if `relays` is unchanged.
 
 
 # Leases
@@ -340,16 +339,3 @@ class CrashDetector(Protocol):
 
     def stop(self) -> None:
         """Stop watching. Other relays then revoke the leases that this relay has not released."""
-
-
-class Watcher(Protocol):
-    """Wakes a relay when the outbox has a new event. The methods return immediately."""
-
-    def request_wakeup(self, relay_count: int) -> None:
-        """Wake the relay once, for the next event. ``relay_count`` is the number of relays that share the outbox."""
-
-    def cancel_wakeup(self) -> None:
-        """Stop watching until the next request."""
-
-    def stop(self) -> None:
-        """Stop permanently. The watcher closes its connection in the background."""

@@ -11,7 +11,7 @@ from typing import Final
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.core.relay.health import RelayStats
+from pillarbox.core.relay.relay import RelayStats
 from pillarbox.core.relay.sql.journal import prune_journal
 from pillarbox.core.retention.pruner import PruneBroker, Pruner, PruneSettings, prune_messages, record_retention
 from pillarbox.db import clock

@@ -11,7 +11,8 @@ from typing import Any
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Publisher
-from pillarbox.core.relay import Relay, RelaySettings
+from pillarbox.core.relay import RelaySettings
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.wakeup.watcher import CommitWatcher
 from pillarbox.db.connections.engines import Timeouts, relay_engine
@@ -33,12 +34,12 @@ def settings(lease: float = 3.0, **overrides: Any) -> RelaySettings:
 @contextmanager
 def running_relay(
     url: str, publisher: Publisher, name: str = "a", lease: float = 3.0, locks: int = 5, **overrides: Any
-) -> Iterator[Relay]:
+) -> Iterator[RelayRunner]:
     """Run a polling relay in a thread for the duration of the block."""
     relay_settings = settings(lease, **overrides)
     engine = relay_engine(url, timeouts=Timeouts(lock=locks))
     store = SqlStore(engine, relay_id=name, lease=lease)
-    relay = Relay(
+    relay = RelayRunner(
         store, publisher, relay_settings, journal=store.journal, create_watcher=partial(CommitWatcher, engine)
     )
     with running(relay, name):
@@ -46,7 +47,7 @@ def running_relay(
 
 
 @contextmanager
-def running(relay: Relay, name: str) -> Iterator[Relay]:
+def running(relay: RelayRunner, name: str) -> Iterator[RelayRunner]:
     """Run the relay in a thread, and re-raise its error at the end of the block."""
     raised: list[BaseException] = []
 

@@ -160,7 +160,7 @@ def test_only_an_embedded_relay_publishes_a_backlog_in_small_batches_with_pauses
 ) -> None:
     budget, pauses = CpuBudget(0.01), list[float]()
     monkeypatch.setattr(budget, "pause", lambda: pauses.append(budget.pause_seconds()))
-    monkeypatch.setattr("pillarbox.core.relay.relay.EMBEDDED_RELAYS", budget)
+    monkeypatch.setattr("pillarbox.core.relay.runner.EMBEDDED_RELAYS", budget)
     harness.add(*["key"] * 1000)
     relay_for(harness.url, broker).run(until_empty=True)
     assert broker.calls < 5

@@ -16,7 +16,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
-from pillarbox.core.relay import Relay
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
@@ -73,7 +73,7 @@ def test_a_connection_killed_at_each_statement_loses_nothing(harness: RelayHarne
     broker.answer = reject_occasionally()
     engine = relay_engine(harness.database.url)
     killer = ConnectionKiller(harness, engine)
-    active_relay = Relay(SqlStore(engine, relay_id="a", lease=LEASE), broker, settings(LEASE))
+    active_relay = RelayRunner(SqlStore(engine, relay_id="a", lease=LEASE), broker, settings(LEASE))
     with running(active_relay, "a"):
         with harness.load():
             wait_until(lambda: len(killer.killed) >= KILL_POINTS, 20, f"{KILL_POINTS} kills; so far: {killer.killed}")

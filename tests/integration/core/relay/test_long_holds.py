@@ -13,7 +13,7 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.core.outbox.sql import insert
-from pillarbox.core.relay import Relay
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
@@ -89,7 +89,7 @@ def writes_of_relays() -> Iterator[list[str]]:
 @contextmanager
 def statements(active_relay: object) -> Iterator[list[str]]:
     """Collect the statements that the relay's store executes inside the block."""
-    engine = active_relay._store._engine  # type: ignore[attr-defined]
+    engine = active_relay.store._engine  # type: ignore[attr-defined]
     executed: list[str] = []
 
     def record(_connection, _cursor, statement, *_) -> None:  # type: ignore[no-untyped-def]
@@ -142,7 +142,7 @@ def test_thousand_events_are_parked_with_few_statements_of_limited_size(harness:
     sqlalchemy_event.listen(
         engine, "after_cursor_execute", lambda c, cursor, sql, *rest: parked.extend(park_statement_sizes(cursor, sql))
     )
-    Relay(SqlStore(engine, relay_id="a", lease=3.0), broker, settings()).run(until_empty=True)
+    RelayRunner(SqlStore(engine, relay_id="a", lease=3.0), broker, settings()).run(until_empty=True)
     states = dict(harness.rows("SELECT state, COUNT(*) FROM pillarbox_parked GROUP BY state"))
     assert states == {"DEAD": LONG_ERRORS + 1, "HELD": EVENTS - LONG_ERRORS - 1}
     assert harness.scalar("SELECT MAX(CHAR_LENGTH(error)) FROM pillarbox_parked") >= 1_900

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.core.relay import Relay
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import DuplicateRelayIdError
@@ -74,12 +74,12 @@ def test_relay_without_a_partition_exits_when_the_whole_outbox_is_empty(
             " FROM pillarbox_relay"
             " WHERE relay_id = 'a'"
         )
-    last = Relay(store(harness, "z"), broker, settings(60.0))
+    last = RelayRunner(store(harness, "z"), broker, settings(60.0))
     thread = threading.Thread(target=lambda: last.run(until_empty=True), daemon=True)
     thread.start()
     wait_until(
         lambda: (
-            last._loop._rebalancer.fair_share == 0
+            last._loop.rebalancer.fair_share == 0
             and harness.scalar("SELECT COUNT(*) FROM pillarbox_relay") == PARTITIONS + 1
         )
     )

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from sqlalchemy import Connection
 
-from pillarbox.core.relay.sql.leases import Registration
+from pillarbox.core.relay.sql.registration import Registration
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox_lab.conformance.store_harness import LONGER_THAN_A_LEASE, PARTITIONS, event
 from tests.integration.outbox_fixtures import outbox, shared_outbox

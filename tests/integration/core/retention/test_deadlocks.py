@@ -14,7 +14,8 @@ from sqlalchemy import Engine, create_engine
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.outbox.sql import insert
-from pillarbox.core.relay import Relay, RelaySettings
+from pillarbox.core.relay import RelaySettings
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.core.retention.pruner import Pruner, PruneSettings
@@ -158,9 +159,9 @@ class Workload:
             self._count("added", len(ids))
             self._stop.wait(0.01)
 
-    def relay(self, name: str) -> Relay:
+    def relay(self, name: str) -> RelayRunner:
         settings = RelaySettings(batch=50, lease=30.0, broker_timeout=10.0, due_interval=0.1)
-        return Relay(SqlStore(self._engine(), relay_id=name, lease=30.0), self.publisher, settings)
+        return RelayRunner(SqlStore(self._engine(), relay_id=name, lease=30.0), self.publisher, settings)
 
     def _relay(self, number: int) -> None:
         relay = self.relay(f"relay-{number}")

@@ -14,7 +14,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.outbox import Outbox
-from pillarbox.core.relay import Relay
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.inspection import check_schema
@@ -129,7 +129,7 @@ def states(engine: Engine) -> dict[str, set[str]]:
 def run_relay(engine: Engine) -> list[str]:
     """Run a relay until the outbox is empty, and return the IDs of the published events."""
     publisher = MemoryPublisher()
-    Relay(SqlStore(engine, relay_id="new", lease=60.0), publisher).run(until_empty=True)
+    RelayRunner(SqlStore(engine, relay_id="new", lease=60.0), publisher).run(until_empty=True)
     return sorted(message.event_id for message in publisher.arrived)
 
 

@@ -9,7 +9,7 @@ from sqlalchemy import Connection, create_engine, text
 from pillarbox import Consumer, Event, Received, relay_for
 from pillarbox.core.inbox import heartbeats, parking
 from pillarbox.core.inbox.deduplication_sql import insert_record
-from pillarbox.core.relay.sql.leases import Registration
+from pillarbox.core.relay.sql.registration import Registration
 from pillarbox.ops.doctor import Options, Verdict, examine
 from pillarbox.support.config import Config
 from pillarbox.support.config.models import RetentionConfig

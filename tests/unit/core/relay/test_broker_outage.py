@@ -4,8 +4,8 @@ import pytest
 
 from pillarbox.brokers import Unavailable
 from pillarbox.core.relay import RelaySettings, RelayStats
-from pillarbox.core.relay.broker_outage import BrokerOutage
-from pillarbox.core.relay.retries import Decision
+from pillarbox.core.relay.batch import Decision
+from pillarbox.core.relay.outages import BrokerOutage
 
 FAILED, CONFIRMED = Decision(broker_outage=Unavailable("connection refused")), Decision(broker_answered=True)
 

@@ -10,7 +10,8 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
-from pillarbox.core.relay import Relay, RelaySettings
+from pillarbox.core.relay import RelaySettings
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
@@ -40,8 +41,10 @@ def record_crashes(outbox: MemoryOutbox, times: int, key: str = "k") -> None:
     row.owner, row.crashes, row.recovery_max_id = "", times, max(outbox.tables.events)
 
 
-def relay(outbox: MemoryOutbox, publisher: MemoryPublisher, fault: Callable[[str, str], None] | None = None) -> Relay:
-    return Relay(MemoryStore(outbox, relay_id="a", lease=6.0, fault=fault), publisher, SETTINGS)
+def relay(
+    outbox: MemoryOutbox, publisher: MemoryPublisher, fault: Callable[[str, str], None] | None = None
+) -> RelayRunner:
+    return RelayRunner(MemoryStore(outbox, relay_id="a", lease=6.0, fault=fault), publisher, SETTINGS)
 
 
 def states(outbox: MemoryOutbox) -> list[str]:
@@ -141,7 +144,7 @@ def test_crash_recovery_ends_after_enough_isolated_events_caused_no_crash() -> N
     outbox, publisher = MemoryOutbox(), MemoryPublisher()
     outbox.add(events_of_key(900))
     record_crashes(outbox, 6)
-    Relay(MemoryStore(outbox, relay_id="a", lease=6.0), publisher, SETTINGS).run(until_empty=True)
+    RelayRunner(MemoryStore(outbox, relay_id="a", lease=6.0), publisher, SETTINGS).run(until_empty=True)
     assert len(publisher.arrived) == 900
     assert 500 <= publisher.calls <= 510
 

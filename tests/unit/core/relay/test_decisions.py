@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.core.relay import crash_recovery
-from pillarbox.core.relay.batch import Batch
+from pillarbox.core.relay.batch import Batch, Decision
 from pillarbox.core.relay.leases import assign, fair_share, next_rebalance_delay
 from pillarbox.core.relay.partitions import Holds, OwnedPartition, OwnedPartitions
 from pillarbox.core.relay.reader import PayloadNeededError, build_ready_batch
-from pillarbox.core.relay.retries import Decision, FailureRules, decide
+from pillarbox.core.relay.retries import FailureRules, decide
 from pillarbox.core.relay.store import (
     EVERY_KEY,
     Delivery,

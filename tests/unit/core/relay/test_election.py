@@ -2,7 +2,7 @@
 
 import pytest
 
-from pillarbox.core.relay.election import Candidate, elect
+from pillarbox.core.relay.sql.election import Candidate, elect
 
 STANDBYS = [Candidate(name, "standby", wants_partitions=False) for name in "xyz"]
 FAILING = Candidate("a", "embedded", state="broker-outage")

@@ -15,7 +15,8 @@ import pytest
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from pillarbox.core.relay import Relay, RelaySettings, outages, retries
+from pillarbox.core.relay import RelaySettings, outages, retries
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox.support.process.clock import FakeClock
@@ -91,7 +92,9 @@ class Simulation:
             on_failure=self.random.choice(["hold", "skip"]),
             retry=RetryPolicy(max_attempts=max_attempts),
         )
-        relay = self.relay = Relay(MemoryStore(self.outbox, lease=LEASE), self.publisher, settings, clock=self.clock)
+        relay = self.relay = RelayRunner(
+            MemoryStore(self.outbox, lease=LEASE), self.publisher, settings, clock=self.clock
+        )
         steps = (1 / self._steps_per_second for seconds in script for _ in range(seconds * self._steps_per_second))
         relay._run_state.sleep = lambda _: self.clock.advance(step) if (step := next(steps, 0)) else relay.stop()
         relay.run(broker_timeout=LEASE)  # With this argument, the relay raises the script's errors.

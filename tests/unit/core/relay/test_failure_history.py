@@ -8,10 +8,12 @@ from dataclasses import replace
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from pillarbox.core.relay import Relay, outages
+from pillarbox.brokers.publishing import Confirmed, Failure, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.core.relay import outages
+from pillarbox.core.relay.batch import Batch
 from pillarbox.core.relay.failure_history import FailureHistory
 from pillarbox.core.relay.retries import classify
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
@@ -25,8 +27,9 @@ NACK = Rejected("nack", scope="route")
 
 def is_counted(history: FailureHistory, number: int, outcome: Outcome, **fields: str) -> bool:
     row = delivery(number)
-    (attributed,) = history.attribute([row._replace(message=row.message._replace(**fields))], [outcome], 0.0)
-    return classify(attributed) in ("retryable", "unknown")
+    batch = Batch({}, [row._replace(message=row.message._replace(**fields))])
+    (attributed,) = history.attribute(batch, [outcome], 0.0)
+    return isinstance(attributed, Failure) and classify(attributed) in ("retryable", "unknown")
 
 
 @pytest.mark.parametrize("failure", [BUSY, NACK, Unknown("500", scope="destination")])
@@ -90,7 +93,7 @@ def test_failing_events_become_dead_letters_and_do_not_block_their_partition(
     outbox, failing_ids = MemoryOutbox(), {f"e-{number}" for number in range(failing)}
     publisher = MemoryPublisher(lambda published: failure if published.event_id in failing_ids else None)
     settings = SETTINGS.model_copy(update={"lease": 60, "retry": RetryPolicy(max_attempts=1)})
-    with Relay(MemoryStore(outbox, relay_id="a", lease=60), publisher, settings).started() as relay:
+    with RelayRunner(MemoryStore(outbox, relay_id="a", lease=60), publisher, settings).started() as relay:
         for number in range(failing):
             outbox.add([message(number, key_in_partition(0, number))])
         wait_until(lambda: relay.stats.retried > 2 * failing)

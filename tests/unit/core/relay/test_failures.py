@@ -13,8 +13,9 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable
-from pillarbox.core.relay import Relay, RelaySettings, crash_recovery
+from pillarbox.core.relay import RelaySettings, crash_recovery
 from pillarbox.core.relay.batch import Batch
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sender import Sender
 from pillarbox.errors import (
     DatabaseError,
@@ -71,7 +72,7 @@ def test_hold_from_a_settlement_with_a_lost_response_is_reloaded_before_its_key_
         return None
 
     publisher = MemoryPublisher(answer)
-    relay = Relay(MemoryStore(outbox, relay_id="a", lease=0.5, fault=dropper), publisher, SETTINGS)
+    relay = RelayRunner(MemoryStore(outbox, relay_id="a", lease=0.5, fault=dropper), publisher, SETTINGS)
     with relay.started():
         outbox.add([message(1)])
         wait_until(lambda: relay.stats.unrecorded > 0)  # the relay retried for four lease durations and stopped
@@ -89,7 +90,7 @@ def test_relay_continues_after_responses_are_lost_for_longer_than_the_lease() ->
         return None
 
     publisher = MemoryPublisher(answer)
-    relay = Relay(MemoryStore(outbox, relay_id="a", lease=0.5, fault=dropper), publisher, SETTINGS)
+    relay = RelayRunner(MemoryStore(outbox, relay_id="a", lease=0.5, fault=dropper), publisher, SETTINGS)
     with relay.started():
         outbox.add([message(number, f"k{number}") for number in range(40)])
         wait_until(lambda: relay.stats.unrecorded > 0)
@@ -103,13 +104,13 @@ def test_retry_moved_below_the_watermark_is_published_although_the_response_was_
     failures = iter([Rejected("not now")])
     publisher = MemoryPublisher(lambda published: next(failures, None) if published.event_id == "e-1" else None)
     store = MemoryStore(outbox, relay_id="a", lease=0.5, fault=dropper)
-    relay = Relay(store, publisher, SETTINGS.model_copy(update={"on_failure": "skip", "retry": SLOW_RETRY}))
+    relay = RelayRunner(store, publisher, SETTINGS.model_copy(update={"on_failure": "skip", "retry": SLOW_RETRY}))
     with relay.started():
         outbox.add([message(1), message(2), message(3)])
         numbers = itertools.count(4)
         wait_until(  # the watermark advances only when new events arrive
             lambda: (
-                any(partition.low_watermark >= 3 for partition in list(relay._loop._partitions))
+                any(partition.low_watermark >= 3 for partition in list(relay._loop.partitions))
                 or not outbox.add([message(next(numbers))])
             )
         )
@@ -128,7 +129,7 @@ def test_outage_during_crash_recovery_creates_no_dead_letters() -> None:
         row.leased_until, row.lease = datetime.now(UTC) - timedelta(seconds=1), 0.5
         row.crashes, row.recovery_max_id = len(crash_recovery.GROUP_SIZES), 1
     publisher.down = True
-    relay = Relay(MemoryStore(outbox, relay_id="a", lease=0.5), publisher, SETTINGS)
+    relay = RelayRunner(MemoryStore(outbox, relay_id="a", lease=0.5), publisher, SETTINGS)
     with relay.started():
         wait_until(lambda: publisher.calls > 3 * crash_recovery.MAX_ISOLATED_CRASHES)
         assert outbox.states() == {(1, 0): "PENDING"}
@@ -156,8 +157,8 @@ def raises(error: Exception) -> Callable[[], None]:
     return do
 
 
-def relay_on(outbox: MemoryOutbox, publisher: MemoryPublisher, calls: CallHooks, name: str = "a") -> Relay:
-    return Relay(MemoryStore(outbox, relay_id=name, lease=0.5, fault=calls), publisher, SETTINGS)
+def relay_on(outbox: MemoryOutbox, publisher: MemoryPublisher, calls: CallHooks, name: str = "a") -> RelayRunner:
+    return RelayRunner(MemoryStore(outbox, relay_id=name, lease=0.5, fault=calls), publisher, SETTINGS)
 
 
 def add_dead_letter_with_held_events(outbox: MemoryOutbox) -> None:
@@ -289,12 +290,12 @@ def test_stopped_relay_does_not_publish_batches_queued_behind_a_hanging_publish(
 
     outbox.add([message(1, key_in_partition(0)), message(2, key_in_partition(1))])
     store = MemoryStore(outbox, relay_id="a", lease=SETTINGS.lease)
-    relay = Relay(store, MemoryPublisher(answer), SETTINGS.model_copy(update={"batch": 1}))
+    relay = RelayRunner(store, MemoryPublisher(answer), SETTINGS.model_copy(update={"batch": 1}))
     with relay.started():
-        wait_until(lambda: relay._loop._sender.in_flight == 2)
+        wait_until(lambda: relay._loop.sender.in_flight == 2)
     assert not any(row.owner for row in outbox.tables.partitions.values()), "the partitions were not released"
     unblocked.set()
-    relay._loop._sender._thread.join(60)
+    relay._loop.sender._thread.join(60)
     assert tried == ["e-1"]
 
 
@@ -329,7 +330,7 @@ def test_single_read_ends_crash_recovery_for_all_partitions_without_suspects(
         wait_until(lambda: relay.stats.crashes_seen == len(outbox.tables.partitions))
         outbox.add([message(1_000, "k0")])
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
-        assert not any(partition.in_recovery for partition in relay._loop._partitions)
+        assert not any(partition.in_recovery for partition in relay._loop.partitions)
     assert caplog.text.count("the previous owner crashed") == 1
 
 
@@ -363,7 +364,7 @@ def test_backoff_is_respected_under_the_skip_policy_while_a_destination_recovers
     slow = SETTINGS.model_copy(
         update={"on_failure": "skip", "retry": SLOW_RETRY.model_copy(update={"base": 0.2, "cap": 0.2})}
     )
-    with Relay(store, MemoryPublisher(answer), slow).started():
+    with RelayRunner(store, MemoryPublisher(answer), slow).started():
         outbox.add([message(1), message(2)])
         wait_until(lambda: bool(outbox.tables.holds))
         healthy.set()
@@ -409,7 +410,7 @@ def test_partitions_take_turns_when_their_parked_events_are_released() -> None:
     outbox.replay(short)
     outbox.add([message(number, key_in_partition(2)) for number in range(2_000, 3_000)])
     store = MemoryStore(outbox, relay_id="a", lease=5.0)
-    with Relay(store, publisher, SETTINGS.model_copy(update={"batch": 10})).started():
+    with RelayRunner(store, publisher, SETTINGS.model_copy(update={"batch": 10})).started():
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
     arrived = [published.event_id for published in publisher.arrived]
     assert arrived.index("e-1000") < arrived.index("e-250")
@@ -438,7 +439,7 @@ def test_draining_a_long_hold_does_not_delay_other_keys_of_its_partition() -> No
     quick = SETTINGS.model_copy(
         update={"batch": 10, "retry": SLOW_RETRY.model_copy(update={"base": 0.001, "cap": 0.001})}
     )
-    with Relay(store, publisher, quick).started():
+    with RelayRunner(store, publisher, quick).started():
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
     arrived = [published.event_id for published in publisher.arrived]
     for other in ("e-0", "e-1000", "e-2000"):

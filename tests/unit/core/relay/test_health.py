@@ -3,8 +3,8 @@
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.core.relay import Relay
-from pillarbox.core.relay.health import HealthInputs, LivenessTracker, evaluate_health
+from pillarbox.core.relay.run_state import HealthInputs, LivenessTracker, evaluate_health
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.support.process.clock import FakeClock
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
@@ -57,7 +57,7 @@ def test_liveness_tracker_reports_how_long_the_loop_has_stalled() -> None:
 
 
 def test_a_relay_is_ready_while_it_runs_and_not_live_afterwards() -> None:
-    relay = Relay(MemoryStore(MemoryOutbox()), MemoryPublisher())
+    relay = RelayRunner(MemoryStore(MemoryOutbox()), MemoryPublisher())
     assert not relay.health().live
     with relay.started():
         wait_until(lambda: relay.health().ready, 10)

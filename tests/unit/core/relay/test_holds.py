@@ -41,7 +41,7 @@ def test_a_dead_hold_is_found_with_its_head_and_never_due() -> None:
     assert holds.get(OrderingKey(4, 1, DESTINATION_HASH)) is None
     assert holds.due(1e9, 10) == []
     assert sorted(holds.key_hashes(10)) == [1, 2]
-    assert sorted(entry.hold.head_id for entry in holds) == [11, 12]
+    assert [entry.hold.head_id for n in (1, 2) if (entry := holds.get(OrderingKey(3, n, DESTINATION_HASH)))] == [11, 12]
 
 
 def test_hold_changes_between_dead_and_drain_without_being_stored_twice() -> None:

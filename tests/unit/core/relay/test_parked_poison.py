@@ -13,7 +13,8 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Rejected
-from pillarbox.core.relay import Relay, crash_recovery
+from pillarbox.core.relay import crash_recovery
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
@@ -45,7 +46,7 @@ class RelayRun:
         self._poison = poison
         self._crashed = False
         store = MemoryStore(outbox, relay_id="a", lease=6.0, fault=self._fault)
-        self._relay = Relay(store, self.publisher, SLOW_RETRY_SETTINGS)
+        self._relay = RelayRunner(store, self.publisher, SLOW_RETRY_SETTINGS)
 
     def survived(self, settled: Callable[[], bool]) -> bool:
         """Run the relay. Return True once ``settled`` is true, or False if the relay crashes first."""

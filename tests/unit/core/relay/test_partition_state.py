@@ -1,16 +1,14 @@
 """How settling and rebalancing change the low watermarks, holds and leases of a relay."""
 
-import logging
-
 import pytest
 
 from pillarbox.brokers.publishing import Unavailable
-from pillarbox.core.relay import RelaySettings, RelayStats
-from pillarbox.core.relay.batch import Batch
+from pillarbox.core.relay import RelaySettings
+from pillarbox.core.relay.batch import Batch, Decision
 from pillarbox.core.relay.crash_recovery import IN_FLIGHT_MARGIN, warmup_seconds
 from pillarbox.core.relay.leases import Heartbeat, Rebalancer
 from pillarbox.core.relay.partitions import OwnedPartitions
-from pillarbox.core.relay.retries import Decision
+from pillarbox.core.relay.run_state import RunState
 from pillarbox.core.relay.settling import Settler
 from pillarbox.core.relay.store import (
     ISOLATION_THRESHOLD,
@@ -22,7 +20,6 @@ from pillarbox.core.relay.store import (
     Settlement,
     SettleResult,
 )
-from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.support.process.clock import FakeClock
 from pillarbox_lab.conformance.store_harness import park
@@ -37,16 +34,17 @@ class RelayParts:
     """The parts of a relay that owns all partitions. Each sample delivery is in `partition`."""
 
     def __init__(self) -> None:
-        self.clock, self.stats, self.partitions = FakeClock(), RelayStats(), OwnedPartitions()
+        self.clock, self.partitions = FakeClock(), OwnedPartitions()
         self.clock.advance(100)  # A real monotonic clock does not start at 0.
         self.outbox, now = MemoryOutbox(self.clock), self.clock.monotonic
         self.store = store = MemoryStore(self.outbox, relay_id="a")
         store.register(FOREVER)
-        outage = OutageTracker(logging.getLogger("test"), "the relay", "the database", now)
-        self.heartbeat = Heartbeat(store, FOREVER, now, self.stats, outage, lambda _: None)
-        self.rebalancer = Rebalancer(store, self.partitions, self.heartbeat, RelaySettings(lease=FOREVER), self.stats)
+        run_state = RunState(RelaySettings(lease=FOREVER), self.clock)
+        self.stats = run_state.stats
+        self.heartbeat = Heartbeat(store, run_state, lambda _: None)
+        self.rebalancer = Rebalancer(store, self.partitions, self.heartbeat, run_state.settings, self.stats)
         self.rebalancer.rebalance_if_due(now())
-        self.settle = Settler(store, self.stats, self.rebalancer, 10.0, now, lambda *_: None, lambda: False).settle
+        self.settle = Settler(store, self.rebalancer, run_state).settle
         self.partition = self.partitions.by_number[0]
 
 
@@ -227,12 +225,12 @@ def test_warmup_after_repeated_crashes_counts_from_the_start_of_the_relay(relay:
     assert relay.partitions.by_number[0].warmup_until == started_at + warmup_seconds(ISOLATION_THRESHOLD, FOREVER)
 
 
-def test_idle_relay_with_its_fair_share_rebalances_when_the_store_asks_for_it(relay: RelayParts) -> None:
+def test_idle_relay_with_its_fair_share_rebalances_when_the_number_of_relays_changes(relay: RelayParts) -> None:
     relay.rebalancer.request()
     relay.rebalancer.rebalance_if_due(relay.clock.monotonic())
     relay.partition.releasing = True
     relay.rebalancer.release_surplus()
-    for needs_rebalance in (False, True):
-        pending = PendingWork(ready=False, due=False, drain=False, relays=1, needs_rebalance=needs_rebalance)
+    for relays in (1, 2):
+        pending = PendingWork(ready=False, due=False, drain=False, relays=relays)
         relay.rebalancer.rebalance_while_idle(relay.clock.monotonic(), pending)
-        assert (0 in relay.partitions.by_number) == needs_rebalance
+        assert (0 in relay.partitions.by_number) == (relays == 2)

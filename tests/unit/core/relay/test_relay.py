@@ -14,8 +14,9 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable, Unknown
-from pillarbox.core.relay import Relay, RelaySettings
+from pillarbox.core.relay import RelaySettings
 from pillarbox.core.relay.outages import MAX_CONSECUTIVE_REJECTIONS
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
@@ -47,13 +48,13 @@ def messages(keys: int, each: int) -> list[Message]:
     return [message(f"k{number % keys}", number) for number in range(keys * each)]
 
 
-def make_relay(outbox: MemoryOutbox, publisher: MemoryPublisher, name: str = "a", **overrides: object) -> Relay:
+def make_relay(outbox: MemoryOutbox, publisher: MemoryPublisher, name: str = "a", **overrides: object) -> RelayRunner:
     relay_settings = settings(**overrides)
-    return Relay(MemoryStore(outbox, relay_id=name, lease=relay_settings.lease), publisher, relay_settings)
+    return RelayRunner(MemoryStore(outbox, relay_id=name, lease=relay_settings.lease), publisher, relay_settings)
 
 
 @contextmanager
-def running(*relays: Relay) -> Iterator[None]:
+def running(*relays: RelayRunner) -> Iterator[None]:
     threads = [threading.Thread(target=relay.run) for relay in relays]
     for thread in threads:
         thread.start()
@@ -333,7 +334,7 @@ def test_relay_waits_for_an_unavailable_database_and_then_continues() -> None:
             raise DatabaseUnavailableError("unavailable")
 
     store = MemoryStore(outbox, relay_id="a", lease=3.0, fault=fault)
-    relay = Relay(store, publisher, settings())
+    relay = RelayRunner(store, publisher, settings())
     with running(relay):
         outbox.add(messages(5, 5))
         wait_until(lambda: all_sent(outbox))
@@ -372,7 +373,7 @@ def test_poison_event_becomes_a_dead_letter_and_other_events_are_published(drain
         armed = True
         outbox.add([message("k3", 1000)])
 
-    def stop_when_finished(relay: Relay, run_ended: threading.Event) -> None:
+    def stop_when_finished(relay: RelayRunner, run_ended: threading.Event) -> None:
         while not run_ended.wait(0.02):
             if set(outbox.states().values()) <= {"SENT", "DEAD", "HELD"}:
                 relay.stop()
@@ -394,7 +395,7 @@ def test_poison_event_becomes_a_dead_letter_and_other_events_are_published(drain
             run_ended.set()
             watcher.join()
             relay._loop._heartbeat.stop()
-            relay._loop._sender.stop(1.0)
+            relay._loop.sender.stop(1.0)
         time.sleep(0.42)
     assert outbox.states()[(ids[120], 0)] == "DEAD"
     assert crashes <= 10

@@ -9,7 +9,7 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
-from pillarbox.core.relay import Relay
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.support.text.logs import LOG_REPEAT_INTERVAL, MAX_LOG_SUBJECTS, LogRateLimiter
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
@@ -18,10 +18,10 @@ from tests.unit.core.relay.test_relay import make_relay, message, messages, runn
 from tests.waiting import wait_until
 
 
-def relay_with_pending_events(publisher: MemoryPublisher) -> Relay:
+def relay_with_pending_events(publisher: MemoryPublisher) -> RelayRunner:
     outbox = MemoryOutbox()
     outbox.add(messages(3, 1))
-    return Relay(MemoryStore(outbox, relay_id="a", lease=3.0), publisher, settings())
+    return RelayRunner(MemoryStore(outbox, relay_id="a", lease=3.0), publisher, settings())
 
 
 def test_until_empty_run_fails_after_the_broker_timeout() -> None:

@@ -9,13 +9,13 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.consumer.handling.handler_timeout import ThreadInterrupter
-from pillarbox.core.relay import Relay
+from pillarbox.core.relay.runner import RelayRunner
 from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
 
 
 @pytest.mark.parametrize("line", range(0, 40, 4))
 def test_stop_does_not_wait_for_the_pause_that_it_interrupts(line: int) -> None:
-    relay = Relay(MemoryStore(MemoryOutbox(), relay_id="relay-1", lease=60.0), MemoryPublisher())
+    relay = RelayRunner(MemoryStore(MemoryOutbox(), relay_id="relay-1", lease=60.0), MemoryPublisher())
     lines = itertools.count()
 
     def interrupt(*_: object) -> Any:

@@ -1,16 +1,14 @@
 """The decisions about when to take over another relay's partitions."""
 
-import logging
-import time
 from datetime import UTC, datetime, timedelta
-from types import SimpleNamespace
 
 import pytest
 
-from pillarbox.core.relay import RelaySettings, RelayStats, leases
+from pillarbox.core.relay import RelaySettings, leases
 from pillarbox.core.relay.partitions import OwnedPartitions
+from pillarbox.core.relay.run_state import RunState
 from pillarbox.core.relay.sql.crash_detector import CHECKS_BEFORE_REVOKING, LockObserver, RelayRow
-from pillarbox.db.outages import OutageTracker
+from pillarbox.support.process.clock import FakeClock
 from pillarbox_lab.memory_store.outbox import NEVER, MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.deadlines import FOREVER
@@ -46,22 +44,21 @@ def test_relay_counts_as_crashed_only_if_nothing_else_explains_its_free_lock(
 def test_relay_leaves_expired_leases_to_their_owner_for_a_while_after_a_database_outage(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    outbox, partitions, stats = MemoryOutbox(), OwnedPartitions(), RelayStats()
+    clock = FakeClock()
+    monkeypatch.setattr(leases, "time", clock)
+    outbox, partitions, run_state = MemoryOutbox(), OwnedPartitions(), RunState(RelaySettings(lease=FOREVER), clock)
     other, store = MemoryStore(outbox, relay_id="a"), MemoryStore(outbox, relay_id="b")
     other.register(0)
     other.acquire([0])
     outbox.tables.partitions[0].leased_until = NEVER
-    outage = OutageTracker(logging.getLogger("test"), "the relay", "the database", time.monotonic)
-    heartbeat = leases.Heartbeat(store, FOREVER, lambda: clock.now, stats, outage, lambda _: None)
-    rebalancer = leases.Rebalancer(store, partitions, heartbeat, RelaySettings(lease=FOREVER), stats)
+    heartbeat = leases.Heartbeat(store, run_state, lambda _: None)
+    rebalancer = leases.Rebalancer(store, partitions, heartbeat, run_state.settings, run_state.stats)
 
     def owns_partition_0_after(seconds: float) -> bool:
-        clock.now += seconds
+        clock.advance(seconds)
         heartbeat.renew_now()
-        wait_until(lambda: heartbeat.has_renewed_since(clock.now - 1))
-        rebalancer.rebalance_if_due(clock.now)
+        wait_until(lambda: heartbeat.has_renewed_since(clock.monotonic() - 1))
+        rebalancer.rebalance_if_due(clock.monotonic())
         return 0 in partitions.by_number
 
     heartbeat.start()

@@ -1,4 +1,4 @@
-"""Records which broker an outbox publishes to, and decides whether a relay's broker is the same one.
+"""Records which broker an outbox publishes to, and prevents a relay from publishing to another one.
 
 The record is stored in `pillarbox_state`.
 """
@@ -12,17 +12,19 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, select, text
 
-from pillarbox.brokers.publishing import BrokerIdentity
-from pillarbox.core.relay.sql.leases import NO_OWNER, Registration
+from pillarbox.brokers.publishing import BrokerIdentity, Publisher
+from pillarbox.core.relay.sql.leases import NO_OWNER
+from pillarbox.core.relay.sql.registration import Registration
 from pillarbox.db.connections.persistent_connection import Database
 from pillarbox.db.queries import incidents
 from pillarbox.db.queries.audit_log import Action
 from pillarbox.db.queries.outbox_state import write_state
 from pillarbox.db.schema import outbox_partition, outbox_state
-from pillarbox.errors import BrokerMismatchError
+from pillarbox.errors import BrokerMismatchError, BrokerUnavailableError
 from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.db")
+relay_log = get_logger("pillarbox.relay")
 
 _COLUMNS: Final = tuple(f"broker_{name}" for name in (*BrokerIdentity._fields, "previous_ids"))
 _MAX_LIST_LENGTH: Final = 32  # The record keeps at most this many addresses, and this many previous cluster IDs.
@@ -97,8 +99,71 @@ def _mismatch(recorded: BrokerIdentity, broker: BrokerIdentity, reason: str) -> 
     )
 
 
-class DatabaseBrokerRegistry:
-    """Implements the ``BrokerRegistry`` protocol for one relay."""
+class BrokerGuard:
+    """Checks the broker at start-up, when its identity changes, and whenever the relay has acquired partitions.
+
+    ``pillarbox switch-broker`` ends all leases. A running relay then has to acquire its partitions again, so it notices
+    the switch without polling. If the broker is the wrong one, the check is repeated every ``interval`` seconds.
+    ``registry`` stores which broker the outbox publishes to. Without a registry, every broker is accepted.
+    """
+
+    def __init__(self, registry: BrokerRegistry | None, publisher: Publisher, interval: float) -> None:
+        self._registry = registry
+        self._publisher = publisher
+        self._interval = interval
+        self._last_check_inputs: tuple[BrokerIdentity, bool, int] | None = None
+        self._retry_at = 0.0
+        self._may_publish = registry is None
+        self.connected = False
+        self.refusal: BrokerMismatchError | None = None
+
+    def check(self, acquired_count: int, now: float) -> BrokerMismatchError | None:
+        """Return the reason why the relay must not publish, or None. Called on the relay's main thread.
+
+        Args:
+            acquired_count: The number of partitions that the relay has acquired since it started.
+            now: The monotonic time in seconds.
+        """
+        if self._registry is None:
+            return None
+        # Another thread may connect at any time. Read `connected` before the identity, so that if it is True, the
+        # identity includes what the broker reports on connecting, such as Kafka's cluster ID.
+        connected = self.connected
+        broker = self._publisher.identity()
+        if (broker, connected, acquired_count) == self._last_check_inputs and (
+            self.refusal is None or now < self._retry_at
+        ):
+            return self.refusal
+        try:
+            self._registry.check(broker, connected=connected)
+        except BrokerMismatchError as error:
+            if str(error) != str(self.refusal):
+                relay_log.error("the relay refuses to publish: %s", error)
+            self.refusal, self._retry_at = error, now + self._interval
+        else:
+            if self.refusal is not None:
+                relay_log.info("the outbox now publishes to %s; the relay resumes", broker)
+            self.refusal = None
+        self._last_check_inputs = broker, connected, acquired_count
+        self._may_publish = connected and self.refusal is None
+        return self.refusal
+
+    def require_checked_broker(self) -> None:
+        """Raise BrokerUnavailableError unless the broker has passed the check. Called before each batch is published.
+
+        If the broker was unreachable at start-up, this method connects to it and still raises the error. The batch
+        stays in the outbox, and the main thread checks the broker before the next attempt.
+        """
+        if self._may_publish:
+            return
+        if not self.connected:
+            self._publisher.open()
+            self.connected = True
+        raise BrokerUnavailableError("The broker is reachable, but its identity has not been accepted yet.")
+
+
+class BrokerRegistry:
+    """Compares one relay's broker with the record. The first relay that connects to a broker creates the record."""
 
     def __init__(self, database: Database, registration: Registration) -> None:
         self._database = database

@@ -1,25 +1,27 @@
-"""Stores a relay's journal.
+"""The journal: the state, failed attempts and statistics that a relay records for operators.
 
-The tables are `pillarbox_relay`, `pillarbox_attempt` and `pillarbox_stats`. Each write is tried only once, because it
-runs on the heartbeat thread, which also has to renew the leases. The `record_` methods return False if the write
-failed.
+Publishing never depends on the journal. The main thread buffers the entries, and the heartbeat thread writes them to
+`pillarbox_relay`, `pillarbox_attempt` and `pillarbox_stats`. That thread also has to renew the leases, so each write is
+tried only once. The statistics count deliveries, not events.
 
-This module also reports orphans and rewinds.
+The journal also reports orphans and rewinds.
 """
 
 from __future__ import annotations
 
+import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 from sqlalchemy import Connection, delete, exc, insert, text
 
-from pillarbox.core.relay.journal import RelayState
+from pillarbox.core.relay.batch import Batch, Decision
 from pillarbox.core.relay.sql.lost_commits import RewindDetector, SeenEvent, report_rewind
-from pillarbox.core.relay.store import Attempt
+from pillarbox.core.relay.store import Attempt, Delivery
 from pillarbox.db import clock
 from pillarbox.db.errors import translate_error
 from pillarbox.db.outages import OutageTracker
@@ -28,19 +30,33 @@ from pillarbox.db.schema import outbox_attempt, outbox_audit, sanitize_error
 from pillarbox.errors import DatabaseError
 from pillarbox.support.text.logs import get_logger
 
-log = get_logger("pillarbox.db")
-
+db_log = get_logger("pillarbox.db")
+log = get_logger("pillarbox.relay")
 
 _REWIND_REPORT_PERIOD: Final = 900.0
 """Seconds for which a rewind's report is rewritten. The report is a database row, so a running restore may erase it."""
 
 _MIN_DELAY_AFTER_FAILURE: Final = 5.0
 _MAX_ERROR_LENGTH: Final = 1_000
+_COUNTS_INTERVAL: Final = 10.0
+_MAX_BUFFERED_ATTEMPTS: Final = 20_000
+_ATTEMPTS_PER_WRITE: Final = 2_000
+
+
+class RelayState(NamedTuple):
+    """The state of a relay, with the server's error message if there is one.
+
+    ``refused`` means that the database denied access. ``name`` is stored in a column of 16 characters.
+    """
+
+    name: Literal["working", "standby", "broker-outage", "database-outage", "refused", "stalled", "wrong-broker"]
+    reason: str = ""
+    cause: str | None = None  # See `OutageTracker.cause`.
 
 
 @dataclass(eq=False)
-class DatabaseJournal:
-    """Implements the ``Journal`` protocol for one relay.
+class Journal:
+    """The journal of one relay. The `record_` methods return False if their write failed.
 
     Args:
         run: Runs a function on the heartbeat's connection and commits.
@@ -53,6 +69,14 @@ class DatabaseJournal:
     rewind_detector: RewindDetector
 
     def __post_init__(self) -> None:
+        self._has_failed = False
+        self._lock = threading.Lock()  # Guards the buffer: the next five attributes.
+        self._attempts: list[tuple[Attempt, float]] = []  # Each attempt with the monotonic time of its failure.
+        self._dropped_attempts = 0
+        self._sent: Counter[str] = Counter()
+        self._dead: Counter[str] = Counter()
+        self._destinations: set[str] = set()
+        self._counts_due_at = 0.0
         self._stored_state: RelayState | None = None
         self._reported_rewind: SeenEvent | None = None
         self._report_rewind_until = 0.0
@@ -62,8 +86,72 @@ class DatabaseJournal:
         self._due_at = {"backlog": now + 10, "orphans": now + 10, "prune": now + 60, "orphans_while_idle": now + 900}
         self._retry_at: dict[str, float] = {}
         self._outage = OutageTracker(
-            log, "the relay's journal (events are published without it)", "the database", time.monotonic
+            db_log, "the relay's journal (events are published without it)", "the database", time.monotonic
         )
+
+    def add(self, batch: Batch, decision: Decision) -> None:
+        """Buffer the counts and failed attempts of a published batch."""
+        if self._has_failed:
+            return
+        sent, dead = batch.deliveries, []
+        # `decision.sent_parked` lists deliveries that were sent from `pillarbox_parked`. `decision.parked` lists
+        # deliveries that were not sent and now belong in that table.
+        if len(decision.sent) + len(decision.sent_parked) != len(sent):  # Not every delivery was sent.
+            sent_keys = {row.key for row in decision.sent} | {row.key for row in decision.sent_parked}
+            dead_keys = {row.key for row in decision.parked if row.state == "DEAD"}
+            sent = [delivery for delivery in batch.deliveries if delivery.key in sent_keys]
+            dead = [delivery for delivery in batch.deliveries if delivery.key in dead_keys]
+        now = time.monotonic()
+        with self._lock:
+            self._count(self._sent, sent)
+            self._count(self._dead, dead)
+            capacity = _MAX_BUFFERED_ATTEMPTS - len(self._attempts)
+            self._attempts += [(attempt, now) for attempt in decision.attempts[:capacity]]
+            self._dropped_attempts += len(decision.attempts[capacity:])
+
+    def flush(self, state: RelayState, *, is_leader: bool, is_final: bool) -> None:
+        """Write the entries that are due, or all entries if the relay is stopping (``is_final``)."""
+        if self._has_failed:
+            return
+        try:
+            self.record_state(state)
+            while self._write_attempts() and is_final:  # Write one chunk, or all chunks.
+                pass
+            if is_final or time.monotonic() >= self._counts_due_at:
+                self._write_counts()
+            if is_leader and not is_final:
+                self.run_leader_tasks()
+        except Exception:
+            self._has_failed = True
+            log.exception("the relay continues without its journal after an unexpected error")
+
+    def _count(self, counts: Counter[str], deliveries: Sequence[Delivery]) -> None:
+        for name, count in Counter([delivery.message.destination for delivery in deliveries]).items():
+            if len(self._destinations) < backlog.MAX_DESTINATIONS:
+                self._destinations.add(name)
+            counts[name if name in self._destinations else backlog.OTHER_DESTINATIONS] += count
+
+    def _write_attempts(self) -> bool:
+        now, chunk = time.monotonic(), self._attempts[:_ATTEMPTS_PER_WRITE]
+        if not chunk or not self.record_attempts([(attempt, now - failed_at) for attempt, failed_at in chunk]):
+            return False
+        with self._lock:
+            del self._attempts[: len(chunk)]
+            dropped, self._dropped_attempts = self._dropped_attempts, 0
+        if dropped:
+            log.warning(
+                "%d failed attempts are not in pillarbox_attempt, because the journal could not keep up", dropped
+            )
+        return True
+
+    def _write_counts(self) -> None:
+        with self._lock:
+            sent, dead = self._sent.copy(), self._dead.copy()
+        if (sent or dead) and self.record_counts(sent, dead):
+            self._counts_due_at = time.monotonic() + _COUNTS_INTERVAL
+            with self._lock:
+                self._sent -= sent
+                self._dead -= dead
 
     def record_state(self, state: RelayState) -> bool:
         """Store the relay's state if it has changed, and report a rewind if one was detected."""
@@ -165,7 +253,7 @@ class DatabaseJournal:
         try:
             failure = self.run(run_and_return_error)
         except DatabaseError as error:  # The relay's loop reports the outage.
-            log.debug("could not write the journal: %s", error)
+            db_log.debug("could not write the journal: %s", error)
             return False
         if failure is not None:
             self._retry_at[task] = time.monotonic() + self._outage.record_failure(failure, _MIN_DELAY_AFTER_FAILURE)

@@ -8,17 +8,17 @@ from typing import Final
 
 from sqlalchemy import Connection, Engine, select
 
-from pillarbox.core.relay.journal import RelayState
 from pillarbox.core.relay.sql import leases as lease_sql
 from pillarbox.core.relay.sql import parked as parked_sql
 from pillarbox.core.relay.sql import reading
-from pillarbox.core.relay.sql.broker_registry import DatabaseBrokerRegistry
+from pillarbox.core.relay.sql.broker_registry import BrokerRegistry
 from pillarbox.core.relay.sql.crash_detector import SessionLockDetector
-from pillarbox.core.relay.sql.election import DatabaseElection
-from pillarbox.core.relay.sql.journal import DatabaseJournal
+from pillarbox.core.relay.sql.election import Election
+from pillarbox.core.relay.sql.journal import Journal, RelayState
 from pillarbox.core.relay.sql.lost_commits import RewindDetector
 from pillarbox.core.relay.sql.mysql import MysqlStatements
 from pillarbox.core.relay.sql.postgres import PostgresStatements
+from pillarbox.core.relay.sql.registration import Registration
 from pillarbox.core.relay.sql.settling import SettlementWriter
 from pillarbox.core.relay.sql.sqlite import SqliteStatements
 from pillarbox.core.relay.sql.statements import LeaseTerms, Statements
@@ -107,7 +107,7 @@ class SqlStore:
         self._engine = engine
         self._terms = LeaseTerms(relay_id, lease)
         self._statements = statements_for(engine)
-        self._registration = lease_sql.Registration(relay_id, version, host)
+        self._registration = Registration(relay_id, version, host)
         self._rewind_detector = RewindDetector(relay_id)
 
         transactions = Transactions(engine, sleep=pause)
@@ -120,10 +120,10 @@ class SqlStore:
             )
             self._heartbeat_database = PersistentConnection(engine, transactions)
             run_journal = self._heartbeat_database.read  # Autocommit, so each statement releases its locks at once.
-        self.journal = DatabaseJournal(run_journal, relay_id, self._rewind_detector)
-        self.broker_registry = DatabaseBrokerRegistry(self.database, self._registration)
+        self.journal = Journal(run_journal, relay_id, self._rewind_detector)
+        self.broker_registry = BrokerRegistry(self.database, self._registration)
         self.crash_detector = SessionLockDetector(engine, relay_id)
-        self.election = DatabaseElection(
+        self.election = Election(
             engine, self._registration, lease, self.crash_detector, self._heartbeat_database, self._inspect_server
         )
 

@@ -37,7 +37,7 @@ if hasattr(os, "register_at_fork"):
 
 
 class CommitWatcher:
-    """Implements the relay's ``Watcher`` protocol with a thread that starts on first use.
+    """Wakes a relay with a thread that starts on first use. The methods return immediately.
 
     It uses the process's listener if the database sends notifications, and otherwise a connection of its own.
 
@@ -62,6 +62,7 @@ class CommitWatcher:
         self._thread = create_thread(target=self._run, name="pillarbox-watcher", daemon=True)
 
     def request_wakeup(self, relay_count: int) -> None:
+        """Wake the relay once, for the next event. ``relay_count`` is the number of relays that share the outbox."""
         self._relay_count = relay_count
         self._requested.set()
         if self._has_missed_notification:
@@ -73,6 +74,7 @@ class CommitWatcher:
         self._requested.clear()
 
     def stop(self) -> None:
+        """Stop permanently. The thread closes its connection in the background."""
         self._stopping.set()
         self._requested.set()
 
