@@ -13,8 +13,8 @@ Three rules deliver every event at least once, and in the order of its key:
 
 A relay can be paused at any line, for longer than its lease. Its successor then acquires the partition, which increases
 the partition's fencing token (``sql/leases.py``). When the paused relay continues, its reads return nothing for that
-partition, and its writes have no effect, because each is conditional on the old token (``sql/settling.py``). It can
-still publish the batches that it had already read. Those are duplicates, which the consumer's inbox discards.
+partition, and its writes have no effect there, because they require the old token (``sql/settling.py``). It can still
+publish the batches that it had already read. That causes duplicates, which the consumer's inbox discards.
 """
 
 from __future__ import annotations
