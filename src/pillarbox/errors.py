@@ -332,12 +332,6 @@ class TransactionAbortedError(TransactionError, code="PB-029"):
     fix = "Let the error from add() roll the transaction back, or wrap the call in session.begin_nested()."
 
 
-class ReadOnlyModelError(TransactionError, code="PB-054"):
-    """The application tried to save, update or delete one of Pillarbox's read-only Django models."""
-
-    fix = "Use outbox.add() or the `manage.py pillarbox` commands. In tests, use clear_tables()."
-
-
 # The database and the broker ------------------------------------------------------------------------------------------
 
 

@@ -1,4 +1,4 @@
-"""Adds the pages of ``admin.py`` to an admin site. This module can be imported before the apps are loaded."""
+"""Adds the dashboard to an admin site. This module can be imported before the apps are loaded."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 def register_admin(site: AdminSite) -> None:
-    """Add Pillarbox's pages to a custom admin site. The default site, ``admin.site``, already has them.
+    """Add the dashboard to a custom admin site. The default site, ``admin.site``, already has it.
 
     Args:
         site: The site. Its own access check applies in addition to Pillarbox's permissions.
@@ -20,7 +20,7 @@ def register_admin(site: AdminSite) -> None:
             operations = AdminSite(name="operations")
             register_admin(operations)
     """
-    from pillarbox.frameworks.django.admin import MODEL_ADMINS
+    from pillarbox.frameworks.django.admin import DashboardAdmin
+    from pillarbox.frameworks.django.models import Dashboard
 
-    for model, model_admin in MODEL_ADMINS.items():
-        site.register(model, model_admin)
+    site.register(Dashboard, DashboardAdmin)

@@ -86,7 +86,7 @@ def once(consumer: str, *, using: conf.Using = None) -> Callable[[Function], Fun
 
     Args:
         consumer: The name under which the inbox records are stored.
-        using: A database alias, or a model for the routers to resolve. Defaults to the database of Pillarbox's models.
+        using: A database alias, or a model for the routers to resolve. Defaults to the database of Pillarbox's app.
 
     Returns:
         A decorator to place below ``@shared_task``.

@@ -14,7 +14,7 @@ def dead_letters_for(using: conf.Using = None) -> DeadLetters:
     """Access the dead letters of the relay and of all consumers in one of the project's databases.
 
     Args:
-        using: A database alias, or a model whose database to use. Defaults to the database of Pillarbox's models.
+        using: A database alias, or a model whose database to use. Defaults to the database of Pillarbox's app.
 
     Returns:
         A `pillarbox.ops.DeadLetters`. It has its own connections, so its changes are not part of your ``atomic`` block.

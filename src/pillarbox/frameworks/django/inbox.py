@@ -22,7 +22,7 @@ def once(consumer: str, event_id: UUID | str, *, using: conf.Using = None) -> bo
         consumer: The name under which the inbox record is stored.
         event_id: The event's unique ID.
         using: A database alias. You can also pass a model or an instance, and Django's database routers choose its
-            database. Defaults to the database of Pillarbox's models.
+            database. Defaults to the database of Pillarbox's app.
 
     Returns:
         True if the event is new and you should process it, or False if this consumer has already processed it.

@@ -72,7 +72,7 @@ class TaskBackend(BaseTaskBackend):
     Args:
         alias: The backend's key in the ``TASKS`` setting. Django passes it.
         params: The backend's entry in ``TASKS``. Its only option is ``"OPTIONS": {"DATABASE": alias}``: the database
-            that stores the calls and the inbox records. It defaults to the database of Pillarbox's models.
+            that stores the calls and the inbox records. It defaults to the database of Pillarbox's app.
 
     Raises:
         ConfigError: An option is unknown (PB-001).

@@ -79,7 +79,7 @@ def clear_tables(using: conf.Using = None) -> None:
     """Delete all events and inbox records. A TransactionTestCase does not empty these tables by itself.
 
     Args:
-        using: A database alias, or a model whose database to use. Defaults to the database of Pillarbox's models.
+        using: A database alias, or a model whose database to use. Defaults to the database of Pillarbox's app.
 
     Example:
         In a TransactionTestCase:

@@ -8,19 +8,22 @@ from unittest import mock, skipUnless
 from uuid import uuid4
 
 import pytest
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.management import call_command
-from django.db import IntegrityError, OperationalError, connection, transaction
+from django.db import IntegrityError, OperationalError, connection, connections, transaction
 from django.db.transaction import TransactionManagementError, atomic
 from django.test import TestCase, TransactionTestCase, override_settings
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from shop.models import Order
 from shop.orders import OrderPlaced, place_order
+from sqlalchemy import select
 
 from pillarbox import Event, PillarboxError
+from pillarbox.db.schema import outbox_event
 from pillarbox.frameworks.django import captured_events, clear_tables, inbox, outbox
-from pillarbox.frameworks.django.models import OutboxEvent
+from pillarbox.frameworks.django.transactions import borrow_connection
 
 
 def order_placed(total=1, **options):
@@ -35,10 +38,14 @@ def refused(text):
     return pytest.raises(PillarboxError, match=text)
 
 
-def column(sql):
-    with connection.cursor() as cursor:
+def column(sql, using="default"):
+    with connections[using].cursor() as cursor:
         cursor.execute(sql)
         return [row[0] for row in cursor.fetchall()]
+
+
+def count_events(using="default"):
+    return column("SELECT COUNT(*) FROM pillarbox_event", using)[0]
 
 
 def lose_a_deadlock():
@@ -72,7 +79,7 @@ class CommonCases:
         with captured_events() as events, suppress(KeyError), atomic():
             place_order(1)
             raise KeyError
-        assert (Order.objects.count(), OutboxEvent.objects.count(), len(events.committed())) == (0, 0, 0)
+        assert (Order.objects.count(), count_events(), len(events.committed())) == (0, 0, 0)
 
     def test_events_of_a_rolled_back_savepoint_are_discarded_and_do_not_count_toward_the_limit(self):
         with with_settings(MAX_EVENTS=2), captured_events() as events:
@@ -92,7 +99,7 @@ class CommonCases:
             outbox.add(order_placed())
         with refused("PB-020"):
             inbox.once("mailer", "e-1")
-        assert not OutboxEvent.objects.exists()
+        assert count_events() == 0
 
     def test_a_swallowed_add_error_breaks_the_atomic_block(self):
         event_id = uuid4()
@@ -103,7 +110,7 @@ class CommonCases:
                 outbox.add(order_placed(id=event_id))
             with pytest.raises(TransactionManagementError, match="PB-029"):
                 outbox.add(order_placed())
-        assert (Order.objects.count(), OutboxEvent.objects.count()) == (0, 0)
+        assert (Order.objects.count(), count_events()) == (0, 0)
 
     def test_once_is_true_only_the_first_time_and_is_undone_by_a_rollback(self):
         with atomic():
@@ -131,19 +138,19 @@ class InTransactionTestCase(CommonCases, TransactionTestCase):
             lose_a_deadlock()
             with pytest.raises(TransactionManagementError):
                 Order.objects.create(total=1)
-        assert (Order.objects.count(), OutboxEvent.objects.count()) == (0, 0)
+        assert (Order.objects.count(), count_events()) == (0, 0)
 
     @skipUnless(connection.vendor == "mysql", "only MySQL commits DDL implicitly")
     def test_a_statement_that_would_commit_an_event_early_is_refused(self):
         with refused("PB-023"), atomic():
             outbox.add(order_placed())
             column("TRUNCATE shop_reservation")
-        assert not OutboxEvent.objects.exists()
+        assert count_events() == 0
 
     def test_flush_skips_the_outbox_tables_and_clear_tables_keeps_the_metadata(self):
         place_order(1)
         call_command("flush", interactive=False, inhibit_post_migrate=True)
-        assert OutboxEvent.objects.count() == 1
+        assert count_events() == 1
         clear_tables()
         counts = [column(f"SELECT COUNT(*) FROM pillarbox_{name}") for name in ("event", "ready", "meta", "partition")]
         assert counts == [[0], [0], [1], [16]]
@@ -156,9 +163,11 @@ class InTestCase(CommonCases, TestCase):
         with atomic():
             outbox.add(event, to=["a", "b"])
             outbox.add_all([event, event], to="a")
-        assert [
-            (bytes(stored.payload), stored.event_key, stored.occurred_at) for stored in OutboxEvent.objects.all()
-        ] == [(body, "100% 📮?", moment)] * 3
+        with borrow_connection("default") as borrowed:
+            stored = borrowed.execute(select(outbox_event.c["payload", "event_key", "occurred_at"])).all()
+        assert [(payload, key, time.replace(tzinfo=time.tzinfo or UTC)) for payload, key, time in stored] == [
+            (body, "100% 📮?", moment)
+        ] * 3
 
     def test_a_scheduled_event_is_canceled_only_if_the_block_commits(self):
         with atomic():
@@ -196,18 +205,15 @@ class InTestCase(CommonCases, TestCase):
 
     async def test_an_async_view_adds_through_sync_to_async(self):
         assert (await self.async_client.post("/orders", {"total": "5"})).status_code == 200
-        assert await OutboxEvent.objects.acount() == 1
+        assert await sync_to_async(count_events)() == 1
         with refused("PB-020.*sync_to_async"):
             outbox.add(order_placed())
 
-    def test_the_models_are_read_only_and_excluded_from_dumpdata(self):
+    def test_dumpdata_exports_nothing_of_pillarbox(self):
         place_order(1)
-        event = OutboxEvent.objects.get()
-        for change in (event.save, event.delete, OutboxEvent.objects.all().delete, OutboxEvent.objects.create):
-            with refused("PB-054"):
-                change()
-        call_command("dumpdata", "pillarbox", stdout=(dump := StringIO()))
-        assert dump.getvalue().strip() == "[]"
+        for options in ([], ["--all"]):
+            call_command("dumpdata", "pillarbox", *options, stdout=(dump := StringIO()))
+            assert dump.getvalue().strip() == "[]"
 
 
 class OtherDatabaseRouter:
@@ -222,7 +228,7 @@ class OnTwoDatabases(TestCase):
     databases = "__all__"
 
     def counts(self):
-        return [OutboxEvent.objects.using(alias).count() for alias in ("default", "other")]
+        return [count_events(alias) for alias in ("default", "other")]
 
     @with_settings(DATABASES=["default", "other"])
     @override_settings(DATABASE_ROUTERS=[OtherDatabaseRouter("shop")])

@@ -1,32 +1,29 @@
-"""The Django admin, with dead letters produced by a real relay."""
+"""The dashboard in Django's admin, with a dead letter produced by a real relay."""
 
 import re
-from functools import partial
-from io import StringIO
+import sys
 from unittest.mock import patch
 from urllib.parse import urljoin
 
 from django.contrib import admin
 from django.contrib.auth.models import Permission, User
-from django.core.management import call_command
 from django.db import connection
 from django.db.transaction import atomic
-from django.test import Client, TransactionTestCase, override_settings
-from django.urls import path
+from django.test import Client, TransactionTestCase, modify_settings, override_settings
+from django.urls import path, set_script_prefix
 
 from pillarbox import Event, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.publishing import Rejected, Withheld
-from pillarbox.core.inbox import parking
+from pillarbox.brokers.publishing import Rejected
 from pillarbox.db.schema import outbox_metadata
 from pillarbox.frameworks.django import clear_tables, conf, engines, outbox, register_admin
 from pillarbox.frameworks.django.admin import get_site
 from pillarbox.frameworks.django.checks import check_databases
-from pillarbox.frameworks.django.models import DeadLetter, OutboxEvent
-from pillarbox.support.config import Config
-from pillarbox.wiring.databases import open_tables
+from pillarbox.frameworks.django.private_django import use_begin_mode
 
 from .case_adding import column
+
+DASHBOARD = "/admin/pillarbox/dashboard/"
 
 
 class OperationsSite(admin.AdminSite):
@@ -36,91 +33,140 @@ class OperationsSite(admin.AdminSite):
 
 operations = OperationsSite(name="operations")
 register_admin(operations)
-urlpatterns = [path("operations/", operations.urls), path("", admin.site.urls)]
+urlpatterns = [path("internal/operations/", operations.urls), path("admin/", admin.site.urls)]
 
 
 class RejectingPublisher(MemoryPublisher):
     def publish(self, messages, unordered=()):
-        return [Rejected("far too large", scope="event", certain=True), *[Withheld("behind it")] * (len(messages) - 1)]
+        return [Rejected("far too large", scope="event", certain=True)]
 
 
-@override_settings(ROOT_URLCONF=__name__)
+def add_dead_letter():
+    with atomic():
+        queued = outbox.add(Event({"item": "teapot", "password": "hush"}, type="order.placed"))
+    relay_for(engines.standalone_engine("default"), RejectingPublisher()).run(until_empty=True)
+    return queued.id
+
+
+def log_in(*permissions, username="ada", is_staff=True, **fields):
+    user = User.objects.create(username=username, is_staff=is_staff, **fields)
+    user.user_permissions.set(Permission.objects.get(codename=name) for name in permissions)
+    client = Client(enforce_csrf_checks=True)
+    client.force_login(user)
+    return client
+
+
+def read_ticket(client, url):
+    return re.search(r'name="ticket" value="(.*?)"', client.get(url).content.decode())[1]
+
+
+def submit(client, url, ticket, **headers):
+    form = f"reason=test&number=1&ticket={ticket}"
+    return client.post(url, form, "application/x-www-form-urlencoded", headers=headers).status_code
+
+
+def find_entries(client, index="/admin/", **request):
+    return set(re.findall(r'href="([^"]*/pillarbox/[^"]+)"', client.get(index, **request).content.decode()))
+
+
+@override_settings(
+    ROOT_URLCONF=__name__,
+    AUTHENTICATION_BACKENDS=["django.contrib.auth.backends.AllowAllUsersModelBackend"],  # keeps inactive users' logins
+)
+@modify_settings(MIDDLEWARE={"append": "django.middleware.csrf.CsrfViewMiddleware"})
+@patch("pillarbox.ops.dashboard.cache.WAIT_SECONDS", 60)
 class Admin(TransactionTestCase):
-    def test_a_custom_site_has_all_pages_behind_its_own_access_check(self):
-        self.addCleanup(clear_tables)
-        self.addCleanup(get_site.cache_clear)
-        self.client.force_login(User.objects.create(username="bob", is_staff=True, is_superuser=True))
-        assert self.client.get("/operations/pillarbox/overview/default/").url.startswith("/operations/login/")
-
-        self.client.force_login(User.objects.create(username="ada", is_superuser=True))
-        for page in ("outboxevent", "deadletter", "heldkey", "parkedevent", "overview"):
-            self.assertContains(self.client.get("/operations/"), f"/operations/pillarbox/{page}/")
-            assert self.client.get(f"/operations/pillarbox/{page}/", follow=True).status_code == 200
-
-    def test_viewing_and_replaying_a_dead_letter_require_permissions(self):
-        self.addCleanup(clear_tables)
-        with atomic():
-            first, _ = outbox.add_all([Event({"note": "<b>"}, type="order.placed", key="order-7")] * 2)
-        relay_for(engines.standalone_engine("default"), RejectingPublisher()).run(until_empty=True)
-        dead, user = DeadLetter.objects.get(), User.objects.create(username="ada", is_staff=True)
-        user.user_permissions.set(Permission.objects.filter(codename__startswith="view_"))
-        self.client.force_login(user)
-
-        self.assertContains(self.client.get("/pillarbox/outboxevent/"), "HELD")
-        self.assertNotContains(self.client.get(f"/pillarbox/outboxevent/?q={first.id}"), "HELD")
-        self.assertNotContains(self.client.get("/pillarbox/outboxevent/?q=📮"), "HELD")
-        self.assertContains(self.client.get(f"/pillarbox/outboxevent/{dead.pk}/change/"), "order-7")
-        self.assertContains(self.client.get("/pillarbox/deadletter/"), "far too large")
-        self.assertContains(self.client.get("/pillarbox/heldkey/"), "order-7")
-
-        replay = {"action": "replay", "_selected_action": dead.pk}
-        self.client.post("/pillarbox/deadletter/", replay)
-        assert DeadLetter.objects.exists()
-        user.user_permissions.add(Permission.objects.get(codename="replay_deadletter"))
-        with patch("pillarbox.ops.sql.retention.OLD_EVENT_DAYS", 0):
-            self.assertContains(self.client.post("/pillarbox/deadletter/", replay, follow=True), "Nothing was replayed")
-        self.assertContains(self.client.post("/pillarbox/deadletter/", replay, follow=True), "1 of 1")
-        relay_for(engines.standalone_engine("default"), "memory:").run(until_empty=True)
-        assert column("SELECT COUNT(*) FROM pillarbox_receipt") == column("SELECT COUNT(*) FROM pillarbox_event") == [2]
-        assert column("SELECT acted_by FROM pillarbox_repair") == ["ada"]
-
-    @patch("pillarbox.ops.dashboard.cache.WAIT_SECONDS", 60)
-    def test_a_consumers_dead_letter_is_listed_without_its_error_and_replayed(self):
+    def setUp(self):
         self.addCleanup(clear_tables)
         self.addCleanup(get_site(conf.current()).close)
-        failure = parking.Failure("KeyError: 'teapot'", 1, None)
-        event = parking.NewEvent(
-            parking.hash_key("orders", "order-7"), "e-1", "orders", "0/1", "order-7", {}, b"{}", failure
-        )
-        with open_tables(Config(database=engines.standalone_engine("default")), "inbox") as transactions:
-            for consumer in ("mailer", "ledger"):
-                transactions.write(partial(parking.park, consumer=consumer, events=[event]))
-        user = User.objects.create(username="ada", is_staff=True)
-        user.user_permissions.set(Permission.objects.filter(codename__startswith="view_"))
-        self.client.force_login(user)
 
-        page = self.client.get("/pillarbox/parkedevent/")
-        self.assertContains(page, "order-7", count=2)
-        self.assertNotContains(page, "teapot")
-        assert self.client.get("/pillarbox/parkedevent/?error__contains=tea").status_code == 400
-        command = "python manage.py pillarbox failures list --consumer mailer"
-        self.assertContains(self.client.get("/pillarbox/overview/default/"), command)
-        output = StringIO()
-        call_command("pillarbox", "failures", "list", stdout=output)
-        assert output.getvalue().count("teapot") == 2
-        call_command(*command.split()[2:], stdout=output)
-        assert "teapot" in output.getvalue()
+    def test_staff_status_alone_grants_nothing(self):
+        discard = f"{DASHBOARD}discard?id={add_dead_letter()}&to=orders"
+        staff = log_in("view_user")
+        inactive = log_in("operate_dashboard", username="bob", is_active=False)
+        not_staff = log_in("operate_dashboard", username="eve", is_staff=False)
 
-        url, replay = "/pillarbox/parkedevent/?consumer=mailer", {"action": "replay", "_selected_action": "e-1"}
-        self.client.post(url, replay)
-        assert column("SELECT acted_by FROM pillarbox_inbox_repair") == []
-        user.user_permissions.add(Permission.objects.get(codename="replay_deadletter"))
-        self.assertContains(self.client.post(url, replay, follow=True), "1 of 1")
-        assert column("SELECT state FROM pillarbox_inbox_parked ORDER BY consumer") == ["DEAD", "RETRY"]
-        assert column("SELECT acted_by FROM pillarbox_inbox_repair") == ["ada"]
+        assert find_entries(staff) == set()
+        for url in (DASHBOARD, f"{DASHBOARD}failures", discard):
+            assert (staff.get(url).status_code, staff.post(url).status_code) == (403, 403)
+            for client in (self.client, inactive, not_staff):
+                assert client.get(url).url.startswith("/admin/login/")
+                assert client.post(url).url.startswith("/admin/login/")
 
-    @patch("pillarbox.ops.dashboard.cache.WAIT_SECONDS", 60)
-    def test_every_page_works_with_only_an_inbox(self):
+    def test_a_viewer_sees_no_payload_and_cannot_act(self):
+        event_id, viewer = add_dead_letter(), log_in("view_dashboard")
+        discard = f"{DASHBOARD}discard?id={event_id}&to=orders"
+
+        assert find_entries(viewer) == {DASHBOARD}
+        self.assertContains(viewer.get(DASHBOARD), "python manage.py pillarbox ")
+        self.assertContains(viewer.get(f"{DASHBOARD}failures"), "far too large")
+        self.assertNotContains(viewer.get(f"{DASHBOARD}event?id={event_id}"), "teapot")
+        assert viewer.get(DASHBOARD, HTTP_HOST="evil.example").status_code == 400
+        assert viewer.get(discard).status_code == 403
+
+        permissions, operate = User.objects.get().user_permissions, Permission.objects.get(codename="operate_dashboard")
+        permissions.add(operate)
+        ticket = read_ticket(viewer, discard)
+        permissions.remove(operate)
+        assert submit(viewer, discard, ticket) == 403
+        assert column("SELECT state FROM pillarbox_parked") == ["DEAD"]
+
+    def test_an_operator_acts_only_with_their_own_form_from_the_same_site(self):
+        event_id, operator = add_dead_letter(), log_in("operate_dashboard")
+        discard = f"{DASHBOARD}discard?id={event_id}&to=orders"
+        ticket = read_ticket(operator, discard)
+
+        assert find_entries(operator) == {DASHBOARD}
+        assert re.findall(b"teapot|hush", operator.get(f"{DASHBOARD}event?id={event_id}").content) == [b"teapot"]
+        assert submit(operator, discard, "") == 403
+        assert submit(operator, discard, ticket, origin="https://evil.example") == 403
+        assert submit(log_in("operate_dashboard", username="eve"), discard, ticket) == 403
+        assert column("SELECT acted_by FROM pillarbox_repair") == []
+        assert submit(operator, discard, ticket) == 303
+        assert column("SELECT acted_by FROM pillarbox_repair") == ["ada"]
+
+    def test_atomic_requests_do_not_lock_the_dashboard_out_of_sqlite(self):
+        discard, operator = f"{DASHBOARD}discard?id={add_dead_letter()}&to=orders", log_in("operate_dashboard")
+        ticket = read_ticket(operator, discard)
+        mode = "IMMEDIATE" if connection.vendor == "sqlite" else None  # The system checks recommend this mode.
+        with patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True), use_begin_mode(connection, mode):
+            assert submit(operator, discard, ticket) == 303
+        assert column("SELECT acted_by FROM pillarbox_repair") == ["ada"]
+
+    def test_a_custom_site_requires_both_its_own_check_and_the_permission(self):
+        url = "/internal/operations/pillarbox/dashboard/"
+        assert log_in(username="bob", is_superuser=True).get(url).url.startswith("/internal/operations/login/")
+
+        ada = log_in(is_staff=False)
+        assert ada.get(url).status_code == 403
+        User.objects.filter(username="ada").update(is_superuser=True)
+        assert find_entries(ada, "/internal/operations/") == {url}
+        assert ada.get(url).status_code == 200
+        User.objects.filter(username="ada").update(is_active=False)
+        assert ada.get(url).status_code == 403
+
+    def test_links_stay_below_the_script_name(self):
+        client = log_in(is_superuser=True)
+        set_script_prefix("/shop/")  # as the WSGI handler does
+        self.addCleanup(set_script_prefix, "/")
+
+        (entry,) = find_entries(client, SCRIPT_NAME="/shop")
+        assert entry == f"/shop{DASHBOARD}"
+        page = client.get(DASHBOARD, SCRIPT_NAME="/shop").content.decode()
+        links = {urljoin(entry, link) for link in re.findall(r'(?:href|src|action|hx-get)="([^"]*)"', page)}
+        assert f"{entry}failures" in links
+        assert [link for link in links if not link.startswith(entry)] == []
+
+    def test_the_dashboard_lists_several_databases(self):
+        client = log_in("view_dashboard")
+        with override_settings(PILLARBOX={"BROKER": "database", "DATABASES": ["default", "other"]}):
+            self.addCleanup(get_site(conf.current()).close)
+            page = client.get(DASHBOARD).content.decode()
+            assert re.findall(r'id="outbox-(\w+)"', page) == ["other", "default"]  # "other" is in memory.
+            self.assertRedirects(client.get(f"{DASHBOARD}default"), f"{DASHBOARD}default/")
+            assert client.get(f"{DASHBOARD}page.css").status_code == 200
+
+    def test_the_dashboard_works_with_only_an_inbox(self):
         def rename_table(old, new):
             with connection.cursor() as cursor:
                 cursor.execute(f"ALTER TABLE {old} RENAME TO {new}")
@@ -128,75 +174,13 @@ class Admin(TransactionTestCase):
         for name in outbox_metadata.tables:
             rename_table(name, f"{name}_away")
             self.addCleanup(rename_table, f"{name}_away", name)
-        self.addCleanup(get_site(conf.current()).close)
-        self.client.force_login(User.objects.create(username="ada", is_staff=True, is_superuser=True))
-        for page in ("outboxevent", "deadletter", "heldkey", "parkedevent"):
-            assert self.client.get(f"/pillarbox/{page}/").status_code == 200
-        self.assertContains(self.client.get("/pillarbox/overview/default/"), "this database has no outbox")
+        self.assertContains(log_in("view_dashboard").get(DASHBOARD), "this database has no outbox")
         assert check_databases(["default"]) == []
 
-    @patch("pillarbox.ops.dashboard.cache.WAIT_SECONDS", 60)
-    def test_payloads_and_headers_are_shown_only_through_the_dashboard(self):
-        self.addCleanup(clear_tables)
-        self.addCleanup(get_site(conf.current()).close)
-        with atomic():
-            outbox.add(Event({"item": "teapot", "password": "hush"}, type="order.placed", headers={"shop": "north"}))
-        user = User.objects.create(username="ada", is_staff=True)
-        user.user_permissions.set(Permission.objects.filter(codename__startswith="view_"))
-        self.client.force_login(user)
-
-        def visible(url):
-            response = self.client.get(url)
-            assert response.status_code == 200
-            return re.findall("teapot|hush|north", response.content.decode())
-
-        detail = f"/pillarbox/outboxevent/{OutboxEvent.objects.get().pk}/change/"
-        assert visible(detail) == []
-        # A filter would reveal the contents one character at a time.
-        for lookup in ("headers__contains=nor", "payload__isnull=0"):
-            assert self.client.get(f"/pillarbox/outboxevent/?{lookup}").status_code == 400
-        link = urljoin(
-            detail, re.search(r'href="([^"]*/event\?id=[^"]*)"', self.client.get(detail).content.decode())[1]
-        )
-        assert visible(link) == []
-        user.user_permissions.add(Permission.objects.get(codename="operate_outbox"))
-        assert visible(link) == ["teapot", "north"]
-
-    @patch("pillarbox.ops.dashboard.cache.WAIT_SECONDS", 60)
-    def test_the_dashboard_lists_several_databases(self):
-        self.client.force_login(User.objects.create(username="ada", is_staff=True, is_superuser=True))
-        with override_settings(PILLARBOX={"BROKER": "database", "DATABASES": ["default", "other"]}):
-            self.addCleanup(get_site(conf.current()).close)
-            page = self.client.get("/pillarbox/overview/").content.decode()
-            assert re.findall(r'id="outbox-(\w+)"', page) == ["other", "default"]  # "other" is in memory.
-            self.assertContains(self.client.get("/pillarbox/overview/default", follow=True), "All outboxes")
-            assert self.client.get("/pillarbox/overview/page.css").status_code == 200
-
-    @patch("pillarbox.ops.dashboard.cache.WAIT_SECONDS", 60)
-    def test_the_dashboard_requires_the_admin_login_and_permissions(self):
-        self.addCleanup(clear_tables)
-        self.addCleanup(get_site(conf.current()).close)
-        with atomic():
-            queued = outbox.add(Event({}, type="order.placed"))
-        relay_for(engines.standalone_engine("default"), RejectingPublisher()).run(until_empty=True)
-        client, user = Client(enforce_csrf_checks=True), User.objects.create(username="ada", is_staff=True)
-        dead, discard = (
-            "/pillarbox/overview/default/failures",
-            f"/pillarbox/overview/default/discard?id={queued.id}&to=orders",
-        )
-
-        assert client.get(dead).url.startswith("/login/")
-        client.force_login(user)
-        assert client.get(dead).status_code == 403
-        user.user_permissions.add(Permission.objects.get(codename="view_overview"))
-        self.assertContains(client.get("/"), "/pillarbox/overview/")
-        self.assertContains(client.get("/pillarbox/overview/", follow=True), "far too large")
-        assert client.get(discard).status_code == 403
-        assert client.get(dead, HTTP_HOST="evil.example").status_code == 400
-
-        user.user_permissions.add(Permission.objects.get(codename="operate_outbox"))
-        ticket = re.search(r'name="ticket" value="(.*?)"', client.get(discard).content.decode())[1]
-        form = "application/x-www-form-urlencoded"
-        assert client.post(discard, "reason=test&number=1", form).status_code == 403
-        assert client.post(discard, f"reason=test&number=1&ticket={ticket}", form).status_code == 303
-        assert column("SELECT acted_by FROM pillarbox_repair") == ["ada"]
+    def test_the_admin_says_what_to_install_or_which_option_is_wrong(self):
+        client = log_in("view_dashboard")
+        with override_settings(PILLARBOX={"BROKER": "database", "DASHBOARD": {"nmae": "shop"}}):
+            self.assertContains(client.get(DASHBOARD, follow=True), "nmae")
+            with patch.dict(sys.modules, starlette=None):
+                del sys.modules["pillarbox.ops.dashboard"]
+                self.assertContains(client.get(DASHBOARD, follow=True), "pip install &#x27;pillarbox[dashboard]")
