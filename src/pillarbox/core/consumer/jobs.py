@@ -1,9 +1,12 @@
-"""A *job* is a buffered message with its processing state."""
+"""A *job* is a buffered message. This module defines its steps, its states, and the outcomes of the steps.
+
+`Workflow.advance` in ``workflow.py`` decides which step follows an outcome.
+"""
 
 from __future__ import annotations
 
 from enum import Enum, IntEnum
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 import msgspec
 
@@ -15,7 +18,10 @@ from pillarbox.events.ids import derive_id_from_content, read_event_id
 
 
 class Step(IntEnum):
-    """What a job needs next. Workers *apply* an event in a transaction, or *run* its handlers without one."""
+    """What a job waits for. Workers *apply* an event in a transaction, or *run* its handlers without one.
+
+    The first six are the same step for different kinds of jobs (`Job.handler_step`), which take turns.
+    """
 
     APPLY_NEW = 0
     APPLY_CLAIMED = 1
@@ -82,49 +88,138 @@ class KeyQueue(msgspec.Struct, eq=False):
     scheduled: bool = False  # true while the queue is ready or postponed
 
 
+# The states of a job. In the first three, it waits in its key's queue. In the others, it is *in progress*.
+
+
+class Waiting(msgspec.Struct, frozen=True):
+    """The job waits for its turn at ``step``."""
+
+    step: Step
+
+
+class Checked(msgspec.Struct, frozen=True):
+    """The job has passed its check at the monotonic time ``at``, and waits for a worker."""
+
+    at: float
+    step: ClassVar = Step.RUN_CHECKED
+
+
+class Postponed(msgspec.Struct, frozen=True):
+    """The job and the later jobs of its key wait until the monotonic time ``due``."""
+
+    step: Step
+    due: float
+
+
+class Running(msgspec.Struct, frozen=True):
+    """A worker has the job."""
+
+
+class Claiming(msgspec.Struct, frozen=True):
+    """A worker has the job. Its handlers are slow, so the parking worker is parking and claiming it meanwhile."""
+
+
+class ClaimDenied(msgspec.Struct, frozen=True):
+    """A worker has the job, which has not got the claim that it asked for. It does not ask again."""
+
+
+class Ended(msgspec.Struct, frozen=True):
+    """The handlers have ended during `Claiming`. The next step depends on whether the job gets its claim."""
+
+    outcome: Outcome
+
+
+class InParkingWorker(msgspec.Struct, frozen=True):
+    """The parking worker has to check, claim, record, park or release the job."""
+
+
+Queued = Waiting | Checked | Postponed
+State = Queued | Running | Claiming | ClaimDenied | Ended | InParkingWorker
+
+
+# The ownership of a job: why this process, and no other, may run it.
+
+
+class Unacknowledged(msgspec.Struct, frozen=True):
+    """The broker has delivered the message to this process, and delivers it again unless it is acknowledged."""
+
+
+class Claimed(msgspec.Struct, frozen=True):
+    """The event is parked and claimed. ``parked`` is its row, or None if the claim was taken while parking it."""
+
+    claim: Claim
+    parked: ParkedEvent | None = None
+
+
+class NotOwned(msgspec.Struct, frozen=True):
+    """The message is revoked, or acknowledged without a claim. A job in progress may finish, and others are removed."""
+
+
 class Job(msgspec.Struct, eq=False):
-    """A buffered message and its processing state.
+    """A buffered message with its state, and what its earlier attempts in this process have left.
 
     Attributes:
-        sequence: Its position in the order of arrival.
         size: The approximate memory use in bytes. 0 for a retry, which does not count towards the buffer's limits.
-        first_step: The step at which it starts again if it is requeued.
         atomic: False if its handlers run without a transaction.
-        claim: The claim on its hold, if the event is parked.
-        parked: Its stored state, if it was read from the parked events.
+        isolated: True if it needs a transaction of its own, for example because it made a batch fail.
+        queued_at: The monotonic time at which it entered the buffer.
+        sequence: Its position in the order of arrival.
+        first_step: The step at which it starts again if it is requeued.
+        started_at: The monotonic time at which a worker last took it.
         failure: A failure that is not stored yet, because an earlier event of its key failed in the same batch.
-        needs_ack: False once the message is acknowledged or revoked.
         waits: How often it was postponed because of a deadlock or an internal error.
         problem: The error for which its latest attempt was postponed, if any.
-        isolated: True if it needs a transaction of its own, for example because it made a batch fail.
-        due: The monotonic time before which it must not run. 0 means that it can run immediately.
-        in_progress: True from when it is taken until it is finished or requeued.
-        queued_at: The monotonic time at which it entered the buffer.
-        checked_at: The monotonic time at which its check ended.
-        started_at: The monotonic time at which a worker last took it.
-        succeeded_handlers: The IDs of its handlers without a transaction that have succeeded.
+        succeeded_handlers: The IDs of its handlers without a transaction that have succeeded. They are skipped in
+            later attempts, and the IDs are parked with the event. A failure rolls back the other handlers' writes.
     """
 
     incoming: IncomingMessage
-    sequence: int
     queue: KeyQueue
     size: int
-    step: Step = Step.APPLY_NEW
-    first_step: Step = Step.APPLY_NEW
     atomic: bool = True
-    claim: Claim | None = None
-    parked: ParkedEvent | None = None
+    isolated: bool = False
+    queued_at: float = 0.0
+    sequence: int = 0
+    first_step: Step = Step.APPLY_NEW
+
+    state: State = Waiting(Step.APPLY_NEW)
+    ownership: Unacknowledged | Claimed | NotOwned = Unacknowledged()
+
+    started_at: float = 0.0
     failure: Failure | None = None
-    needs_ack: bool = True
     waits: int = 0
     problem: str = ""
-    isolated: bool = False
-    due: float = 0.0
-    in_progress: bool = False
-    queued_at: float = 0.0
-    checked_at: float = 0.0
-    started_at: float = 0.0
     succeeded_handlers: set[str] = set()
+
+    @property
+    def claim(self) -> Claim | None:
+        return self.ownership.claim if isinstance(self.ownership, Claimed) else None
+
+    @property
+    def parked(self) -> ParkedEvent | None:
+        return self.ownership.parked if isinstance(self.ownership, Claimed) else None
+
+    @property
+    def in_progress(self) -> bool:
+        return not isinstance(self.state, Queued)
+
+    def waits_for(self, step: Step) -> bool:
+        return isinstance(self.state, Queued) and self.state.step is step
+
+    @property
+    def ready_for(self) -> Step | None:
+        """The step that can start now, or None if the job is postponed, in progress, or not the next one of its key."""
+        is_next = self.queue.scheduled and self is self.queue.jobs[0]
+        return self.state.step if is_next and isinstance(self.state, Waiting | Checked) else None
+
+    @property
+    def handler_step(self) -> Step:
+        """The step in which a worker runs the job's handlers."""
+        if self.claim is None:
+            return Step.APPLY_NEW if self.atomic else Step.RUN_CHECKED
+        if self.is_retry:
+            return Step.APPLY_RETRY if self.atomic else Step.RUN_RETRY
+        return Step.APPLY_CLAIMED if self.atomic else Step.RUN_CLAIMED
 
     @property
     def attempts(self) -> int:
@@ -135,11 +230,6 @@ class Job(msgspec.Struct, eq=False):
     def is_retry(self) -> bool:
         """True if the event's previous attempt has failed."""
         return self.parked is not None and self.parked.is_retry
-
-    @property
-    def is_ready(self) -> bool:
-        """True if the job is the next one of its key, and only waits for its step."""
-        return self.queue.scheduled and self is self.queue.jobs[0] and not self.due
 
     @property
     def key_hash(self) -> int:
@@ -156,7 +246,7 @@ class Job(msgspec.Struct, eq=False):
         return event_id or derive_id_from_content(incoming.headers, incoming.body, incoming.key, incoming.source)
 
 
-# Outcomes
+# The outcomes that a worker reports
 
 
 class Finished(NamedTuple):
@@ -200,7 +290,29 @@ class Crashed(NamedTuple):
     """An error is ending the consumer. The event is not acknowledged, and its claim expires as after a real crash."""
 
 
-NextStep = Finished | Succeeded | Park | WaitForDatabase | NotAttempted | Postpone | Crashed
-"""The action to take for a job after a worker has processed it."""
+Outcome = Finished | Succeeded | Park | WaitForDatabase | NotAttempted | Postpone | Crashed
+JobOutcome = tuple[Job, Outcome]
 
-JobOutcome = tuple[Job, NextStep]
+
+# The outcomes that the polling thread and the parking worker report
+
+
+class Arrived(NamedTuple):
+    """The message was fetched, or read for a claim. In a crash loop, it ``must_be_claimed`` before it runs."""
+
+    must_be_claimed: bool = False
+
+
+class ClaimResult(NamedTuple):
+    """The message was parked, or is a duplicate. ``found_hold`` means that it waits behind other parked events."""
+
+    claim: Claim | None = None
+    found_hold: bool = False
+
+
+class Recorded(NamedTuple):
+    """The inbox record of an event that has `Succeeded` is committed."""
+
+
+class Stored(NamedTuple):
+    """The transaction that parks the event, or releases its claim, is committed."""

@@ -33,7 +33,7 @@ from pillarbox.core.consumer.handling.handler_timeout import HandlerWatchdog, Sh
 from pillarbox.core.consumer.handling.handlers import HandlerRegistry
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
-from pillarbox.core.consumer.jobs import Crashed, Job, NextStep, NotAttempted, Postpone
+from pillarbox.core.consumer.jobs import Crashed, Job, NotAttempted, Outcome, Postpone
 from pillarbox.core.consumer.lifecycle import Flag
 from pillarbox.core.consumer.monitoring import Instruments, LoopState
 from pillarbox.core.consumer.parking.claiming import HoldClaimer, HoldWatch, LeaseRenewer
@@ -236,7 +236,7 @@ class ConsumerLoop:
     def _connect(self) -> None:
         self._source = source = self._open_source()
         self._broker_awaits_acks = not isinstance(source, ExclusiveSource)
-        with self._queue.pending_work() as work:
+        with self._queue.workflow() as work:
             work.quick_handlers.is_leased = source.is_leased if isinstance(source, ExclusiveSource) else None
 
     def _use_broker(self, action: Callable[[], None]) -> None:
@@ -256,11 +256,11 @@ class ConsumerLoop:
 
     def _claim_before_leaving(self) -> None:
         """Give the handlers that rely on a partition's lease a moment to get their claims."""
-        with self._queue.pending_work() as work:
+        with self._queue.workflow() as work:
             work.quick_handlers.is_leased = None
             work.claim_long_handlers(self._monotonic())
         for _ in range(round(CLAIM_BEFORE_LEAVING_SECONDS / BUSY_POLL_SECONDS)):
-            with self._queue.pending_work() as work:
+            with self._queue.workflow() as work:
                 if not work.relies_on_lease():
                     return
             time.sleep(BUSY_POLL_SECONDS)
@@ -336,7 +336,7 @@ class ConsumerLoop:
             outcomes = [(job, step) for job in jobs]
         self._queue.settle(outcomes)
 
-    def _choose_step_after_error(self, job: Job, error: BaseException) -> NextStep:
+    def _choose_step_after_error(self, job: Job, error: BaseException) -> Outcome:
         if is_bug(error):
             job.waits, job.isolated = job.waits + 1, True
             delay = max(self._internal_errors.record(error), retry.OUTAGE_RETRY.delay(job.waits, 1.0))

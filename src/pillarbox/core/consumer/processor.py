@@ -33,8 +33,8 @@ from pillarbox.core.consumer.jobs import (
     Finished,
     Job,
     JobOutcome,
-    NextStep,
     NotAttempted,
+    Outcome,
     Park,
     Succeeded,
     WaitForDatabase,
@@ -106,7 +106,7 @@ class Processor:
 
     # Decode
 
-    def _decode(self, job: Job, inbox: InboxConnection) -> DecodedEvent | NextStep:
+    def _decode(self, job: Job, inbox: InboxConnection) -> DecodedEvent | Outcome:
         """Return the decoded event, or the next step for a message that is not passed to a handler."""
         if job.parked and job.parked.is_recorded:
             self._stats.increment("duplicates")
@@ -120,7 +120,7 @@ class Processor:
         except Exception as error:  # noqa: BLE001 - decoding runs the user's validators and upcasters
             return self._failures.after_decoding_failure(job, error)
         if isinstance(event, Unhandled):
-            return self._unknown_types.choose_step(job, event, inbox)
+            return self._unknown_types.choose_outcome(job, event, inbox)
         if job.claim is None:
             if job.atomic:  # The parking worker has already checked the holds of any other job.
                 own_hash, ordering_key = hash_event_id(event.event_id), job.queue.ordering_key
@@ -180,7 +180,7 @@ class Processor:
             faultpoints.reach("consumer.after-commit")
         return [(job, _FINISHED) for job in jobs]
 
-    def _next_step(self, job: Job, result: Result, inbox: InboxConnection) -> NextStep:
+    def _next_step(self, job: Job, result: Result, inbox: InboxConnection) -> Outcome:
         if job.atomic and not isinstance(result, DatabaseFailure):
             self._outage.record_success()
         match result:
@@ -194,7 +194,7 @@ class Processor:
             case Held():
                 return Park()
             case Failed(UnknownTaskError() as unknown):
-                return self._unknown_types.choose_step(job, unknown, inbox)
+                return self._unknown_types.choose_outcome(job, unknown, inbox)
             case Failed(error, final):  # final: the handler committed part of its work, so it must not be retried
                 return self._failures.after_handler_failure(job, error, final=final)
             case DatabaseFailure():

@@ -5,8 +5,8 @@
 * The *parking worker* (``parking/worker.py``) writes outcomes such as failures to the database. It also claims
   parked events that are due, and adds them as jobs.
 
-The rules are in ``scheduling/``. This module adds the one lock that protects them, and wakes the threads. The lock is
-never held while a handler runs or during network I/O.
+``workflow.py`` and ``scheduling/`` make the decisions. This module adds the one lock that protects them, and wakes the
+threads. The lock is never held while a handler runs or during network I/O.
 """
 
 from __future__ import annotations
@@ -19,21 +19,23 @@ from typing import Final
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.jobs import (
+    Arrived,
     ClaimKind,
     Job,
     JobOutcome,
     Mode,
     Step,
+    Unacknowledged,
     WaitForDatabase,
 )
 from pillarbox.core.consumer.lifecycle import Flag
 from pillarbox.core.consumer.monitoring import LoopState
 from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
-from pillarbox.core.consumer.scheduling.pending_work import PendingWork
 from pillarbox.core.consumer.scheduling.run_policy import STALL_SECONDS, RunPolicy
 from pillarbox.core.consumer.scheduling.worker_limits import Limits
 from pillarbox.core.consumer.stats import ConsumerStats
+from pillarbox.core.consumer.workflow import Workflow
 from pillarbox.support import faultpoints
 from pillarbox.support.process.clock import Clock
 
@@ -84,7 +86,7 @@ class WorkQueue:
         self.worker_error: BaseException | None = None
         self._scheduler = scheduler
         self._policy = RunPolicy(scheduler, limits, batch, batch_without_transaction)
-        self._pending = PendingWork(scheduler, self._policy, capacity)
+        self._workflow = Workflow(scheduler, self._policy, capacity)
         self._stop = stop
         self._pause = pause
         self._stats = stats
@@ -106,7 +108,7 @@ class WorkQueue:
         """Return the jobs for one transaction. If there are none, ``wake`` is called later when there may be some."""
         with self._lock:
             now = self._monotonic()
-            self._pending.quick_handlers.require_leases(self._policy.batch)
+            self._workflow.quick_handlers.require_leases(self._policy.batch)
             step = self._choose_step(now)
             jobs = [] if step is None else self._policy.start(step, now)
             if jobs:
@@ -137,7 +139,7 @@ class WorkQueue:
                 if isinstance(outcome, WaitForDatabase):
                     self._stats.increment("database_unavailable")
                     self._database_retry_at = now + outcome.seconds
-            self._pending.settle_batch(outcomes, now)
+            self._workflow.settle(outcomes, now)
             self._notify_parking_worker(now)
             self._notify_polling_thread(now)
 
@@ -165,10 +167,10 @@ class WorkQueue:
             self._notify_worker(now)
 
     @contextmanager
-    def pending_work(self) -> Iterator[PendingWork]:
+    def workflow(self) -> Iterator[Workflow]:
         """Hold the lock while any thread uses the claims and the writes. The block must not perform I/O."""
         with self._lock:
-            yield self._pending
+            yield self._workflow
             now = self._monotonic()
             self._notify_parking_worker(now)
             self._notify_polling_thread(now)
@@ -181,11 +183,11 @@ class WorkQueue:
     def needs_database(self) -> bool:
         """Return whether a job writes to the database or is about to. A handler without a transaction does not."""
         with self._lock:
-            pending, steps = self._pending, (Step.APPLY_NEW, Step.APPLY_CLAIMED, Step.APPLY_RETRY)
-            if self._policy.slots.transactions or pending.quick_handlers.succeeded:
+            workflow, steps = self._workflow, (Step.APPLY_NEW, Step.APPLY_CLAIMED, Step.APPLY_RETRY)
+            if self._policy.slots.transactions or workflow.quick_handlers.succeeded:
                 return True
             is_ready = not self._pause.is_set() and any(self._scheduler.ready[step] for step in steps)
-            return is_ready or any(not write.problem for write in pending.writes.values())
+            return is_ready or any(not write.problem for write in workflow.writes.values())
 
     # Called by the polling thread
 
@@ -198,10 +200,9 @@ class WorkQueue:
             if self.is_empty:
                 self._policy.progress_at = now
             self._stats.received += len(messages)
+            arrived = Arrived(must_be_claimed=claim_first)
             for incoming in messages:
-                mode = self._mode_of(incoming)
-                step = Step.CLAIM if claim_first else self._pending.quick_handlers.choose_first_step(mode)
-                self._scheduler.add(incoming, mode, step, now)
+                self._workflow.advance(self._scheduler.create_job(incoming, self._mode_of(incoming), now), arrived, now)
             self._notify_worker(now)
             if now - self._reviewed_at >= REVIEW_SECONDS:
                 self._review(now)
@@ -215,10 +216,7 @@ class WorkQueue:
     def revoke_all(self) -> None:
         """Forget all messages of a source that was closed. The broker delivers them again."""
         with self._lock:
-            for job in self._scheduler:
-                job.needs_ack = False
-            self._stats.revoked += self._scheduler.remove_revoked(lambda _: False)
-            self._scheduler.finished.clear()
+            self._stats.revoked += self._scheduler.revoke_all()
 
     @property
     def free_slots(self) -> int:
@@ -255,7 +253,7 @@ class WorkQueue:
     def needs_broker(self) -> bool:
         """Return whether the message of a job in progress still has to be acknowledged."""
         with self._lock:
-            return any(job.in_progress and job.needs_ack for job in self._scheduler)
+            return any(job.in_progress and isinstance(job.ownership, Unacknowledged) for job in self._scheduler)
 
     def close(self) -> None:
         """Stop giving jobs to the workers."""
@@ -292,11 +290,11 @@ class WorkQueue:
     def snapshot(self) -> LoopState:
         """Return the queue's part of the state that health checks need."""
         with self._lock:
-            jobs, pending = [*self._scheduler], self._pending
-            problems = [write.problem for write in pending.writes.values()] + [job.problem for job in jobs]
+            jobs, workflow = [*self._scheduler], self._workflow
+            problems = [write.problem for write in workflow.writes.values()] + [job.problem for job in jobs]
             return LoopState(
                 seconds_since_poll=None,
-                errors=[next(filter(None, problems), ""), pending.capacity.problem],
+                errors=[next(filter(None, problems), ""), workflow.capacity.problem],
                 buffered=[job.incoming for job in jobs if job.claim is None],
                 running={(job, job.started_at): job.incoming for job in self._policy.running},
             )
@@ -304,13 +302,13 @@ class WorkQueue:
     # The following methods require the lock.
 
     def _review(self, now: float) -> None:
-        pending, self._reviewed_at = self._pending, now
-        pending.claim_long_handlers(now)
-        pending.quick_handlers.expire_checks(now)
-        pending.release_waiting_claims(now, release_all=self.closed or self._pause.is_set())
+        workflow, self._reviewed_at = self._workflow, now
+        workflow.claim_long_handlers(now)
+        workflow.quick_handlers.expire_checks(now)
+        workflow.release_waiting_claims(now, release_all=self.closed or self._pause.is_set())
         if self.may_start() and not self._is_writer_busy():
             is_full = self._scheduler.count_free_slots() <= self._min_slots_to_refill
-            pending.park_waiting_events(now, buffer_is_full=is_full)
+            workflow.park_waiting_events(now, buffer_is_full=is_full)
 
     def _is_writer_busy(self) -> bool:
         return self._policy.limits.single_writer and self._policy.slots.transactions > 0
@@ -330,12 +328,12 @@ class WorkQueue:
     def _parking_due(self, now: float) -> float:
         if self._policy.limits.single_writer and self._transaction_goes_first(now):
             return inf
-        return max(self._pending.due_at(now, may_start=self.may_start()), self._database_retry_at)
+        return max(self._workflow.due_at(now, may_start=self.may_start()), self._database_retry_at)
 
     def _count_free_slots(self, now: float) -> int:
-        if self._pause.is_set() or self._pending.capacity.problem:
+        if self._pause.is_set() or self._workflow.capacity.problem:
             return 0
-        free = self._scheduler.count_free_slots(extra=self._pending.budget.count_ahead(ClaimKind.NEW, now))
+        free = self._scheduler.count_free_slots(extra=self._workflow.budget.count_ahead(ClaimKind.NEW, now))
         return 0 if free < self._min_slots_to_refill and self._policy.new_events_wait() else free
 
     def _notify_worker(self, now: float) -> None:

@@ -63,7 +63,9 @@ def test_message_that_is_revoked_during_its_poll_is_removed_with_the_earlier_one
 
 def test_no_message_remains_behind_a_removed_one_if_the_lease_expires_during_the_check() -> None:
     scheduler = Scheduler(100, 1 << 20)
-    jobs = [scheduler.add(message(number)) for number in range(100)]
+    jobs = [scheduler.create_job(message(number)) for number in range(100)]
+    for job in jobs:
+        scheduler.add(job)
     answers = iter([True] * 50 + [False] * 50)
     scheduler.remove_revoked(lambda _: next(answers))
     assert set(scheduler) == set(jobs[:50])

@@ -11,7 +11,8 @@ from sqlalchemy import Engine, event, func, insert, select, update
 
 from pillarbox import Received, install
 from pillarbox.brokers.database.source import DatabaseSource
-from pillarbox.core.consumer.scheduling import pending_work, quick_handlers
+from pillarbox.core.consumer import workflow
+from pillarbox.core.consumer.scheduling import quick_handlers
 from pillarbox.core.consumer.work_queue import WorkQueue
 from pillarbox.core.inbox.parking import NewEvent, hash_key, park
 from pillarbox.db.dialects import dialect_of
@@ -40,7 +41,7 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 def harness(database: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[ConsumerHarness]:
     """Every handler counts as quick, however busy the machine is."""
     monkeypatch.setattr(quick_handlers, "CLAIM_AFTER_SECONDS", FOREVER)
-    monkeypatch.setattr(pending_work, "TURN_SECONDS", FOREVER)
+    monkeypatch.setattr(workflow, "TURN_SECONDS", FOREVER)
     with closing(DatabaseUnderTest(database.url.render_as_string(hide_password=False))) as broker:
         yield ConsumerHarness(broker, database)
 

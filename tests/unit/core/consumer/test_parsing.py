@@ -67,7 +67,7 @@ def parse_one(headers: dict[str, str], key: str | None = "k", source: str = "ord
 
 
 def event_id(headers: dict[str, str], key: str | None = "k", source: str = "orders") -> str:
-    return Job(parse_one(headers, key, source), 0, KeyQueue(None), 0).event_id
+    return Job(parse_one(headers, key, source), KeyQueue(None), 0).event_id
 
 
 UUID_TEXT = "0198a2f0-0000-7000-8000-000000000000"

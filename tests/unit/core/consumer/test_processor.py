@@ -35,16 +35,18 @@ def process(*transaction_results: object, bodies: Sequence[bytes] = (b"{}", b"{}
         FailurePolicy(),
         ConsumerStats(),
         instruments=SimpleNamespace(apply_events=lambda *_: next(results)),
-        unknown_types=SimpleNamespace(choose_step=lambda *_: Postpone(1.0)),
+        unknown_types=SimpleNamespace(choose_outcome=lambda *_: Postpone(1.0)),
         outage=DatabaseOutage("stock", now),
         monotonic=now,
         lease=FOREVER,
         is_closed=lambda: False,
     )
     jobs = [
-        scheduler.add(IncomingMessage("orders", {**HEADERS, ID: f"e-{number}"}, body, None, number, False))
+        scheduler.create_job(IncomingMessage("orders", {**HEADERS, ID: f"e-{number}"}, body, None, number, False))
         for number, body in enumerate(bodies)
     ]
+    for job in jobs:
+        scheduler.add(job)
     return [type(step) for _, step in processor.process(jobs, inbox=None)]
 
 

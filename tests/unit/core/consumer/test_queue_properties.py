@@ -32,7 +32,7 @@ from pillarbox.core.consumer.error_reporting import DatabaseOutage, InternalErro
 from pillarbox.core.consumer.handling.handlers import HandlerRegistry
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
-from pillarbox.core.consumer.jobs import Finished, Job, Mode, NextStep, NotAttempted, Park, Succeeded
+from pillarbox.core.consumer.jobs import Finished, Job, Mode, NotAttempted, Outcome, Park, Succeeded
 from pillarbox.core.consumer.lifecycle import Flag
 from pillarbox.core.consumer.parking.claiming import HoldClaimer, HoldWatch
 from pillarbox.core.consumer.parking.worker import ParkingWorker
@@ -94,7 +94,7 @@ class QueueStateMachine(RuleBasedStateMachine):
         parts = (Scheduler(buffer, 1 << 20), Limits(WORKERS, WORKERS), capacity, stats, self.clock, Flag(), Flag())
         self.queue = queue = WorkQueue(*parts, batch=1, mode_of=handlers.mode_of)
         self.is_leased = True
-        with queue.pending_work() as work:
+        with queue.workflow() as work:
             work.quick_handlers.is_leased = (lambda _: self.is_leased) if has_leases else None
         claimant = Claimant("stock", ["orders"], "token", LEASE, skip_locked=False)
         outage = DatabaseOutage("stock", monotonic)
@@ -168,7 +168,7 @@ class QueueStateMachine(RuleBasedStateMachine):
             assert all(key_of(other.incoming) != key for other in self.running), "a second copy"
             self.running.append(job)
 
-    def find_obstacle(self, job: Job) -> NextStep | None:
+    def find_obstacle(self, job: Job) -> Outcome | None:
         """Do the checks of `Processor` and of the inbox transaction."""
         if job.parked and job.parked.is_recorded:
             return Finished()
@@ -277,7 +277,7 @@ class QueueStateMachine(RuleBasedStateMachine):
         """End the backoff after errors, and the claims whose response was lost. SQLite's clock is not fake."""
         self.clock.advance(60)
         self.park(100)
-        with self.queue.pending_work() as work:
+        with self.queue.workflow() as work:
             known = ", ".join(map(str, work.claims))  # The consumer renews only these.
         self.execute(f"UPDATE pillarbox_inbox_hold SET claim = '', due_at = since WHERE key_hash NOT IN ({known})")
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.jobs import Job, Step
+from pillarbox.core.consumer.jobs import Job, Postponed, Step
 from pillarbox.core.consumer.scheduling.key_order import OVERHEAD_BYTES, Scheduler
 
 MAX_MESSAGES, MAX_BYTES = 1_000, 1 << 30
@@ -20,9 +20,18 @@ def message(key: str | None, number: int = 0, *, source: str = "orders", body: b
     return IncomingMessage(source, {}, body, key, number, redelivered=False)
 
 
+def add(scheduler: Scheduler, incoming: IncomingMessage) -> Job:
+    scheduler.add(job := scheduler.create_job(incoming))
+    return job
+
+
+def until(due: float) -> Postponed:
+    return Postponed(Step.APPLY_NEW, due)
+
+
 def scheduler_of(*keys: str | None) -> tuple[Scheduler, list[Job]]:
     scheduler = Scheduler(MAX_MESSAGES, MAX_BYTES)
-    return scheduler, [scheduler.add(message(key, number)) for number, key in enumerate(keys)]
+    return scheduler, [add(scheduler, message(key, number)) for number, key in enumerate(keys)]
 
 
 def test_next_event_of_a_key_waits_until_the_previous_one_is_finished() -> None:
@@ -36,7 +45,7 @@ def test_next_event_of_a_key_waits_until_the_previous_one_is_finished() -> None:
 
 def test_events_of_the_same_key_on_two_sources_do_not_wait_for_each_other() -> None:
     scheduler = Scheduler(MAX_MESSAGES, MAX_BYTES)
-    jobs = [scheduler.add(message("a", source=source)) for source in ("orders", "payments")]
+    jobs = [add(scheduler, message("a", source=source)) for source in ("orders", "payments")]
     assert [scheduler.take(0, 1), scheduler.take(0, 1)] == [[jobs[0]], [jobs[1]]]
 
 
@@ -47,7 +56,7 @@ def test_events_without_a_key_never_wait() -> None:
 
 def test_postponed_event_blocks_only_its_own_key() -> None:
     scheduler, (first, second, other) = scheduler_of("a", "a", "b")
-    scheduler.requeue(*scheduler.take(0, 1), 10.0)
+    scheduler.requeue(*scheduler.take(0, 1), until(10.0))
     assert scheduler.take(5, 1) == [other]
     scheduler.finish(other)
     assert (scheduler.take(9.9, 1), scheduler.next_due()) == ([], 10.0)
@@ -59,19 +68,19 @@ def test_postponed_event_blocks_only_its_own_key() -> None:
 @pytest.mark.parametrize("headers", [{"ordered": "false"}, {"packedHeaders": '{"ordered":"false"}'}])
 def test_unordered_events_never_wait_although_they_have_a_key(headers: dict[str, str]) -> None:
     scheduler, (ordered,) = scheduler_of("a")
-    unordered = [scheduler.add(message("a")._replace(headers=headers)) for _ in range(2)]
+    unordered = [add(scheduler, message("a")._replace(headers=headers)) for _ in range(2)]
     assert [scheduler.take(0, 1)[0] for _ in range(3)] == [ordered, *unordered]
 
 
 def test_capacity_is_limited_by_count_and_by_size_and_is_freed_on_finish() -> None:
     scheduler = Scheduler(2, MAX_BYTES)
-    jobs = [scheduler.add(message(None)) for _ in range(2)]
+    jobs = [add(scheduler, message(None)) for _ in range(2)]
     assert (scheduler.count_free_slots(), len(scheduler)) == (0, 2)
     scheduler.take(0, 1)
     scheduler.finish(jobs[0])
     assert scheduler.count_free_slots() == 1
     size_limited = Scheduler(10, 1_000)
-    (job,) = [size_limited.add(message(None, body=bytes(1_000 - OVERHEAD_BYTES)))]
+    (job,) = [add(size_limited, message(None, body=bytes(1_000 - OVERHEAD_BYTES)))]
     assert size_limited.count_free_slots() == 0
     size_limited.take(0, 1)
     size_limited.finish(job)
@@ -118,7 +127,7 @@ def test_revoked_messages_are_removed_unless_they_are_in_progress() -> None:
     scheduler, jobs = scheduler_of("a", "a", "b", None, "c")
     (running,) = scheduler.take(0, 1)
     (waiting,) = scheduler.take(0, 1)
-    scheduler.requeue(waiting, 100.0)
+    scheduler.requeue(waiting, until(100.0))
     assert scheduler.remove_revoked(lambda incoming: incoming.position == 4) == 3
     assert scheduler.take(0, 1) == [jobs[4]]
     assert (scheduler.take(1_000, 1), len(scheduler)) == ([], 2)
@@ -129,7 +138,7 @@ def test_revoked_messages_are_removed_unless_they_are_in_progress() -> None:
 
 def test_key_is_unblocked_when_its_waiting_event_is_revoked() -> None:
     scheduler, (_, second) = scheduler_of("a", "a")
-    scheduler.requeue(*scheduler.take(0, 1), 100.0)
+    scheduler.requeue(*scheduler.take(0, 1), until(100.0))
     assert scheduler.remove_revoked(lambda incoming: incoming.position == 1) == 1
     assert scheduler.take(0, 1) == [second]
 
@@ -153,7 +162,7 @@ class SchedulerStateMachine(RuleBasedStateMachine):
     @rule(key=st.sampled_from(["a", "b", "c", None]))
     def arrive(self, key: str | None) -> None:
         number = next(self.numbers)
-        job = self.scheduler.add(message(key, number))
+        job = add(self.scheduler, message(key, number))
         self.queued[key if key is not None else number].append(job)
 
     @rule(limit=st.integers(1, 5))
@@ -186,7 +195,7 @@ class SchedulerStateMachine(RuleBasedStateMachine):
                 case "later":
                     job.isolated = data.draw(st.booleans())
                     self.due[job.sequence] = self.now + data.draw(st.sampled_from([1.0, 5.0]))
-                    self.scheduler.requeue(job, self.due[job.sequence])
+                    self.scheduler.requeue(job, until(self.due[job.sequence]))
                     blocked_keys.add(key)
                 case _:
                     self.scheduler.requeue(job)
@@ -232,7 +241,7 @@ class SchedulerStateMachine(RuleBasedStateMachine):
 
     def _due(self, key: object) -> float:
         head = self.queued[key][0]
-        return self.due.get(head.sequence, 0.0) if head.due else 0.0
+        return self.due.get(head.sequence, 0.0) if isinstance(head.state, Postponed) else 0.0
 
     def _is_ready(self, key: object) -> bool:
         return bool(self.queued[key]) and not self._is_in_progress(key) and self._due(key) <= self.now
@@ -259,26 +268,26 @@ def test_every_event_is_taken_once_and_in_key_order(keys: list[str], limit: int)
 def test_size_limit_applies_to_the_sum_of_the_buffered_messages() -> None:
     scheduler, free_slots = Scheduler(max_messages=10, max_bytes=25_000), []
     for key in "abc":
-        scheduler.add(IncomingMessage("orders", {}, bytes(10_000), key, None, False))
+        add(scheduler, IncomingMessage("orders", {}, bytes(10_000), key, None, False))
         free_slots.append(scheduler.count_free_slots())
     assert free_slots == [9, 8, 0]
 
 
 def test_postponed_jobs_keep_their_due_times_when_another_message_is_revoked() -> None:
     scheduler = Scheduler(10, 1 << 20)
-    late, early, _ = (scheduler.add(IncomingMessage("orders", {}, b"", key, None, False)) for key in "abc")
+    late, early, _ = (add(scheduler, IncomingMessage("orders", {}, b"", key, None, False)) for key in "abc")
     scheduler.take(0.0, 2)
-    scheduler.requeue(late, 20.0)
-    scheduler.requeue(early, 10.0)
+    scheduler.requeue(late, until(20.0))
+    scheduler.requeue(early, until(10.0))
     assert scheduler.remove_revoked(lambda incoming: incoming.key != "c") == 1
     assert [scheduler.take(now, 10) for now in (0.0, 10.0, 20.0)] == [[], [early], [late]]
 
 
 def test_postponed_job_that_has_become_due_can_be_parked_instead_of_run() -> None:
     scheduler = Scheduler(10, 1 << 20)
-    job = scheduler.add(IncomingMessage("orders", {}, b"", "a", None, False))
+    job = add(scheduler, IncomingMessage("orders", {}, b"", "a", None, False))
     scheduler.take_job(job)
-    scheduler.requeue(job, 10.0)
+    scheduler.requeue(job, until(10.0))
     scheduler.release_due(10.0)
     scheduler.change_step(job, Step.PARK)
     assert (scheduler.take(10.0, 1), scheduler.take(10.0, 1, Step.PARK)) == ([], [job])

@@ -13,11 +13,12 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.jobs import (
     Claim,
     ClaimKind,
+    ClaimResult,
     Finished,
     Job,
     Mode,
-    NextStep,
     NotAttempted,
+    Outcome,
     Park,
     Postpone,
     Succeeded,
@@ -29,9 +30,9 @@ from pillarbox.core.consumer.scheduling.claim_budget import MAX_EVENTS_AHEAD
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.core.consumer.scheduling.run_policy import STALL_SECONDS
 from pillarbox.core.consumer.scheduling.worker_limits import Limits, SharedLimit, choose_limits
-from pillarbox.core.consumer.scheduling.writes import ParkAndClaim, Write
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.consumer.work_queue import WorkQueue
+from pillarbox.core.consumer.workflow import Write
 from pillarbox.core.inbox.claims import ClaimedHold, ParkedEvent
 from pillarbox.core.inbox.parking import Failure
 from pillarbox.support.process.clock import FakeClock
@@ -58,7 +59,7 @@ class QueueHarness:
             mode_of=lambda _: Mode(self.atomic),
         )
         self._hashes = itertools.count()
-        with self.queue.pending_work() as work:
+        with self.queue.workflow() as work:
             self.work = work
 
     def put(self, *keys: str | None) -> None:
@@ -75,7 +76,7 @@ class QueueHarness:
     def take_all(self) -> list[Job]:
         return [job for jobs in iter(self.take, []) for job in jobs]
 
-    def settle(self, step: NextStep) -> None:
+    def settle(self, step: Outcome) -> None:
         (job,) = self.take()
         self.queue.settle([(job, step)])
 
@@ -84,7 +85,7 @@ class QueueHarness:
         now = self.clock.monotonic()
         for write in self.list_writes():
             claim = Claim(next(self._hashes), ClaimKind.NEW, write.job.queue, now, now)
-            self.work.complete(write, claim if isinstance(write, ParkAndClaim) else None, now)
+            self.work.complete(write, now, ClaimResult(claim))
 
     def list_writes(self) -> list[Write]:
         return self.work.list_writes(self.clock.monotonic(), may_start=True)
@@ -101,7 +102,7 @@ def test_finished_message_is_acknowledged_once() -> None:
 
 
 @pytest.mark.parametrize("step", [Finished(), DEAD_LETTER])
-def test_message_of_a_closed_source_is_never_acknowledged(step: NextStep) -> None:
+def test_message_of_a_closed_source_is_never_acknowledged(step: Outcome) -> None:
     harness = QueueHarness()
     harness.put("a", "a", "b")
     (job,) = harness.take()

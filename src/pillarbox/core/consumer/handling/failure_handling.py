@@ -26,7 +26,7 @@ from pillarbox.core.consumer.handling.inbox_transaction import (
 from pillarbox.core.consumer.jobs import (
     Finished,
     Job,
-    NextStep,
+    Outcome,
     Park,
     Postpone,
     WaitForDatabase,
@@ -94,7 +94,7 @@ class FailureHandler:
         self._log_limiter = LogRateLimiter()
         self._log_lock = threading.Lock()
 
-    def after_decoding_failure(self, job: Job, error: Exception) -> NextStep:
+    def after_decoding_failure(self, job: Job, error: Exception) -> Outcome:
         match error:
             case TombstoneError():
                 self._stats.increment("dropped")
@@ -111,7 +111,7 @@ class FailureHandler:
             case _:  # for example a payload mismatch, which a new release may fix
                 return self._park_failed(job, error)
 
-    def after_handler_failure(self, job: Job, error: Exception, *, final: bool) -> NextStep:
+    def after_handler_failure(self, job: Job, error: Exception, *, final: bool) -> Outcome:
         if job.atomic and not final and job.waits < MAX_DEADLOCKS and is_deadlock(error):
             job.waits, job.isolated = job.waits + 1, True
             _log.info("consumer %s: %s conflicted with another transaction, retrying now", self._name, job.incoming)
@@ -125,7 +125,7 @@ class FailureHandler:
         may_be_outage = action == "retry" and (isinstance(error, DatabaseError) or not job.atomic)
         return self._park_failed(job, error, retry=action == "retry", may_be_outage=may_be_outage)
 
-    def after_database_failure(self, job: Job, failure: DatabaseFailure) -> NextStep:
+    def after_database_failure(self, job: Job, failure: DatabaseFailure) -> Outcome:
         match failure.cause:
             case FailureCause.OUTAGE:
                 return WaitForDatabase(self._outage.record_failure(failure.error))

@@ -24,7 +24,7 @@ from pillarbox.core.consumer.error_reporting import describe_database_error, for
 from pillarbox.core.consumer.handling.handlers import HandlerRegistry, Unhandled, UnknownTaskError
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.handling.own_schema import restore_schema
-from pillarbox.core.consumer.jobs import Finished, Job, NextStep, Park, Postpone
+from pillarbox.core.consumer.jobs import Finished, Job, Outcome, Park, Postpone
 from pillarbox.core.consumer.settings import FailurePolicy
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.inbox import event_types, heartbeats
@@ -107,8 +107,8 @@ class UnknownTypes:
         if self._decide(unknown, source, inbox).action != "drop":
             raise self._make_error(_name_of(unknown))
 
-    def choose_step(self, job: Job, unknown: Unknown, inbox: InboxConnection) -> NextStep:
-        """Choose the next step for an event of an unknown type or task."""
+    def choose_outcome(self, job: Job, unknown: Unknown, inbox: InboxConnection) -> Outcome:
+        """Choose the outcome for an event of an unknown type or task."""
         name, policy = _name_of(unknown), self._policy
         try:
             action, missing_seconds, _ = self._decide_with_cache(job, unknown, inbox)

@@ -35,7 +35,7 @@ class Checker:
 
     def record_and_check(self, inbox: InboxConnection) -> None:
         queue = self._queue
-        with queue.pending_work() as work:
+        with queue.workflow() as work:
             checks = work.begin_checks(self._monotonic(), may_start=queue.may_start())
         if not (checks.succeeded or checks.to_check):
             return
@@ -51,7 +51,7 @@ class Checker:
         except Exception as error:  # Drivers raise various errors for text that they cannot encode.
             if must_wait := is_outage(error, inbox.dialect):
                 queue.wait_for_database(self._outage.record_failure(error))
-            with queue.pending_work() as work:
+            with queue.workflow() as work:
                 work.abandon_checks(checks, self._monotonic(), is_outage=must_wait)
             if is_bug(error):
                 raise
@@ -64,5 +64,5 @@ class Checker:
             self._outage.record_success()
         self._stats.increment("applied", len(checks.succeeded))
         self._stats.increment("duplicates", sum(result is CheckResult.RECORDED for result in results.values()))
-        with queue.pending_work() as work:
+        with queue.workflow() as work:
             work.complete_checks(checks, results, self._monotonic())

@@ -108,13 +108,13 @@ class HoldClaimer:
         """Look for due holds after ``seconds`` at the latest. Any thread may call this method."""
         if seconds < inf:
             self._active_at = now = self._monotonic()
-            with self._queue.pending_work() as work:
+            with self._queue.workflow() as work:
                 work.budget.expect_hold(now + seconds, kind)
 
     def claim_due_holds(self, inbox: InboxConnection) -> None:
         """If a search is due, claim as many holds as the budget allows, and schedule the next search."""
         started_at, may_start = self._monotonic(), self._queue.may_start()
-        with self._queue.pending_work() as work:
+        with self._queue.workflow() as work:
             if work.budget.next_search_at(started_at, may_start=may_start) > started_at:
                 return
             limits, busy_hashes = work.budget.begin_search(started_at, may_start=may_start), work.list_busy_hashes()
@@ -129,7 +129,7 @@ class HoldClaimer:
         if holds:
             faultpoints.reach("consumer.after-claim")
         runnable = park_parsed_messages(holds, self._handlers.parser, self._claimant, inbox)
-        with self._queue.pending_work() as work:
+        with self._queue.workflow() as work:
             work.add_claimed(runnable, self._handlers.mode_of, started_at, self._monotonic())
         if len(runnable) < len(holds):
             self.search_after(0.0)
@@ -263,7 +263,7 @@ class LeaseRenewer:
     def _main(self) -> None:
         lease = self._claimant.lease
         while not self._stopped.wait(lease / 10):
-            with self._queue.pending_work() as work:
+            with self._queue.workflow() as work:
                 now, claims = self._monotonic(), work.claims.copy()
             if not any(now - claim.renewed_at >= lease / 10 for claim in claims.values() if not claim.is_lost):
                 continue
@@ -276,7 +276,7 @@ class LeaseRenewer:
                 continue
             for key_hash in renewed:
                 claims[key_hash].renewed_at = now
-            with self._queue.pending_work() as work:
+            with self._queue.workflow() as work:
                 lost = {key_hash for key_hash in lost if work.is_running(claims[key_hash])}
             if lost:
                 template = "consumer %s: %d claims expired while their handlers ran, so the events may run twice"

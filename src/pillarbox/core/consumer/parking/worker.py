@@ -25,7 +25,7 @@ from pillarbox.core.consumer.error_reporting import (
 )
 from pillarbox.core.consumer.handling.handlers import HandlerRegistry
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.jobs import Claim, ClaimKind, Job, Park, Succeeded
+from pillarbox.core.consumer.jobs import Claim, ClaimKind, ClaimResult, Job, Park, Succeeded
 from pillarbox.core.consumer.parking.checking import Checker
 from pillarbox.core.consumer.parking.claiming import HoldClaimer
 from pillarbox.core.consumer.parking.dead_letter_callback import (
@@ -37,9 +37,9 @@ from pillarbox.core.consumer.parking.dead_letter_callback import (
 from pillarbox.core.consumer.parking.early_retries import EarlyRetries
 from pillarbox.core.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER
 from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
-from pillarbox.core.consumer.scheduling.writes import ParkAndClaim, ParkEvents, ReleaseClaim, Write
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.consumer.work_queue import WorkQueue
+from pillarbox.core.consumer.workflow import ParkAndClaim, ParkEvents, ReleaseClaim, Write
 from pillarbox.core.inbox import operator_actions, parking
 from pillarbox.core.inbox.claims import Claimant, Release
 from pillarbox.core.inbox.operator_actions import Operator
@@ -67,7 +67,7 @@ class _Plan(NamedTuple):
     """The changes for one transaction. ``claims`` has the writes whose first event is claimed, with that event."""
 
     new_events: list[tuple[Job, NewEvent]]
-    claims: dict[ParkAndClaim, NewEvent]
+    claims: dict[Write, NewEvent]
     releases: list[tuple[Job, Release]]
 
     def list_failures(self) -> list[tuple[Job, str, Failure]]:
@@ -130,7 +130,7 @@ class ParkingWorker:
         self._checker.record_and_check(inbox)
         self._store_all(inbox)  # A handler that ended while it was being claimed has its release now.
         # A handler that could not be interrupted runs until the process exits, so its key waits for one more lease.
-        with self._queue.pending_work() as work:
+        with self._queue.workflow() as work:
             releases = [
                 Release(claim.key_hash, claim.finished, delay=self._claimant.lease if work.is_running(claim) else 0.0)
                 for claim in work.claims.values()
@@ -144,7 +144,7 @@ class ParkingWorker:
 
     def _store_all(self, inbox: InboxConnection, *, ignore_backoff: bool = False) -> None:
         """Store the writes in one transaction, except those that could make the others fail."""
-        with self._queue.pending_work() as work:
+        with self._queue.workflow() as work:
             writes = work.list_writes(
                 self._monotonic(), may_start=self._queue.may_start(), ignore_backoff=ignore_backoff
             )
@@ -177,7 +177,7 @@ class ParkingWorker:
             self._queue.wait_for_database(self._outage.record_failure(error))
             return []
         busy = {key_hash for key_hash, (state,) in heads.items() if state == "HELD"}
-        with self._queue.pending_work() as work:
+        with self._queue.workflow() as work:
             for write in waiting:
                 if write.job.key_hash in busy:
                     work.refuse(write, self._monotonic())
@@ -234,16 +234,14 @@ class ParkingWorker:
         self, writes: Sequence[Write], plan: _Plan, result: ParkResult, claimed_ids: set[str], started_at: float
     ) -> None:
         now = self._monotonic()
-        with self._queue.pending_work() as work:
+        with self._queue.workflow() as work:
             for write in writes:
-                claim = None
-                if isinstance(write, ParkAndClaim):
-                    event = plan.claims.get(write)
-                    if event and event.event_id in claimed_ids:
-                        claim = Claim(event.key_hash, ClaimKind.NEW, write.job.queue, started_at, now)
-                    else:
-                        write.found_hold = write.job.event_id in result.stored
-                work.complete(write, claim, now)
+                event = plan.claims.get(write)
+                if event and event.event_id in claimed_ids:
+                    claim = Claim(event.key_hash, ClaimKind.NEW, write.job.queue, started_at, now)
+                    work.complete(write, now, ClaimResult(claim))
+                else:
+                    work.complete(write, now, ClaimResult(found_hold=write.job.event_id in result.stored))
 
     def _recover_claims(self, plan: _Plan, inbox: InboxConnection) -> set[str]:
         """Return the IDs of the events that an earlier try has claimed, although it reported an error."""
@@ -252,7 +250,7 @@ class ParkingWorker:
 
     def _plan(self, writes: Sequence[Write]) -> _Plan:
         plan = _Plan([], {}, [])
-        with self._queue.pending_work() as work:
+        with self._queue.workflow() as work:
             claimed_hashes = set(work.claims)
         for write in writes:
             job, failure = write.job, self._choose_failure(write)

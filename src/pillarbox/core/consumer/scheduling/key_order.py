@@ -20,8 +20,21 @@ from math import inf
 from operator import attrgetter
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.jobs import Claim, Job, KeyQueue, Mode, Step
-from pillarbox.core.inbox.claims import ParkedEvent
+from pillarbox.core.consumer.jobs import (
+    Claimed,
+    InParkingWorker,
+    Job,
+    KeyQueue,
+    Mode,
+    NotOwned,
+    Postponed,
+    Queued,
+    Running,
+    State,
+    Step,
+    Unacknowledged,
+    Waiting,
+)
 from pillarbox.db.raw_sql import encode_json
 from pillarbox.events.message import ORDERED, read_header
 
@@ -38,7 +51,7 @@ class Scheduler:
 
     >>> scheduler = Scheduler(max_messages=100, max_bytes=1 << 20)
     >>> for key in "aab":
-    ...     _ = scheduler.add(IncomingMessage("orders", {}, b"", key, None, False))
+    ...     scheduler.add(scheduler.create_job(IncomingMessage("orders", {}, b"", key, None, False)))
     >>> first = scheduler.take(now=0.0, limit=1)
     >>> more = scheduler.take(0.0, 1) + scheduler.take(0.0, 1)  # the second "a" has to wait
     >>> [job.incoming.key for job in first + more]
@@ -77,44 +90,34 @@ class Scheduler:
         free = self._max_messages + extra - len(self._jobs) + len(self._claimed)
         return 0 if self._bytes >= self._max_bytes else max(0, free)
 
-    def add(self, incoming: IncomingMessage, mode: Mode = Mode(), step: Step = Step.APPLY_NEW, now: float = 0.0) -> Job:
-        """Queue a message behind the other messages of its source and key."""
-        queue = self._queue_for(incoming)
+    def create_job(self, incoming: IncomingMessage, mode: Mode = Mode(), now: float = 0.0) -> Job:
+        """Return the job for a message from the broker, which the caller must then `add`."""
         size = len(incoming.body) + max(OVERHEAD_BYTES, len(encode_json((incoming.headers, incoming.key))))
-        job = Job(incoming, self._next_sequence, queue, size, step, step, mode.atomic, isolated=not mode.shares_batch)
-        job.queued_at = now
-        self._bytes += size
-        self._append(job)
-        return job
+        return Job(incoming, self._queue_for(incoming), size, mode.atomic, not mode.shares_batch, now)
 
-    def add_claimed(self, claim: Claim, events: Iterable[tuple[ParkedEvent, IncomingMessage, Mode]]) -> None:
-        """Queue the parked events of a claim, each with its message and mode."""
-        queue = claim.queue
-        for parked, incoming, mode in events:
-            isolated = parked.attempts > 0 or claim.crashes > 0 or not mode.shares_batch
-            job = Job(incoming, self._next_sequence, queue, 0, atomic=mode.atomic, parked=parked, isolated=isolated)
-            job.needs_ack, job.queued_at = False, claim.queued_at
-            self.set_claim(job, claim)
-            if queue.jobs and not job.atomic:  # An operator can discard the event while the earlier ones run.
-                job.step = job.first_step = Step.CHECK
-            self._append(job)
+    def add(self, job: Job, first_step: Step = Step.APPLY_NEW) -> None:
+        """Queue a job behind the other jobs of its key."""
+        job.sequence, job.first_step, job.state = self._next_sequence, first_step, Waiting(first_step)
+        self._next_sequence += 1
+        self._bytes += job.size
+        self._jobs[job] = None
+        job.queue.jobs.append(job)
+        self._schedule(job.queue)
 
-    def set_claim(self, job: Job, claim: Claim) -> None:
+    def set_claim(self, job: Job, claimed: Claimed) -> None:
         """Record that a job is parked and claimed. The job must not be waiting in a queue."""
-        job.claim = claim
-        if job.is_retry:
-            job.first_step = Step.APPLY_RETRY if job.atomic else Step.RUN_RETRY
-        else:
-            job.first_step = Step.APPLY_CLAIMED if job.atomic else Step.RUN_CLAIMED
-        job.step = job.first_step
+        job.ownership = claimed
+        job.first_step = job.handler_step
         self._claimed.add(job)
 
     def release_due(self, now: float) -> None:
         """Make the postponed jobs ready whose time has come."""
         while self._delayed and self._delayed[0][0] <= now:
             queue = heappop(self._delayed)[2]
-            queue.jobs[0].due = 0.0
-            self.ready[queue.jobs[0].step].append(queue)
+            head = queue.jobs[0]
+            assert isinstance(head.state, Postponed)
+            head.state = Waiting(head.state.step)
+            self.ready[head.state.step].append(queue)
 
     def is_ready(self, now: float, step: Step) -> bool:
         """Return whether ``take`` would return a job for this step."""
@@ -123,19 +126,20 @@ class Scheduler:
 
     def change_step(self, job: Job, step: Step) -> None:
         """Change the step of a job that is not in progress. A ready job becomes the next one for that step."""
-        if job.is_ready:
-            self.ready[job.step].remove(job.queue)
+        assert not job.in_progress
+        if (previous := job.ready_for) is not None:
+            self.ready[previous].remove(job.queue)
             self.ready[step].appendleft(job.queue)
-        job.step = step
+        job.state = Postponed(step, job.state.due) if isinstance(job.state, Postponed) else Waiting(step)
 
     def take(self, now: float, limit: int, step: Step = Step.APPLY_NEW) -> list[Job]:
         """Start up to ``limit`` jobs that may share a transaction, and return them in order of arrival."""
         if not self.is_ready(now, step):
             return []
-        ready = self.ready[step]
+        ready, state = self.ready[step], Running() if step < Step.CHECK else InParkingWorker()
         if limit == 1 or ready[0].jobs[0].isolated:
             queue = ready.popleft()
-            return self._start(queue, [queue.jobs[0]])
+            return self._start(queue, [queue.jobs[0]], state)
         taken: list[Job] = []
         skipped: list[KeyQueue] = []
         while ready and len(taken) < limit:
@@ -143,30 +147,30 @@ class Scheduler:
             if queue.jobs[0].isolated:
                 skipped.append(queue)
             else:
-                taken += self._start(queue, _batchable_jobs(queue, limit - len(taken)))
+                taken += self._start(queue, _batchable_jobs(queue, step, limit - len(taken)), state)
         ready.extendleft(reversed(skipped))
         taken.sort(key=attrgetter("sequence"))
         return taken
 
     def take_job(self, job: Job) -> None:
-        """Start a job that is ready, or that waits directly behind the jobs in progress."""
-        if job.is_ready:
-            self.ready[job.step].remove(job.queue)
-        self._start(job.queue, [job])
+        """Give the parking worker a job that is ready, or that waits directly behind the jobs in progress."""
+        if (step := job.ready_for) is not None:
+            self.ready[step].remove(job.queue)
+        self._start(job.queue, [job], InParkingWorker())
 
     def take_following(self, previous: Job, max_size: float = inf, limit: float = inf) -> list[Job]:
-        """Start up to ``limit`` jobs directly behind a job in progress. Stop before one that exceeds ``max_size``."""
+        """Give the parking worker up to ``limit`` jobs behind ``previous``. Stop before one above ``max_size``."""
         queue, jobs = previous.queue, list[Job]()
         for job in queue.jobs[queue.jobs.index(previous) + 1 :]:
             if job.in_progress or job.size > max_size or len(jobs) >= limit:
                 break
             jobs.append(job)
-        return self._start(queue, jobs)
+        return self._start(queue, jobs, InParkingWorker())
 
     def acknowledge(self, job: Job) -> None:
         """Let the polling thread acknowledge a job's message, because it is recorded or parked."""
-        if job.needs_ack:
-            job.needs_ack = False
+        if isinstance(job.ownership, Unacknowledged):
+            job.ownership = NotOwned()
             self.finished.append(job.incoming)
 
     def finish(self, job: Job) -> None:
@@ -175,14 +179,18 @@ class Scheduler:
         self._remove(job)
         self._end_attempt(job)
 
-    def requeue(self, job: Job, due: float = 0.0, problem: str = "", *, step: Step | None = None) -> None:
-        """Leave an unfinished job at its position in its queue. The whole queue waits until the time ``due``.
-
-        The job continues with ``step``. By default, it starts again at its first step.
-        """
-        job.due, job.problem = due, problem
-        job.step = job.first_step if step is None else step
+    def requeue(self, job: Job, state: Queued | None = None, problem: str = "") -> None:
+        """Leave an unfinished job at its position in its queue. By default, it starts again at its first step."""
+        job.state, job.problem = state or Waiting(job.first_step), problem
         self._end_attempt(job)
+
+    def revoke_all(self) -> int:
+        """Forget the messages of a source that was closed, and return how many were waiting."""
+        for job in self._jobs:
+            if job.claim is None:
+                job.ownership = NotOwned()
+        self.finished.clear()
+        return self.remove_revoked(lambda _: False)
 
     def remove_revoked(self, is_assigned: Callable[[IncomingMessage], bool]) -> int:
         """Remove the waiting messages that the broker has taken back, as in a rebalance. Return their number."""
@@ -190,7 +198,8 @@ class Scheduler:
         revoked = [
             job
             for job in self._jobs
-            if not (job.in_progress or job.claim or (job.needs_ack and is_assigned(job.incoming)))
+            if not (job.in_progress or job.claim)
+            and (isinstance(job.ownership, NotOwned) or not is_assigned(job.incoming))
         ]
         if not revoked:
             return 0
@@ -217,21 +226,14 @@ class Scheduler:
             queue = self._queues[ordering_key] = KeyQueue(ordering_key)
         return queue
 
-    def _append(self, job: Job) -> None:
-        self._next_sequence += 1
-        self._jobs[job] = None
-        job.queue.jobs.append(job)
-        self._schedule(job.queue)
-
-    def _start(self, queue: KeyQueue, jobs: list[Job]) -> list[Job]:
+    def _start(self, queue: KeyQueue, jobs: list[Job], state: State) -> list[Job]:
         queue.scheduled = False
         queue.in_progress += len(jobs)
         for job in jobs:
-            job.in_progress = True
+            job.state = state
         return jobs
 
     def _end_attempt(self, job: Job) -> None:
-        job.in_progress = False
         job.queue.in_progress -= 1
         if job.queue.in_progress == 0:
             self._schedule_or_delete(job.queue)
@@ -247,10 +249,11 @@ class Scheduler:
             return
         queue.scheduled = True
         head = queue.jobs[0]
-        if head.due > 0.0:
-            heappush(self._delayed, (head.due, head.sequence, queue))
+        assert isinstance(head.state, Queued)
+        if isinstance(head.state, Postponed):
+            heappush(self._delayed, (head.state.due, head.sequence, queue))
         else:
-            self.ready[head.step].append(queue)
+            self.ready[head.state.step].append(queue)
 
     def _remove(self, job: Job) -> None:
         job.queue.jobs.remove(job)
@@ -259,12 +262,11 @@ class Scheduler:
         self._claimed.discard(job)
 
 
-def _batchable_jobs(queue: KeyQueue, limit: int) -> list[Job]:
+def _batchable_jobs(queue: KeyQueue, step: Step, limit: int) -> list[Job]:
     """Return up to ``limit`` jobs from the front of a queue, stopping before one that cannot share the transaction."""
     jobs: list[Job] = []
-    step = queue.jobs[0].step
     for job in queue.jobs:
-        if job.isolated or job.step is not step or len(jobs) == limit:
+        if job.isolated or not job.waits_for(step) or len(jobs) == limit:
             break
         jobs.append(job)
     return jobs

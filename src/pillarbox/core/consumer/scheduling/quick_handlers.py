@@ -14,10 +14,9 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.jobs import Job, Mode, Step
+from pillarbox.core.consumer.jobs import Checked, Job, Postponed, Running, Step
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
-from pillarbox.core.inbox.checks import MAX_CHECKS, CheckResult
-from pillarbox.core.inbox.parking import STATEMENT_BYTES
+from pillarbox.core.inbox.checks import MAX_CHECKS
 
 CLAIM_AFTER_SECONDS: Final = 1.0
 """A handler is claimed when it has run for this long. A check is repeated if the handler has not started by then."""
@@ -47,11 +46,6 @@ class QuickHandlers:
         self._scheduler = scheduler
         self._jobs_by_id: dict[str, Job] = {}
 
-    def choose_first_step(self, mode: Mode) -> Step:
-        if mode.atomic:
-            return Step.APPLY_NEW
-        return Step.CHECK if self.is_leased else Step.CLAIM
-
     def begin_round(self, limit: int, now: float) -> CheckRound:
         """Return the work for one round trip, with at most ``limit`` checks."""
         scheduler, limit = self._scheduler, min(limit, MAX_CHECKS)
@@ -60,7 +54,7 @@ class QuickHandlers:
         candidates = [queue.jobs[0] for queue in islice(scheduler.ready[Step.CHECK], limit)]
         # A key's next event is checked together with the previous record, so each event costs the key one round trip.
         queues = [job.queue for job in succeeded if job.queue.in_progress == 1 and len(job.queue.jobs) > 1]
-        candidates += [queue.jobs[1] for queue in queues if queue.jobs[1].step is Step.CHECK]
+        candidates += [queue.jobs[1] for queue in queues if queue.jobs[1].waits_for(Step.CHECK)]
         to_check = []
         for job in candidates[:limit]:
             scheduler.take_job(job)
@@ -73,25 +67,12 @@ class QuickHandlers:
     def postpone_copy(self, job: Job, event_id: str, now: float) -> bool:
         """Requeue a job if its event was delivered twice, and the database does not know of the other copy yet."""
         other = self._jobs_by_id.get(event_id, job)
-        if other is job or other.claim or not (other.in_progress or other.step is Step.RUN_CHECKED):
+        if other is job or other.claim or not (other.in_progress or isinstance(other.state, Checked)):
             return False
         if other not in self._scheduler:
             return False
-        self._scheduler.requeue(job, now + _COPY_DELAY_SECONDS)
+        self._scheduler.requeue(job, Postponed(job.first_step, now + _COPY_DELAY_SECONDS))
         return True
-
-    def continue_after_check(self, job: Job, result: CheckResult, now: float) -> None:
-        """Queue a job that is not recorded yet for its next step."""
-        if job.claim:
-            step = Step.RUN_CLAIMED
-        elif result is CheckResult.HELD:
-            step = Step.PARK
-        elif result is CheckResult.NEW and job.size <= STATEMENT_BYTES:  # The database may refuse a larger event.
-            step = Step.RUN_CHECKED
-        else:
-            step = Step.CLAIM
-        job.checked_at = now
-        self._scheduler.requeue(job, step=step)
 
     def require_leases(self, batch: int) -> None:
         """Make sure that the checked jobs that a worker can take next have a lease. Others need a claim first."""
@@ -105,7 +86,7 @@ class QuickHandlers:
     def expire_checks(self, now: float) -> None:
         """Check the jobs again that have waited for long, because their events may have been erased."""
         for queue in reversed(self._scheduler.ready[Step.RUN_CHECKED].copy()):
-            if now - queue.jobs[0].checked_at > CLAIM_AFTER_SECONDS:
+            if isinstance(state := queue.jobs[0].state, Checked) and now - state.at > CLAIM_AFTER_SECONDS:
                 self._scheduler.change_step(queue.jobs[0], Step.CHECK)
 
     def has_lease(self, job: Job) -> bool:
@@ -114,4 +95,5 @@ class QuickHandlers:
     def needs_claim(self, job: Job, now: float) -> bool:
         """Return whether a running job must be claimed now."""
         is_long = now - job.started_at >= CLAIM_AFTER_SECONDS
-        return job.step is Step.RUN_CHECKED and (is_long or not self.has_lease(job))
+        is_checked = isinstance(job.state, Running) and job.handler_step is Step.RUN_CHECKED
+        return is_checked and (is_long or not self.has_lease(job))

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final
 
-from pillarbox.core.consumer.jobs import Job, Step
+from pillarbox.core.consumer.jobs import Job, Postponed, Step
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.core.consumer.scheduling.worker_limits import Limits, Slots, halve
 
@@ -152,6 +152,7 @@ class RetryShare:
     def _others_wait(self) -> bool:
         """An event that is being checked or claimed counts too, because it needs the worker in a moment."""
         return any(
-            self._has_one_worker(atomic=job.atomic) and not (job.is_retry or job.queue.jobs[0].due)
+            self._has_one_worker(atomic=job.atomic)
+            and not (job.is_retry or isinstance(job.queue.jobs[0].state, Postponed))
             for job in self._scheduler
         )

@@ -4,10 +4,10 @@ from math import inf
 
 import pytest
 
-from pillarbox.core.consumer.jobs import Crashed, Finished, Mode, Park, Postpone, Step, Succeeded
+from pillarbox.core.consumer.jobs import ClaimResult, Crashed, Finished, Mode, Park, Postpone, Step, Succeeded
 from pillarbox.core.consumer.scheduling.backlogs import BACKLOG_SECONDS
-from pillarbox.core.consumer.scheduling.pending_work import REFUSED_DELAY_SECONDS, TURN_SECONDS
 from pillarbox.core.consumer.scheduling.quick_handlers import CLAIM_AFTER_SECONDS, CheckRound
+from pillarbox.core.consumer.workflow import REFUSED_DELAY_SECONDS, TURN_SECONDS
 from pillarbox.core.inbox.checks import CheckResult
 from pillarbox.core.inbox.claims import ClaimedHold, ParkedEvent
 from tests.unit.core.consumer.test_work_queue import DEAD_LETTER, QueueHarness
@@ -129,7 +129,7 @@ def test_process_does_not_claim_the_hold_of_an_event_that_it_runs_without_a_clai
     checked.put()
     (write,) = checked.list_writes()
     assert checked.work.relies_on_lease()
-    checked.work.complete(write, claim=None, now=checked.clock.monotonic())
+    checked.work.complete(write, checked.clock.monotonic(), ClaimResult(claim=None))
     assert checked.work.list_busy_hashes() == {job.key_hash}
 
 
@@ -170,7 +170,7 @@ def test_parked_event_is_redelivered_in_the_transaction_mode_of_its_handler(
     harness = QueueHarness(atomic=atomic)
     claim(harness, "a", attempts=attempts)
     (job,) = harness.take()
-    assert (job.step, job.incoming.redelivered) == (step, True)
+    assert (job.first_step, job.incoming.redelivered) == (step, True)
 
 
 def test_second_copy_of_an_event_is_not_checked_while_the_first_is_unrecorded() -> None:
@@ -220,8 +220,7 @@ def test_claim_that_finds_a_hold_parks_the_rest_of_its_key_without_running_it(co
     harness = QueueHarness(atomic=False)
     harness.put(*"a" * count)
     (write,) = harness.list_writes()
-    write.found_hold = True
-    harness.work.complete(write, claim=None, now=harness.clock.monotonic())
+    harness.work.complete(write, harness.clock.monotonic(), ClaimResult(found_hold=True))
     harness.store_writes()
     assert (harness.finished(), harness.take()) == ([*range(count)], [])
 
