@@ -13,8 +13,8 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.core.consumer.handling.failure_handling import MAX_DEADLOCKS
 from pillarbox.core.consumer.parking.claiming import LeaseRenewer
+from pillarbox.core.consumer.parking.failure_handling import MAX_DEADLOCKS
 from pillarbox.effects import MANUAL, Effects
 from pillarbox.events.message import PACKED
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, unique_names, write_effect

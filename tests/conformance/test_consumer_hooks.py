@@ -15,7 +15,7 @@ from pillarbox.core.consumer.handling.decoding import FailedEvent
 from pillarbox.core.consumer.handling.handler_calls import HandlerCall
 from pillarbox.db.schema import outbox_event
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Crash, Thing, crash_at, write_effect
-from pillarbox_lab.conformance.consumer_parking import failing_consumer
+from pillarbox_lab.conformance.consumer_parking import AN_HOUR, failing_consumer
 from tests.conformance.async_harness import AsyncConsumerHarness
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_async import async_engine
@@ -78,6 +78,26 @@ def test_callback_is_called_neither_for_retries_nor_for_a_redelivery(harness: Co
 
 
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_callback_gets_its_own_session_for_a_dead_letter_behind_a_failure_in_one_batch(database: Engine) -> None:
+    harness, sessions = ConsumerHarness(InMemory(), database), list[type]()
+    consumer = harness.consumer(batch=2, retry=AN_HOUR)
+
+    class ReportSession(Session): ...
+
+    @consumer.on("thing.happened")
+    def fail(event: Received[Thing], session: Session) -> None:
+        raise ConnectionError
+
+    @consumer.on_dead_letter
+    def report(event: FailedEvent, session: ReportSession) -> None:
+        sessions.append(type(session))
+
+    harness.send(harness.message(1), harness.message(payload=b"{"))
+    with consumer.start() as running:
+        running.wait_until(lambda: consumer.stats.dead, WAIT)
+    assert sessions == [ReportSession]
+
+
 @pytest.mark.parametrize("fault", ["raise", "exit", "commit", "rollback", "swallow"])
 def test_faulty_callback_does_not_lose_the_dead_letter(harness: ConsumerHarness, fault: str) -> None:
     consumer = failing_consumer(harness, {1})

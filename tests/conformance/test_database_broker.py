@@ -10,7 +10,7 @@ from sqlalchemy import Engine
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.database.topics import NewRecord, Topics
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.core.consumer import acknowledging
+from pillarbox.core.consumer import polling
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination, Topic
@@ -90,7 +90,7 @@ class OnDatabaseBroker:
     @pytest.fixture(autouse=True)
     def short_ack_delay(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Most of these tests wait for acknowledgments, which would take a second each time."""
-        monkeypatch.setattr(acknowledging, "MAX_ACK_DELAY_SECONDS", 0.05)
+        monkeypatch.setattr(polling, "MAX_ACK_DELAY_SECONDS", 0.05)
 
     @pytest.fixture(params=["sqlite", "postgres", "mysql", "mariadb"])
     def under_test(

@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Engine, create_engine, event
 
 from pillarbox import Event, Pillarbox, Received
 from pillarbox.brokers.database.topics import Topics
-from pillarbox.core.consumer import acknowledging
+from pillarbox.core.consumer import polling
 from tests.deadlines import FOREVER
 from tests.waiting import wait_until
 
@@ -50,7 +50,7 @@ def running_application(url: str) -> Iterator[Callable[[], None]]:
 def test_a_consumer_stores_the_offsets_of_single_events_together(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(acknowledging, "MAX_ACK_DELAY_SECONDS", FOREVER)
+    monkeypatch.setattr(polling, "MAX_ACK_DELAY_SECONDS", FOREVER)
     with Topics(f"database+{postgres_url}") as topics:
         with running_application(postgres_url) as deliver_one:
             for _ in range(10):

@@ -1,4 +1,4 @@
-"""Read events from a broker and call their handlers. ``loop.py`` shows the steps for each message."""
+"""Read events from a broker and call their handlers. ``workflow.py`` shows the steps for each message."""
 
 from pillarbox.brokers.registry import Broker
 from pillarbox.core.consumer.consumer import Consumer

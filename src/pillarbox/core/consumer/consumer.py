@@ -21,8 +21,7 @@ from pillarbox.core.consumer.handling.parsing import ParseFunction
 from pillarbox.core.consumer.handling.signatures import HandlerKind, is_async_function
 from pillarbox.core.consumer.lifecycle import RunningConsumer, shutdown_on_signals
 from pillarbox.core.consumer.runtime import ConsumerRuntime
-from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy
-from pillarbox.core.consumer.start_position import StartAt
+from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy, StartAt
 from pillarbox.db.connections.credentials import Database
 from pillarbox.errors import InvalidConsumerError, InvalidHandlerError
 from pillarbox.events.limits import check_name

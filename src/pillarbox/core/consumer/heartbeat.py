@@ -16,25 +16,20 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 from sqlalchemy import Connection
 
-from pillarbox.core.consumer.handling.handlers import HandlerRegistry
-from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
-from pillarbox.core.consumer.lifecycle import Flag
-from pillarbox.core.consumer.monitoring import LoopState, MonitoredRuntime, event_age
-from pillarbox.core.consumer.parking.claiming import WATCH_SECONDS, HoldWatch
-from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy
+from pillarbox.core.consumer.context import WATCH_SECONDS, ConsumerContext
+from pillarbox.core.consumer.monitoring import LoopState, event_age
+from pillarbox.core.consumer.settings import FailurePolicy
 from pillarbox.core.inbox import heartbeats
 from pillarbox.core.inbox.claims import have_scheduled_holds
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.sharing import Registry, SharedPool, database_key, shared_pool
 from pillarbox.db.schema import sanitize_error
 from pillarbox.errors import DatabaseBusyError, InvalidUrlError, PillarboxError
-from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.support.process.background_work import create_thread
-from pillarbox.support.process.clock import Clock
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -45,26 +40,8 @@ _WAIT_SECONDS: Final = 2.0  # how long the first and the last heartbeat may dela
 T = TypeVar("T")
 
 
-class SampledRuntime(MonitoredRuntime, Protocol):
-    """The parts of ``ConsumerRuntime`` that a heartbeat describes."""
-
-    sources: tuple[str, ...]
-    stop_flag: Flag
-    settings: ConsumerSettings
-    clock: Clock
-    failures: FailurePolicy
-    handlers: HandlerRegistry
-    pause_flag: Flag
-    interval: float | None
-    hold_watch: HoldWatch
-    unknown_types: UnknownTypes
-    queue_traits: dict[str, QueueTraits]
-
-    def loop_state(self) -> LoopState: ...
-
-
 @contextmanager
-def send_heartbeats(runtime: SampledRuntime) -> Iterator[None]:
+def send_heartbeats(runtime: ConsumerContext) -> Iterator[None]:
     """Send heartbeats until the block ends.
 
     The first one precedes the block and the last one follows it. A process that the broker lists as a member therefore
@@ -91,7 +68,7 @@ def _may_drop(policy: FailurePolicy) -> bool:
 class _Sampler:
     """Measures how long a state has lasted, by comparing samples of the consumer's loop."""
 
-    def __init__(self, runtime: SampledRuntime, now: float) -> None:
+    def __init__(self, runtime: ConsumerContext, now: float) -> None:
         self._runtime = runtime
         self._stop_flag = runtime.stop_flag
         self._started_at = self._empty_at = self._healthy_at = now
@@ -144,7 +121,7 @@ class _Sampler:
         is_connecting = state.seconds_since_poll is None and not stopped
         problem = next(filter(None, state.errors), "it is connecting" if is_connecting else "")
         return heartbeats.Report(
-            broker=runtime.instruments.broker_scheme,
+            broker=runtime.broker_scheme,
             sources=runtime.sources,
             queues=runtime.queue_traits.copy(),
             competing=runtime.settings.competing,
@@ -181,7 +158,7 @@ class _Sampler:
 class _Entry:
     """One run of a consumer."""
 
-    def __init__(self, runtime: SampledRuntime) -> None:
+    def __init__(self, runtime: ConsumerContext) -> None:
         self.runtime = runtime
         self.sampler = _Sampler(runtime, time.monotonic())
         self.instance = f"{socket.gethostname()[:80]}-{os.getpid()}-{secrets.token_hex(3)}"
@@ -249,7 +226,7 @@ class _Sender:
                 self.entries.discard(entry)
                 entry.stopped.set()
 
-    def _watch_holds(self, runtimes: Sequence[SampledRuntime]) -> None:
+    def _watch_holds(self, runtimes: Sequence[ConsumerContext]) -> None:
         consumers = [(runtime.name, runtime.sources) for runtime in runtimes]
         try:
             has_holds = (

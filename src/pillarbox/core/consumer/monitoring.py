@@ -7,15 +7,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from types import MappingProxyType
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core import tracing
 from pillarbox.core.consumer.handling.handlers import DecodedEvent
-from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.handling.inbox_transaction import BatchResult, DatabaseFailure, Failed, apply_events
-from pillarbox.core.consumer.stats import ConsumerStats
-from pillarbox.db.connections.credentials import Database
+from pillarbox.core.consumer.handling.inbox_transaction import BatchResult, DatabaseFailure, Failed
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import OCCURRED_AT
 from pillarbox.support.process.background_work import application_work
@@ -37,24 +34,21 @@ class Instruments:
     broker_scheme: str
     observe_duration: Callable[[float], None] | None = None
 
-    def apply_events(self, inbox: InboxConnection, events: Sequence[DecodedEvent]) -> BatchResult:
+    def observe(self, events: Sequence[DecodedEvent], apply: Callable[[], BatchResult]) -> BatchResult:
         started_at = time.perf_counter()
         with application_work():
-            if tracing.is_enabled():
-                results = self._apply_in_span(inbox, events)
-            else:
-                results = apply_events(inbox, self.consumer, events)
+            results = self._apply_in_span(events, apply) if tracing.is_enabled() else apply()
         if self.observe_duration is not None:
             self.observe_duration(time.perf_counter() - started_at)
         return results
 
-    def _apply_in_span(self, inbox: InboxConnection, events: Sequence[DecodedEvent]) -> BatchResult:
+    def _apply_in_span(self, events: Sequence[DecodedEvent], apply: Callable[[], BatchResult]) -> BatchResult:
         from pillarbox.core.tracing.spans import mark_failed, start_process_span
 
         # `calls` has (handler, received event) pairs. The span uses only the ID, source and headers, which are
         # the same in every pair.
         with start_process_span(self.broker_scheme, self.consumer, [event.calls[0][1] for event in events]) as span:
-            results = apply_events(inbox, self.consumer, events)
+            results = apply()
             for result in results.values() if isinstance(results, dict) else [results]:
                 if isinstance(result, Failed | DatabaseFailure):
                     # The error message may contain personal data, so record only the exception type.
@@ -110,14 +104,3 @@ def event_age(incoming: IncomingMessage, now: datetime) -> float:
         return (now - datetime.fromisoformat(to_plain(incoming.headers)[OCCURRED_AT])).total_seconds()
     except (KeyError, ValueError, TypeError):  # a malformed message, which the processor reports
         return 0.0
-
-
-class MonitoredRuntime(Protocol):
-    """The parts of ``ConsumerRuntime`` that the endpoints use."""
-
-    name: str
-    stats: ConsumerStats
-    instruments: Instruments
-
-    def health(self) -> Health: ...
-    def database_for_probe(self) -> Database: ...

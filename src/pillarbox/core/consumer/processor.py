@@ -1,19 +1,19 @@
-"""The steps that a worker performs for each message: decode it, apply it, and choose the next step.
+"""What a worker does with the jobs that it has taken: decode them, apply them, and choose each job's outcome.
 
-To *apply* an event is to insert its inbox record and run its handlers, in one transaction. A *job* is a received
-message with its processing state. ``job.queue`` is the queue of all jobs with the same ordering key.
+To *apply* an event is to insert its inbox record and run its handlers, in one transaction. ``job.queue`` is the queue
+of all jobs with the same ordering key.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
+from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.error_reporting import DatabaseOutage, format_reason
-from pillarbox.core.consumer.handling.failure_handling import FailureHandler
 from pillarbox.core.consumer.handling.handlers import (
     DecodedEvent,
-    HandlerRegistry,
     Unhandled,
     UnknownTaskError,
     decode_message,
@@ -21,27 +21,28 @@ from pillarbox.core.consumer.handling.handlers import (
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.handling.inbox_transaction import (
     Applied,
+    BatchResult,
     DatabaseFailure,
     Duplicate,
     Failed,
     FailureCause,
     Held,
     Result,
+    apply_events,
 )
-from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
 from pillarbox.core.consumer.jobs import (
     Finished,
     Job,
     JobOutcome,
+    KeyQueue,
     NotAttempted,
     Outcome,
     Park,
     Succeeded,
     WaitForDatabase,
 )
-from pillarbox.core.consumer.monitoring import Instruments
-from pillarbox.core.consumer.settings import FailurePolicy
-from pillarbox.core.consumer.stats import ConsumerStats
+from pillarbox.core.consumer.parking.failure_handling import FailureHandler
+from pillarbox.core.consumer.parking.poison_detection import PoisonDetector
 from pillarbox.core.inbox.parking import hash_event_id, hash_key
 from pillarbox.support import faultpoints
 from pillarbox.support.text.logs import get_logger
@@ -49,7 +50,6 @@ from pillarbox.support.text.logs import get_logger
 _log = get_logger("pillarbox.consumer")
 
 DecodedJob = tuple[Job, DecodedEvent]
-ProcessJobs = Callable[[Sequence[Job], InboxConnection], list[JobOutcome]]
 
 _FINISHED: Final = Finished()
 
@@ -62,116 +62,116 @@ class Processor:
     """
 
     def __init__(
-        self,
-        name: str,
-        handlers: HandlerRegistry,
-        policy: FailurePolicy,
-        stats: ConsumerStats,
-        instruments: Instruments,
-        unknown_types: UnknownTypes,
-        outage: DatabaseOutage,
-        monotonic: Callable[[], float],
-        lease: float,
-        is_closed: Callable[[], bool],
+        self, context: ConsumerContext, outage: DatabaseOutage, poison: PoisonDetector, is_closed: Callable[[], bool]
     ) -> None:
-        self._unknown_types = unknown_types
-        self._name = name
-        self._handlers = handlers
-        self._failures = FailureHandler(name, policy, stats, outage, monotonic)
-        self._stats = stats
-        self._instruments = instruments
+        self._context = context
+        self._stats = context.stats
+        self._failures = FailureHandler(context, outage)
         self._outage = outage
-        self._monotonic = monotonic
-        self._lease = lease
+        self._poison_detector = poison
         self._is_closed = is_closed
 
     def process(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[JobOutcome]:
-        """Return the next step for each job, in order. Interrupts such as KeyboardInterrupt roll back and propagate."""
-        outcomes: list[JobOutcome] = []
-        decoded: list[DecodedJob] = []
-        blocked_queues: set[int] = set()  # Later events must not overtake one that could not be decoded.
-        for job in jobs:
-            event_or_step = NotAttempted() if id(job.queue) in blocked_queues else self._decode(job, inbox)
-            if isinstance(event_or_step, DecodedEvent):
-                if job.parked:
-                    job.succeeded_handlers.update(job.parked.succeeded_handlers)
-                event_or_step.succeeded_handlers = job.succeeded_handlers
-                decoded.append((job, event_or_step))
-            else:
-                outcomes.append((job, event_or_step))
-                if not isinstance(event_or_step, Finished):
-                    blocked_queues.add(id(job.queue))
-        applied = self._apply_batch(decoded, inbox) if len(decoded) > 1 else self._apply_separately(decoded, inbox)
-        return sorted(outcomes + applied, key=lambda outcome: outcome[0].sequence) if outcomes else applied
+        """Return the outcome of each job, in order. Interrupts such as KeyboardInterrupt roll back and propagate."""
+        if refused := self._poison_detector.admit(jobs):
+            return refused
+        try:
+            decoded, skipped = self._decode_all(jobs, inbox)
+            applied = self._apply_batch(decoded, inbox) if len(decoded) > 1 else self._apply_separately(decoded, inbox)
+        finally:
+            self._poison_detector.leave(jobs)
+        return sorted(skipped + applied, key=lambda outcome: outcome[0].sequence) if skipped else applied
 
     # Decode
 
+    def _decode_all(self, jobs: Sequence[Job], inbox: InboxConnection) -> tuple[list[DecodedJob], list[JobOutcome]]:
+        decoded: list[DecodedJob] = []
+        skipped: list[JobOutcome] = []
+        blocked_queues: set[KeyQueue] = set()  # Later events must not overtake one that could not be decoded.
+        for job in jobs:
+            event_or_outcome = NotAttempted() if job.queue in blocked_queues else self._decode(job, inbox)
+            if isinstance(event_or_outcome, DecodedEvent):
+                decoded.append((job, event_or_outcome))
+            else:
+                skipped.append((job, event_or_outcome))
+                if not isinstance(event_or_outcome, Finished):
+                    blocked_queues.add(job.queue)
+        return decoded, skipped
+
     def _decode(self, job: Job, inbox: InboxConnection) -> DecodedEvent | Outcome:
-        """Return the decoded event, or the next step for a message that is not passed to a handler."""
-        if job.parked and job.parked.is_recorded:
+        """Return the decoded event, or the outcome for a message that is not passed to a handler."""
+        context, parked = self._context, job.parked
+        if parked and parked.is_recorded:
             self._stats.increment("duplicates")
             return _FINISHED
         if job.failure:
             return Park(job.failure)
         try:
-            event = decode_message(job.incoming, self._handlers, job.attempts + 1)
+            event = decode_message(job.incoming, context.handlers, job.attempts + 1)
         except MemoryError:
             raise  # the message may not be the cause, so do not count an attempt
         except Exception as error:  # noqa: BLE001 - decoding runs the user's validators and upcasters
             return self._failures.after_decoding_failure(job, error)
         if isinstance(event, Unhandled):
-            return self._unknown_types.choose_outcome(job, event, inbox)
-        if job.claim is None:
-            if job.atomic:  # The parking worker has already checked the holds of any other job.
-                own_hash, ordering_key = hash_event_id(event.event_id), job.queue.ordering_key
-                event.hold_hashes = (own_hash, hash_key(*ordering_key) if ordering_key else own_hash)
-        elif job.claim.is_lost or (not job.atomic and self._monotonic() - job.claim.renewed_at >= self._lease):
-            return Park()  # Release the claim unused. Another process may be running this event, or an earlier one.
+            return context.unknown_types.choose_outcome(job, event, inbox)
+        if claim := job.claim:
+            has_expired = context.clock.monotonic() - claim.renewed_at >= context.settings.lease
+            if claim.is_lost or (has_expired and not job.atomic):
+                return Park()  # Release the claim unused. Another process may be running this event, or an earlier one.
+        elif job.atomic:  # The parking worker has already checked the holds of any other job.
+            own_hash, ordering_key = hash_event_id(event.event_id), job.queue.ordering_key
+            event.hold_hashes = (own_hash, hash_key(*ordering_key) if ordering_key else own_hash)
+        if parked:
+            job.succeeded_handlers.update(parked.succeeded_handlers)
+        event.succeeded_handlers = job.succeeded_handlers
         return event
 
     # Run the inbox transaction and the handlers
 
+    def _apply(self, events: Sequence[DecodedEvent], inbox: InboxConnection) -> BatchResult:
+        return self._context.instruments.observe(events, partial(apply_events, inbox, self._context.name, events))
+
     def _apply_batch(self, decoded: Sequence[DecodedJob], inbox: InboxConnection) -> list[JobOutcome]:
         """Apply all events in one transaction. If it fails and an event may be the cause, apply each one separately."""
-        results = self._instruments.apply_events(inbox, [event for _, event in decoded])
+        results = self._apply([event for _, event in decoded], inbox)
         if isinstance(results, DatabaseFailure) and results.cause is FailureCause.OUTAGE:
             # No event caused this outage. The first job waits for the database, and the other jobs are not tried.
             (first_job, _), *others = decoded
             return [
-                (first_job, self._next_step(first_job, results, inbox)),
+                (first_job, self._choose_outcome(first_job, results, inbox)),
                 *((job, NotAttempted()) for job, _ in others),
             ]
         if isinstance(results, Failed | DatabaseFailure):
             template = "consumer %s: a batch of %d events failed, retrying each event separately: %s"
-            _log.warning(template, self._name, len(decoded), format_reason(results.error))
+            _log.warning(template, self._context.name, len(decoded), format_reason(results.error))
             self._stats.increment("batches_split")
             return self._apply_separately(decoded, inbox)
         if len(results) == len(decoded) and all(isinstance(result, Applied) for result in results.values()):
             return self._after_applying([job for job, _ in decoded])
         return [
-            (job, self._next_step(job, results[index], inbox) if index in results else NotAttempted())
+            (job, self._choose_outcome(job, results[index], inbox) if index in results else NotAttempted())
             for index, (job, _) in enumerate(decoded)
         ]
 
     def _apply_separately(self, decoded: Sequence[DecodedJob], inbox: InboxConnection) -> list[JobOutcome]:
         """Apply each event in its own transaction. After a failure, later events with the same key must wait."""
         outcomes: list[JobOutcome] = []
-        blocked_queues: set[int] = set()
+        blocked_queues: set[KeyQueue] = set()
         database_is_down = False
         for index, (job, event) in enumerate(decoded):
             # If the work queue is closed, the consumer is stopping, so only the first event is attempted.
-            if database_is_down or id(job.queue) in blocked_queues or (index and self._is_closed()):
+            if database_is_down or job.queue in blocked_queues or (index and self._is_closed()):
                 outcomes.append((job, NotAttempted()))
                 continue
-            results = self._instruments.apply_events(inbox, (event,))
-            step = self._next_step(job, results[0] if isinstance(results, dict) else results, inbox)
-            outcomes.append((job, step))
-            if not isinstance(step, Finished | Succeeded):
-                database_is_down = isinstance(step, WaitForDatabase)
-                blocked_queues.add(id(job.queue))
+            results = self._apply((event,), inbox)
+            outcome = self._choose_outcome(job, results[0] if isinstance(results, dict) else results, inbox)
+            outcomes.append((job, outcome))
+            if not isinstance(outcome, Finished | Succeeded):
+                database_is_down = isinstance(outcome, WaitForDatabase)
+                blocked_queues.add(job.queue)
         return outcomes
 
-    # Choose the next step
+    # Choose the outcome
 
     def _after_applying(self, jobs: Sequence[Job]) -> list[JobOutcome]:
         self._outage.record_success()
@@ -180,7 +180,7 @@ class Processor:
             faultpoints.reach("consumer.after-commit")
         return [(job, _FINISHED) for job in jobs]
 
-    def _next_step(self, job: Job, result: Result, inbox: InboxConnection) -> Outcome:
+    def _choose_outcome(self, job: Job, result: Result, inbox: InboxConnection) -> Outcome:
         if job.atomic and not isinstance(result, DatabaseFailure):
             self._outage.record_success()
         match result:
@@ -194,7 +194,7 @@ class Processor:
             case Held():
                 return Park()
             case Failed(UnknownTaskError() as unknown):
-                return self._unknown_types.choose_outcome(job, unknown, inbox)
+                return self._context.unknown_types.choose_outcome(job, unknown, inbox)
             case Failed(error, final):  # final: the handler committed part of its work, so it must not be retried
                 return self._failures.after_handler_failure(job, error, final=final)
             case DatabaseFailure():

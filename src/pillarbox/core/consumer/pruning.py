@@ -12,12 +12,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 from uuid import NAMESPACE_OID, uuid5
 
 from sqlalchemy import Engine
 
-from pillarbox.core.consumer.heartbeat import SampledRuntime
+from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.monitoring import event_age
 from pillarbox.core.inbox import heartbeats
 from pillarbox.core.retention.inbox_pruner import (
@@ -52,12 +52,6 @@ _SCANNED_PER_SECOND: Final = 300
 _STOP_TIMEOUT: Final = 0.2  # Seconds to wait for the current batch. It is safe to abandon the batch.
 
 
-class PrunedRuntime(SampledRuntime, Protocol):
-    """The parts of ``ConsumerRuntime`` that pruning uses."""
-
-    def broker_url(self) -> str: ...
-
-
 class _ScanLock:
     """Makes the consumers of a process scan a database one at a time, because each scan opens a connection."""
 
@@ -84,7 +78,7 @@ _scan_locks: Final = Registry[_ScanLock]()
 
 
 @contextmanager
-def prune_in_background(runtime: PrunedRuntime, retention: RetentionConfig) -> Iterator[None]:
+def prune_in_background(runtime: ConsumerContext, retention: RetentionConfig) -> Iterator[None]:
     """Prune periodically until the block ends."""
     stopping, pause = threading.Event(), _INTERVALS_BETWEEN_SCANS * retention.interval
 
@@ -105,7 +99,7 @@ def prune_in_background(runtime: PrunedRuntime, retention: RetentionConfig) -> I
 
 
 def prune_if_due(
-    runtime: PrunedRuntime,
+    runtime: ConsumerContext,
     retention: RetentionConfig,
     stopping: threading.Event,
     *,
@@ -143,7 +137,7 @@ class _Scan:
 
     def __init__(
         self,
-        runtime: PrunedRuntime,
+        runtime: ConsumerContext,
         retention: RetentionConfig,
         engine: Engine,
         stopping: threading.Event,
@@ -190,7 +184,7 @@ class _Scan:
         beats = self._database.read(partial(heartbeats.read, consumer=self._name))
         sources = set(self._runtime.sources)
         for beat in beats:
-            if beat.report.broker == self._runtime.instruments.broker_scheme:
+            if beat.report.broker == self._runtime.broker_scheme:
                 sources.update(beat.report.sources)
             elif beat.age < self._settings.keep:
                 return f"Its process {beat.instance} reads another broker ({beat.report.broker})."

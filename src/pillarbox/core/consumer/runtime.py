@@ -7,50 +7,51 @@ import logging
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
+from sqlalchemy import Connection, select
 from sqlalchemy.engine import URL, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import SingletonThreadPool
 
-from pillarbox.brokers.consuming import CompetingSource, IncomingMessage, PrefetchingSource, Source
+from pillarbox.brokers.consuming import CompetingSource, HistorySource, IncomingMessage, PrefetchingSource, Source
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.greenlets import check_consumer_under_greenlets
 from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
-from pillarbox.core.consumer.error_reporting import InternalErrors, describe_database_error, is_bug
-from pillarbox.core.consumer.handling.handlers import HandlerRegistry, Unhandled, UnknownTaskError, decode_message
+from pillarbox.core.consumer.context import ConsumerContext
+from pillarbox.core.consumer.error_reporting import describe_database_error
+from pillarbox.core.consumer.handling.handlers import Unhandled, UnknownTaskError, decode_message
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
+from pillarbox.core.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_events
 from pillarbox.core.consumer.handling.signatures import is_async_function
-from pillarbox.core.consumer.handling.unknown_types import OwnOutbox, UnknownTypes
+from pillarbox.core.consumer.handling.unknown_types import OwnOutbox
 from pillarbox.core.consumer.heartbeat import send_heartbeats
 from pillarbox.core.consumer.jobs import Succeeded
 from pillarbox.core.consumer.leased_source import LeasedSource
 from pillarbox.core.consumer.lifecycle import Flag
-from pillarbox.core.consumer.loop import MIN_RECONNECT_SECONDS, POLL_SECONDS, ConsumerLoop
-from pillarbox.core.consumer.monitoring import Instruments, LoopState, evaluate_health
-from pillarbox.core.consumer.parking.claiming import HoldWatch
+from pillarbox.core.consumer.loop import ConsumerLoop
+from pillarbox.core.consumer.monitoring import LoopState, evaluate_health
 from pillarbox.core.consumer.parking.poison_detection import is_crash_loop
+from pillarbox.core.consumer.polling import POLL_SECONDS
 from pillarbox.core.consumer.pruning import prune_in_background
-from pillarbox.core.consumer.scheduling.worker_limits import choose_limits
-from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy, broker_prefetch, choose_batch
+from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy, StartAt
 from pillarbox.core.consumer.shared_connections import SharedConnections, get_default_loop, share_connections
-from pillarbox.core.consumer.start_position import StartAt, open_at_latest
 from pillarbox.core.consumer.stats import ConsumerStats
-from pillarbox.core.consumer.workers import AsyncWorkers, ThreadWorkers, Workers
 from pillarbox.core.inbox.claims import Claimant, read_clock
 from pillarbox.core.inbox.deduplication_sql import find_records, insert_records
 from pillarbox.db.connections.consumer_engine import is_async_url
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.engines import is_in_memory
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import translate_error
 from pillarbox.db.inspection import detect_capabilities
-from pillarbox.db.outages import OutageTracker, is_transient
+from pillarbox.db.outages import is_transient
+from pillarbox.db.schema import inbox_subscription
 from pillarbox.errors import (
     BrokerUnavailableError,
     InvalidConsumerError,
@@ -58,11 +59,8 @@ from pillarbox.errors import (
     PillarboxError,
 )
 from pillarbox.events.message import Message, to_headers
-from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.support.config import Config, load_in_application
 from pillarbox.support.process.background_work import background_work
-from pillarbox.support.process.clock import Clock, SystemClock
-from pillarbox.support.process.cpu_budget import UNLIMITED
 from pillarbox.support.process.health import Health
 from pillarbox.support.text.logs import get_logger
 
@@ -71,7 +69,7 @@ _log = get_logger("pillarbox.consumer")
 _LAG_TIMEOUT_SECONDS: Final = 10.0
 
 
-class ConsumerRuntime:
+class ConsumerRuntime(ConsumerContext):
     """The state and the connections behind one ``Consumer``.
 
     Other Pillarbox packages get it from ``runtime_of(consumer)``. The Django integration subclasses it.
@@ -93,37 +91,20 @@ class ConsumerRuntime:
         broker_options: Mapping[str, Any],
         start_at: StartAt = "earliest",
     ) -> None:
-        self.name = name
-        self.settings = settings
-        self.clock: Clock = SystemClock()
-        self.handlers = HandlerRegistry(share_transactions=settings.batch is not None)
-        self.stats = ConsumerStats()
-        self.broker_scheme = scheme_of(broker) if isinstance(broker, str) else "other"
-        self.instruments = Instruments(name, self.broker_scheme)
-        self.stop_flag = Flag()
-        self.pause_flag = Flag()
-        self.interval: float | None = None  # The seconds between scheduled runs, for the last heartbeat.
+        super().__init__(name, sources, settings, failures, scheme_of(broker) if isinstance(broker, str) else "other")
         self.until_empty = False  # If true, an event that fails is left to the next run.
         self.config_file: Path | None = None  # The command's --config option.
         self.application_loop: asyncio.AbstractEventLoop | None = None  # Set while a lifespan runs the consumer.
         self.retention: Mapping[str, Any] = {}  # The application's own [retention] settings.
-        self.budget = UNLIMITED  # Limited while the consumer runs next to an application's requests.
         self.check_before_start: Callable[[], None] = lambda: None  # Raises if the consumer must not run.
-        self.hold_watch = HoldWatch()
-        self.unknown_types = UnknownTypes(name, self.handlers, failures, self.stats, self.clock.monotonic)
         self.table_prefix: str | None = broker_options.get("table_prefix")  # That of the application's own outbox.
         self.has_routes = False  # If true, the application publishes events, so it has an outbox.
-        self.queue_traits: dict[str, QueueTraits] = {}  # The source updates this whenever it reconnects.
         self._database = database
         self._unchecked_handlers: list[Callable[..., object]] = []  # registered before the database was known
         self._broker = broker
-        self.sources = sources
         self._start_at = start_at
-        self.failures = failures
         self._broker_options = dict(broker_options)
         self._run_lock = threading.Lock()
-        self.outage = OutageTracker(_log, f"consumer {name}", "its database or broker", self.clock.monotonic)
-        self.internal_errors = InternalErrors(name)
         self._loop: ConsumerLoop | None = None
 
     def load_config(self) -> Config:
@@ -191,10 +172,7 @@ class ConsumerRuntime:
                 may_retry_first_connection = retry_on_start and isinstance(error, PillarboxError)
                 if not (has_connected or may_retry_first_connection) or not is_transient(error):
                     raise
-                if is_bug(error):
-                    retry_at = time.monotonic() + self.internal_errors.record(error)
-                else:
-                    retry_at = time.monotonic() + self.outage.record_failure(error, MIN_RECONNECT_SECONDS)
+                retry_at = time.monotonic() + self.record_connection_error(error)
             while time.monotonic() < retry_at and not self.stop_flag.is_set():
                 time.sleep(POLL_SECONDS)
             if self.stop_flag.is_set():
@@ -202,19 +180,13 @@ class ConsumerRuntime:
 
     def connect_and_consume(self, on_ready: Callable[[], None]) -> None:
         """Connect to the database and the broker, run the loop until it stops or fails, and close both."""
-        scheme, has_timeout = self.instruments.broker_scheme, self.settings.handler_timeout is not None
+        scheme, has_timeout = self.broker_scheme, self.settings.handler_timeout is not None
         check_consumer_under_greenlets(self.name, scheme, is_async=self.is_async(), has_handler_timeout=has_timeout)
         with self._share_connections(self.application_loop) as connections:
-            workers_class = AsyncWorkers if self.is_async() else ThreadWorkers
-            workers = workers_class(
-                connections, self.name, has_own_limit=self.settings.workers is not None, budget=self.budget
-            )
-            workers.with_independent_connection(InboxConnection.check)
-            claimant, crash_loop = workers.with_independent_connection(self._inspect_database)
-            limits = choose_limits(self.settings.workers, workers.engine, all_atomic=self.handlers.all_atomic)
-            batch = choose_batch(self.settings, has_batch_handler=self.handlers.any_batched)
-            open_source = partial(self._open_source, workers, broker_prefetch(self.settings, limits.workers, batch))
-            loop = ConsumerLoop(self, open_source, workers, limits, claimant, crash_loop=crash_loop)
+            connections.with_parking_connection(InboxConnection.check)
+            claimant, crash_loop = connections.with_parking_connection(self._inspect_database)
+            open_source = partial(self._open_source, connections)
+            loop = ConsumerLoop(self, open_source, connections, claimant, crash_loop=crash_loop)
 
             def on_connected() -> None:
                 self._loop = loop
@@ -248,7 +220,7 @@ class ConsumerRuntime:
         token, lease = secrets.token_hex(16), self.settings.lease
         return Claimant(self.name, self.sources, token, lease, skip_locked, started_at), crash_loop
 
-    def _open_source(self, workers: Workers, prefetch: int) -> Source:
+    def _open_source(self, connections: SharedConnections, prefetch: int) -> Source:
         options = dict(self._broker_options)
         table_prefix = options.pop("table_prefix", "") if self._broker == "database" else ""
         broker = bind(self._broker, self.database_for_broker, table_prefix)
@@ -259,10 +231,10 @@ class ConsumerRuntime:
         try:
             if isinstance(source, CompetingSource) and not self.settings.competing:
                 # No other process can use an in-memory database.
-                database = None if is_in_memory(workers.engine.url) else self.database_for_probe()
+                database = None if is_in_memory(connections.engine.url) else self.database_for_probe()
                 wrapped = LeasedSource(source, self.name, database, self.settings.lease)
             if self._start_at == "latest":
-                open_at_latest(source, self.name, self.sources, workers)
+                _open_at_latest(source, self.name, self.sources, connections)
             else:
                 source.open()
         except BaseException:
@@ -412,7 +384,8 @@ class ConsumerRuntime:
         if not event.atomic and inbox.read(partial(find_records, consumer=self.name, event_ids=ids)):
             stats.duplicates += 1
             return
-        match apply_event(inbox, self.name, event):
+        results = apply_events(inbox, self.name, (event,))
+        match results[0] if isinstance(results, dict) else results:
             case Succeeded():
                 inbox.write(partial(insert_records, consumer=self.name, event_ids=ids))
                 stats.applied += 1
@@ -425,3 +398,34 @@ class ConsumerRuntime:
                 stats.unhandled += 1
             case Failed(error) | DatabaseFailure(error):
                 raise error
+
+
+def _open_at_latest(source: Source, consumer: str, names: Sequence[str], connections: SharedConnections) -> None:
+    """Open the source, and skip the stored messages of the topics that the consumer has never read.
+
+    The database records these topics, because the broker can lose a consumer's position: Kafka expires offsets, and a
+    topic or a whole broker can be replaced. Starting at the latest event again would then skip unhandled events.
+    """
+    if not isinstance(source, HistorySource):
+        raise InvalidConsumerError(
+            f"The consumer {consumer!r} has start_at='latest', but its broker has no history to skip.",
+            fix="Remove start_at. A new queue receives only later events. To skip the waiting events, purge the queue.",
+        )
+
+    def find_new(connection: Connection) -> list[str]:
+        query = select(inbox_subscription.c.source).where(inbox_subscription.c.consumer == consumer)
+        return sorted(set(names).difference(connection.scalars(query)))
+
+    def record_new(connection: Connection) -> None:
+        dialect = dialect_of(connection)
+        sql = (
+            "INSERT INTO pillarbox_inbox_subscription (consumer, source)"
+            f" VALUES ({dialect.placeholder}, {dialect.placeholder})"
+        )
+        connection.exec_driver_sql(sql + dialect.on_conflict_ignore("source"), [(consumer, name) for name in new])
+
+    new = connections.run_sql(find_new, writes=True)
+    source.start_at_latest(new)
+    source.open()
+    if new:
+        connections.run_sql(record_new, writes=True)

@@ -22,6 +22,9 @@ UnknownTypeAction = Literal["auto", "dead_letter"]
 KeyAction = Literal["hold", "skip"]
 """Whether a failed event blocks the later events of its key."""
 
+StartAt = Literal["earliest", "latest"]
+"""Where a new consumer starts in a topic."""
+
 DEFAULT_BATCH: Final = 100
 """The default for the most events in one call of a batch handler."""
 

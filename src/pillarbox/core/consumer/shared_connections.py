@@ -16,21 +16,25 @@ import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from functools import partial
 from math import ceil
 from typing import Final, TypeVar
 
-from sqlalchemy import Engine
+from sqlalchemy import Connection, Engine
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.util import greenlet_spawn
 
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.core.consumer.handling.connection_pool import Borrower, ConnectionPool
+from pillarbox.core.consumer.handling.handler_calls import run_isolated
 from pillarbox.core.consumer.handling.handler_timeout import HandlerWatchdog
 from pillarbox.core.consumer.handling.inbox_connection import AsyncInboxConnection, InboxConnection
 from pillarbox.core.consumer.scheduling.worker_limits import DEFAULT_WORKERS
 from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine
 from pillarbox.db.connections.sharing import CONSUMERS_PER_CONNECTION, Registry, database_key
 from pillarbox.db.dialects import dialect_of
+from pillarbox.db.errors import translate_error
 from pillarbox.support.process.futures import wait_for_future
 from pillarbox.support.text.logs import get_logger
 
@@ -75,6 +79,19 @@ class SharedConnections:
     def with_parking_connection(self, work: Callable[[InboxConnection], T]) -> T:
         """Call ``work`` from any thread, without waiting for anything that a handler can block."""
         return _work_and_close(work, self.create_inbox(Borrower(self.parking_pool)))
+
+    def run_sql(self, work: Callable[[Connection], T], *, writes: bool) -> T:
+        """Run one transaction on a connection of the parking pool, and raise Pillarbox's errors."""
+        run = InboxConnection.write if writes else InboxConnection.read
+        try:
+            return self.with_parking_connection(partial(run, work=work))
+        except DBAPIError as error:
+            raise translate_error(error, self.engine.url) from error
+
+    def with_callback_connection(self, watchdog: HandlerWatchdog, work: Callable[[InboxConnection], T]) -> T:
+        """Call ``work``, which may run the application's code. It does not wait for handlers that are running."""
+        borrower = Borrower(self.handler_pool, has_own_limit=True, must_give_up=lambda: True)
+        return run_isolated(self.with_handler_connection, work, self.create_inbox(borrower, watchdog))
 
     def with_handler_connection(self, work: Callable[[InboxConnection], T], inbox: InboxConnection) -> T:
         """Call ``work`` where it can run the application's code, and close ``inbox`` afterwards."""

@@ -18,26 +18,23 @@ from math import inf
 from typing import Final
 
 from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.jobs import (
     Arrived,
     ClaimKind,
     Job,
     JobOutcome,
-    Mode,
     Step,
     Unacknowledged,
     WaitForDatabase,
 )
-from pillarbox.core.consumer.lifecycle import Flag
 from pillarbox.core.consumer.monitoring import LoopState
 from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.core.consumer.scheduling.run_policy import STALL_SECONDS, RunPolicy
 from pillarbox.core.consumer.scheduling.worker_limits import Limits
-from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.consumer.workflow import Workflow
 from pillarbox.support import faultpoints
-from pillarbox.support.process.clock import Clock
 
 Wake = Callable[[], object]
 """Wakes one waiting worker. It is called under the queue's lock, so it must not block."""
@@ -52,12 +49,10 @@ REVIEW_SECONDS: Final = 0.1
 class WorkQueue:
     """Passes jobs between the threads of a consumer.
 
+    Workers get no jobs after the consumer's stop flag is set, or while its pause flag is set.
+
     Args:
-        stop: Once this is set, workers do not get any more jobs.
-        pause: While this is set, workers do not get jobs and ``free_slots`` is 0.
-        batch: The maximum number of messages in one transaction.
-        batch_without_transaction: The maximum number of messages in one call of a handler without a transaction.
-        mode_of: Returns how a message's handlers run.
+        batch: The maximum number of messages in one transaction, or in one call of a batch handler.
 
     Attributes:
         start_worker: Called if there is work but no idle worker. The new worker must call `take`.
@@ -65,34 +60,24 @@ class WorkQueue:
         worker_error: The error that has closed the queue, which the polling thread raises.
     """
 
-    def __init__(
-        self,
-        scheduler: Scheduler,
-        limits: Limits,
-        capacity: ParkedCapacity,
-        stats: ConsumerStats,
-        clock: Clock,
-        stop: Flag,
-        pause: Flag,
-        *,
-        batch: int,
-        batch_without_transaction: int = 1,
-        mode_of: Callable[[IncomingMessage], Mode] = lambda _: Mode(),
-    ) -> None:
+    def __init__(self, context: ConsumerContext, scheduler: Scheduler, limits: Limits, batch: int) -> None:
         self.start_worker: Wake = lambda: None
         self.wake_parking_worker: Wake = lambda: None
+        self.max_messages = scheduler.count_free_slots()
         # Acknowledge half of the buffer at a time, so that the broker refills it while the other half is handled.
-        self.ack_batch = scheduler.count_free_slots() // 2
+        self.ack_batch = self.max_messages // 2
+        self.parked_capacity = ParkedCapacity(context.name, context.failures)
         self.worker_error: BaseException | None = None
         self._scheduler = scheduler
+        batch_without_transaction = batch if context.handlers.any_batch_without_transaction else 1
         self._policy = RunPolicy(scheduler, limits, batch, batch_without_transaction)
-        self._workflow = Workflow(scheduler, self._policy, capacity)
-        self._stop = stop
-        self._pause = pause
-        self._stats = stats
-        self._monotonic = clock.monotonic
-        self._mode_of = mode_of
-        self._min_slots_to_refill = scheduler.count_free_slots() * REFILL_FRACTION
+        self._workflow = Workflow(scheduler, self._policy, self.parked_capacity)
+        self._stop = context.stop_flag
+        self._pause = context.pause_flag
+        self._stats = context.stats
+        self._monotonic = context.clock.monotonic
+        self._mode_of = context.handlers.mode_of
+        self._min_slots_to_refill = self.max_messages * REFILL_FRACTION
         self._lock = threading.Lock()
         self._wake_polling_thread = threading.Condition(self._lock)
         self._idle_workers: list[Wake] = []  # a stack, so that a light load keeps only one worker

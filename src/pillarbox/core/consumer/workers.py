@@ -19,15 +19,19 @@ from concurrent.futures import Future, wait
 from contextlib import closing, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final
 
 from sqlalchemy.util import await_only
 
+from pillarbox.core.consumer.context import ConsumerContext
+from pillarbox.core.consumer.error_reporting import is_bug
 from pillarbox.core.consumer.handling.connection_pool import Borrower
 from pillarbox.core.consumer.handling.handler_calls import run_isolated
-from pillarbox.core.consumer.handling.handler_timeout import HandlerWatchdog
+from pillarbox.core.consumer.handling.handler_timeout import HandlerWatchdog, ShutdownInterrupted
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.jobs import Job
+from pillarbox.core.consumer.jobs import Crashed, Job, NotAttempted, Outcome, Postpone
+from pillarbox.core.consumer.parking.worker import ParkingWorker
+from pillarbox.core.consumer.processor import Processor
 from pillarbox.core.consumer.shared_connections import (
     AsyncSharedConnections,
     SharedConnections,
@@ -35,8 +39,8 @@ from pillarbox.core.consumer.shared_connections import (
     start_on_loop,
 )
 from pillarbox.core.consumer.work_queue import WorkQueue
+from pillarbox.support.config import retry
 from pillarbox.support.process.background_work import create_thread
-from pillarbox.support.process.cpu_budget import UNLIMITED, CpuBudget
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -54,63 +58,60 @@ JOIN_TIMEOUT_SECONDS: Final = 2.0
 _CPU_PER_EVENT: Final = 0.00035
 _CPU_PER_TRANSACTION: Final = 0.0009
 
-T = TypeVar("T")
-
-RunJobs = Callable[[Sequence[Job], InboxConnection], None]
-
-
-class Parking(Protocol):
-    """The work of the parking worker."""
-
-    def work(self, inbox: InboxConnection) -> None: ...
-    def finish(self, inbox: InboxConnection) -> None: ...
-
 
 class Workers(ABC):
-    """The workers of a consumer. They are created again each time the consumer reconnects.
-
-    Args:
-        has_own_limit: Whether the consumer has an explicit ``workers`` setting.
-    """
+    """The workers of a consumer. They are created again each time the consumer reconnects."""
 
     def __init__(
-        self, connections: SharedConnections, name: str, *, has_own_limit: bool, budget: CpuBudget = UNLIMITED
+        self,
+        context: ConsumerContext,
+        connections: SharedConnections,
+        queue: WorkQueue,
+        processor: Processor,
+        parking: ParkingWorker,
+        watchdog: HandlerWatchdog,
     ) -> None:
-        self._budget = budget
-        self.engine = connections.engine
+        self._context = context
         self._connections = connections
-        self._name = name
-        self._has_own_limit = has_own_limit
-        self._handlers_stopped = False
-
-    def with_independent_connection(self, work: Callable[[InboxConnection], T]) -> T:
-        """Call ``work`` from any thread, with a connection that handlers can neither use up nor block."""
-        return self._connections.with_parking_connection(work)
-
-    def with_handler_connection(self, work: Callable[[InboxConnection], T]) -> T:
-        """Call ``work``, which may run the application's code. It does not wait for handlers that are running."""
-        borrower = Borrower(self._connections.handler_pool, has_own_limit=True, must_give_up=lambda: True)
-        inbox = self._connections.create_inbox(borrower, self._watchdog)
-        return run_isolated(self._connections.with_handler_connection, work, inbox)
-
-    def start(self, queue: WorkQueue, run_jobs: RunJobs, parking: Parking, watchdog: HandlerWatchdog) -> None:
-        """Start the parking worker, and let the queue start the other workers."""
         self._queue = queue
-        self._run_jobs = run_jobs
+        self._processor = processor
         self._parking = parking
         self._watchdog = watchdog
+        self._handlers_stopped = False
+
+    @abstractmethod
+    def start(self) -> None:
+        """Start the parking worker, and let the queue start the other workers."""
 
     @abstractmethod
     def stop(self) -> None:
         """Stop the workers, without waiting for long-running handlers."""
 
+    def _run_jobs(self, jobs: Sequence[Job], inbox: InboxConnection) -> None:
+        try:
+            outcomes = self._processor.process(jobs, inbox)
+        except BaseException as error:  # noqa: BLE001 - logged, or raised again in the polling thread
+            outcome = self._choose_outcome_after_error(jobs[0], error)
+            outcomes = [(job, outcome) for job in jobs]
+        self._queue.settle(outcomes)
+
+    def _choose_outcome_after_error(self, job: Job, error: BaseException) -> Outcome:
+        if is_bug(error):
+            job.waits, job.isolated = job.waits + 1, True
+            delay = max(self._context.internal_errors.record(error), retry.OUTAGE_RETRY.delay(job.waits, 1.0))
+            return Postpone(delay, self._context.internal_errors.problem)
+        self._queue.report_worker_error(error)
+        # A shutdown or an action such as on_malformed="raise" is not a crash, so the claims are released.
+        return NotAttempted() if isinstance(error, ShutdownInterrupted | Exception) else Crashed()
+
     def _reserve_cpu(self, jobs: Sequence[Job]) -> float:
         """Return how long the jobs must wait. Charging in advance makes the workers start one after another."""
-        self._budget.charge(len(jobs) * _CPU_PER_EVENT + (_CPU_PER_TRANSACTION if jobs[0].atomic else 0.0))
-        return self._budget.pause_seconds()
+        self._context.budget.charge(len(jobs) * _CPU_PER_EVENT + (_CPU_PER_TRANSACTION if jobs[0].atomic else 0.0))
+        return self._context.budget.pause_seconds()
 
     def _create_inbox(self) -> InboxConnection:
-        borrower = Borrower(self._connections.handler_pool, self._has_own_limit, lambda: self._queue.closed)
+        has_own_limit = self._context.settings.workers is not None
+        borrower = Borrower(self._connections.handler_pool, has_own_limit, lambda: self._queue.closed)
         return self._connections.create_inbox(borrower, self._watchdog)
 
     def _park(self, sleep: Callable[[float], None]) -> None:
@@ -136,11 +137,10 @@ class Workers(ABC):
 class ThreadWorkers(Workers):
     """One thread for each worker. They are daemon threads, so that a hanging handler cannot keep the process alive."""
 
-    def start(self, queue: WorkQueue, run_jobs: RunJobs, parking: Parking, watchdog: HandlerWatchdog) -> None:
-        super().start(queue, run_jobs, parking, watchdog)
+    def start(self) -> None:
         self._threads: list[threading.Thread] = []
         self._parking_has_work = threading.Event()
-        queue.start_worker, queue.wake_parking_worker = self._start_worker, self._parking_has_work.set
+        self._queue.start_worker, self._queue.wake_parking_worker = self._start_worker, self._parking_has_work.set
         self._parking_thread = self._start_thread("parking", partial(self._park, self._wait_for_parking_work))
 
     def stop(self) -> None:
@@ -155,7 +155,7 @@ class ThreadWorkers(Workers):
         self._parking_thread.join(JOIN_TIMEOUT_SECONDS)
 
     def _start_thread(self, role: str, worker: Callable[[], None]) -> threading.Thread:
-        name = f"pillarbox-{role}-{self._name}"
+        name = f"pillarbox-{role}-{self._context.name}"
         thread = create_thread(target=self._report_errors, args=(worker,), name=name, daemon=True)
         thread.start()
         return thread
@@ -192,14 +192,13 @@ class AsyncWorkers(Workers):
 
     _connections: AsyncSharedConnections
 
-    def start(self, queue: WorkQueue, run_jobs: RunJobs, parking: Parking, watchdog: HandlerWatchdog) -> None:
-        super().start(queue, run_jobs, parking, watchdog)
+    def start(self) -> None:
         parking_loop = self._connections.parking_loop
         self._tasks: list[Future[None]] = []
-        self._context = copy_context()
+        self._variables = copy_context()
         self._parking_has_work = asyncio.Event()
-        queue.start_worker = self._start_worker
-        queue.wake_parking_worker = partial(call_on_loop, parking_loop, self._parking_has_work.set)
+        self._queue.start_worker = self._start_worker
+        self._queue.wake_parking_worker = partial(call_on_loop, parking_loop, self._parking_has_work.set)
         park = partial(self._park, lambda seconds: await_only(self._wait_for_parking_work(seconds)))
         self._parking_task = start_on_loop(parking_loop, partial(self._report_errors, park))
 
@@ -216,7 +215,7 @@ class AsyncWorkers(Workers):
     def _start_worker(self) -> None:
         work = partial(self._report_errors, self._work)
         # The caller may be another worker, whose context variables the new task must not inherit.
-        self._tasks.append(self._context.copy().run(start_on_loop, self._connections.handler_loop, work))
+        self._tasks.append(self._variables.copy().run(start_on_loop, self._connections.handler_loop, work))
 
     def _work(self) -> None:
         """Run one worker, inside a greenlet."""

@@ -9,7 +9,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.core.consumer.monitoring import MonitoredRuntime
+from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.db.connections.sharing import shared_pool
 from pillarbox.effects.sql import in_doubt
 from pillarbox.errors import DatabaseBusyError, PillarboxError
@@ -25,7 +25,7 @@ _MAX_EFFECTS_COUNTED: Final = 1_000
 
 
 @contextmanager
-def serve_endpoints(address: ListenAddress, runtime: MonitoredRuntime) -> Iterator[ListenAddress]:
+def serve_endpoints(address: ListenAddress, runtime: ConsumerContext) -> Iterator[ListenAddress]:
     """Serve ``/health``, ``/ready`` and ``/metrics`` until the block ends, and yield the address that was bound.
 
     Raises:
@@ -38,7 +38,7 @@ def serve_endpoints(address: ListenAddress, runtime: MonitoredRuntime) -> Iterat
 
 
 @contextmanager
-def monitor_consumer(runtime: MonitoredRuntime) -> Iterator[ConsumerCollector]:
+def monitor_consumer(runtime: ConsumerContext) -> Iterator[ConsumerCollector]:
     """Yield the source of a consumer's health and metrics, and keep it up to date until the block ends."""
     probe = _DatabaseProbe(runtime)
     collector = ConsumerCollector(runtime.name, runtime.stats.as_dict, probe.health)
@@ -57,7 +57,7 @@ class _DatabaseProbe:
     The query runs on the process's shared pool. It also detects a database outage while no events arrive.
     """
 
-    def __init__(self, runtime: MonitoredRuntime) -> None:
+    def __init__(self, runtime: ConsumerContext) -> None:
         self.stopped = threading.Event()
         self._runtime = runtime
         self._stack = ExitStack()

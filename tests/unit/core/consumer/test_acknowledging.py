@@ -5,8 +5,8 @@ from collections.abc import Sequence
 import pytest
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.acknowledging import EMPTY_POLL_ACK_DELAY_SECONDS, MAX_ACK_DELAY_SECONDS, Acknowledger
 from pillarbox.core.consumer.jobs import Finished
+from pillarbox.core.consumer.polling import EMPTY_POLL_ACK_DELAY_SECONDS, MAX_ACK_DELAY_SECONDS, Acknowledger
 from tests.unit.core.consumer.test_work_queue import QueueHarness
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from pillarbox import Consumer, FailurePolicy, RetryPolicy
-from pillarbox.core.consumer.handling.failure_handling import (
+from pillarbox.core.consumer.parking.failure_handling import (
     choose_error_action,
     decide_after_failure,
 )

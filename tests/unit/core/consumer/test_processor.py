@@ -4,18 +4,17 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from pillarbox import FailurePolicy, Received
+from pillarbox import Received
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.error_reporting import DatabaseOutage
-from pillarbox.core.consumer.handling.handlers import HandlerRegistry, UnknownTaskError, make_handler
+from pillarbox.core.consumer.handling.handlers import UnknownTaskError, make_handler
 from pillarbox.core.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Failed
 from pillarbox.core.consumer.jobs import Finished, NotAttempted, Park, Postpone, WaitForDatabase
+from pillarbox.core.consumer.parking.poison_detection import PoisonDetector
 from pillarbox.core.consumer.processor import Processor
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
-from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.events.message import ID, OCCURRED_AT, TYPE
-from pillarbox.support.process.clock import FakeClock
-from tests.deadlines import FOREVER
+from tests.unit.core.consumer.test_work_queue import create_context
 
 HEADERS = {TYPE: "plain", OCCURRED_AT: "2026-01-01T00:00:00Z"}
 OUTAGE = DatabaseFailure(ConnectionError("The server is restarting."))
@@ -26,21 +25,15 @@ def handle(event: Received[Any]) -> None: ...
 
 def process(*transaction_results: object, bodies: Sequence[bytes] = (b"{}", b"{}")) -> list[type]:
     """Process a batch of events without keys, and return the types of their next steps."""
-    handlers, scheduler, now = HandlerRegistry(), Scheduler(100, 1 << 20), FakeClock().monotonic
-    handlers.add(make_handler("plain", handle, {}))
-    results = iter(transaction_results)
-    processor = Processor(
-        "stock",
-        handlers,
-        FailurePolicy(),
-        ConsumerStats(),
-        instruments=SimpleNamespace(apply_events=lambda *_: next(results)),
-        unknown_types=SimpleNamespace(choose_outcome=lambda *_: Postpone(1.0)),
-        outage=DatabaseOutage("stock", now),
-        monotonic=now,
-        lease=FOREVER,
-        is_closed=lambda: False,
+    context, scheduler, results = create_context(), Scheduler(100, 1 << 20), iter(transaction_results)
+    context.handlers.add(make_handler("plain", handle, {}))
+    context.instruments = SimpleNamespace(observe=lambda *_: next(results))
+    context.unknown_types = SimpleNamespace(choose_outcome=lambda *_: Postpone(1.0))
+    outage, poison_detector = (
+        DatabaseOutage("stock", context.clock.monotonic),
+        PoisonDetector(context, crash_loop=False),
     )
+    processor = Processor(context, outage, poison_detector, is_closed=lambda: False)
     jobs = [
         scheduler.create_job(IncomingMessage("orders", {**HEADERS, ID: f"e-{number}"}, body, None, number, False))
         for number, body in enumerate(bodies)

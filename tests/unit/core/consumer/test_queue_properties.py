@@ -29,23 +29,18 @@ from sqlalchemy.orm import Session
 from pillarbox import FailurePolicy
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.error_reporting import DatabaseOutage, InternalErrors
-from pillarbox.core.consumer.handling.handlers import HandlerRegistry
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
 from pillarbox.core.consumer.jobs import Finished, Job, Mode, NotAttempted, Outcome, Park, Succeeded
-from pillarbox.core.consumer.lifecycle import Flag
-from pillarbox.core.consumer.parking.claiming import HoldClaimer, HoldWatch
+from pillarbox.core.consumer.parking.claiming import HoldClaimer
 from pillarbox.core.consumer.parking.worker import ParkingWorker
-from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.core.consumer.scheduling.worker_limits import Limits
-from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.consumer.work_queue import WorkQueue
 from pillarbox.core.inbox.claims import Claimant
 from pillarbox.core.inbox.deduplication_sql import insert_records, record_exists
 from pillarbox.core.inbox.parking import Failure, find_holds
 from pillarbox.db import schema
-from pillarbox.support.process.clock import FakeClock
+from tests.unit.core.consumer.test_work_queue import create_context
 
 WORKERS, BUFFER, LEASE = 3, 4, 3_000.0
 TABLES = [schema.inbox_event, schema.inbox_hold, schema.inbox_parked, schema.inbox_erasure]
@@ -73,11 +68,6 @@ class PausingConnection(InboxConnection):
         return self.write(work)
 
 
-class Handlers(HandlerRegistry):
-    def mode_of(self, incoming: IncomingMessage) -> Mode:
-        return Mode(atomic=incoming.body == b"atomic")
-
-
 class RaisedErrors(InternalErrors):
     def record(self, error: BaseException) -> float:
         raise error
@@ -86,23 +76,21 @@ class RaisedErrors(InternalErrors):
 class QueueStateMachine(RuleBasedStateMachine):
     @initialize(has_leases=st.booleans(), max_parked=st.sampled_from([1_000, 16]))
     def start(self, has_leases: bool, max_parked: int, buffer: int = BUFFER) -> None:
-        self.clock, self.engine, self.max_parked = FakeClock(), create_database(), max_parked
+        context = create_context(FailurePolicy(max_parked=max_parked))
+        self.clock, self.engine, self.max_parked = context.clock, create_database(), max_parked
         for table in TABLES:
             self.execute(f"DELETE FROM {table.name}")
-        stats, handlers, monotonic = ConsumerStats(), Handlers(), self.clock.monotonic
-        self.capacity = capacity = ParkedCapacity("stock", FailurePolicy(max_parked=max_parked))
-        parts = (Scheduler(buffer, 1 << 20), Limits(WORKERS, WORKERS), capacity, stats, self.clock, Flag(), Flag())
-        self.queue = queue = WorkQueue(*parts, batch=1, mode_of=handlers.mode_of)
+        context.handlers.mode_of = lambda incoming: Mode(atomic=incoming.body == b"atomic")
+        context.internal_errors = RaisedErrors("stock")
+        self.queue = queue = WorkQueue(context, Scheduler(buffer, 1 << 20), Limits(WORKERS, WORKERS), batch=1)
+        self.capacity = queue.parked_capacity
         self.is_leased = True
         with queue.workflow() as work:
             work.quick_handlers.is_leased = (lambda _: self.is_leased) if has_leases else None
         claimant = Claimant("stock", ["orders"], "token", LEASE, skip_locked=False)
-        outage = DatabaseOutage("stock", monotonic)
-        unknown_types = UnknownTypes("stock", handlers, FailurePolicy(), stats, monotonic)
-        claimer = HoldClaimer(claimant, monotonic, capacity, handlers, unknown_types, queue, outage, HoldWatch())
-        self.worker = ParkingWorker(
-            claimant, claimer, capacity, monotonic, handlers, queue, outage, RaisedErrors("stock"), stats, print
-        )
+        outage = DatabaseOutage("stock", self.clock.monotonic)
+        claimer = HoldClaimer(context, claimant, queue, outage)
+        self.worker = ParkingWorker(context, claimant, claimer, queue, outage, print)
         self.parking: greenlet | None = None
         self.numbers = itertools.count()
         self.sent: list[IncomingMessage] = []

@@ -8,8 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sqlalchemy import create_engine
 
-from pillarbox import FailurePolicy
+from pillarbox import Consumer, FailurePolicy
 from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.core.consumer.consumer import runtime_of
+from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.jobs import (
     Claim,
     ClaimKind,
@@ -24,13 +26,10 @@ from pillarbox.core.consumer.jobs import (
     Succeeded,
     WaitForDatabase,
 )
-from pillarbox.core.consumer.lifecycle import Flag
-from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.claim_budget import MAX_EVENTS_AHEAD
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.core.consumer.scheduling.run_policy import STALL_SECONDS
 from pillarbox.core.consumer.scheduling.worker_limits import Limits, SharedLimit, choose_limits
-from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.consumer.work_queue import WorkQueue
 from pillarbox.core.consumer.workflow import Write
 from pillarbox.core.inbox.claims import ClaimedHold, ParkedEvent
@@ -40,24 +39,29 @@ from pillarbox.support.process.clock import FakeClock
 DEAD_LETTER = Park(Failure("bad", 3, None))
 
 
+def create_context(failures: FailurePolicy | None = None) -> ConsumerContext:
+    """Return the context of a consumer that is not running, with a fake clock."""
+    context = runtime_of(
+        Consumer("stock", database="sqlite://", broker="database", sources=["orders"], failures=failures)
+    )
+    context.clock = FakeClock()
+    return context
+
+
 class QueueHarness:
     """A work queue together with its stats, its clock, and its stop and pause flags."""
 
     def __init__(self, *, capacity: int = 8, batch: int = 1, limits: Limits | None = None, atomic: bool = True) -> None:
-        self.stats, self.clock, self.stop, self.pause = ConsumerStats(), FakeClock(), Flag(), Flag()
-        self.atomic = atomic
-        scheduler, limits = Scheduler(capacity, 1 << 20), limits or Limits(8, 8)
-        self.queue = WorkQueue(
-            scheduler,
-            limits,
-            ParkedCapacity("stock", FailurePolicy()),
-            self.stats,
-            self.clock,
-            self.stop,
-            self.pause,
-            batch=batch,
-            mode_of=lambda _: Mode(self.atomic),
+        context = create_context()
+        self.stats, self.clock, self.stop, self.pause = (
+            context.stats,
+            context.clock,
+            context.stop_flag,
+            context.pause_flag,
         )
+        self.atomic = atomic
+        context.handlers.mode_of = lambda _: Mode(self.atomic)
+        self.queue = WorkQueue(context, Scheduler(capacity, 1 << 20), limits or Limits(8, 8), batch)
         self._hashes = itertools.count()
         with self.queue.workflow() as work:
             self.work = work

@@ -80,12 +80,6 @@ BatchResult = dict[int, Result] | Failed | DatabaseFailure
 """One failure for the whole batch, or the results by index. An event whose index is missing was not attempted."""
 
 
-def apply_event(inbox: InboxConnection, consumer: str, event: DecodedEvent) -> Result:
-    """Apply one event unless it is a duplicate. See ``apply_events``."""
-    results = apply_events(inbox, consumer, (event,))
-    return results[0] if isinstance(results, dict) else results
-
-
 def apply_events(inbox: InboxConnection, consumer: str, events: Sequence[DecodedEvent]) -> BatchResult:
     """Apply all events that are neither duplicates nor held, in one transaction.
 
@@ -109,25 +103,37 @@ def apply_events(inbox: InboxConnection, consumer: str, events: Sequence[Decoded
         inbox.end(session)
 
 
-def _run_without_transaction(inbox: InboxConnection, events: Sequence[DecodedEvent]) -> BatchResult:
-    """Run the handlers of events that the caller has claimed. The caller also writes their inbox records."""
+def _apply_in_session(
+    inbox: InboxConnection, session: Session, consumer: str, events: Sequence[DecodedEvent], holds: set[int] | None
+) -> BatchResult:
+    """Insert the records, run the handlers of the new events, and commit both together."""
+    # 1. Insert the inbox records first, so that a duplicate is detected before its handlers run.
     try:
-        with inbox.without_transaction():
-            for group in _plan_groups(events, range(len(events))):
-                _run_handlers(inbox, None, [events[index] for index in group])
+        new_ids, holds = _insert_records(inbox, session, consumer, events, holds)
+    except SQLAlchemyError as error:
+        return _handle_insert_error(inbox, session, error)
+    new_indexes, skipped = _separate_new_events(events, new_ids, holds)
+    if not new_indexes:
+        return skipped
+
+    # 2. Run the handlers. After an error, the caller rolls back their writes and the records.
+    groups, completed_count = _plan_groups(events, new_indexes), 0
+    try:
+        with inbox.guard.protect(session):
+            for group in groups:
+                _run_handlers(inbox, session, [events[index] for index in group])
+                completed_count += 1
+        if inbox.guard.statement_failed:
+            check_transaction_survived(session, consumer, events[new_indexes[0]].event_id)
     except Exception as error:  # noqa: BLE001 - any exception from the user's code fails the events
-        return Failed(error)
+        if inbox.guard.ended_on_server:
+            return _recover_from_early_commit(inbox, session, consumer, events, skipped, groups, completed_count, error)
+        return _handle_handler_error(inbox, error)
     faultpoints.reach("consumer.after-handler")
-    return dict.fromkeys(range(len(events)), Succeeded())
 
-
-def _session_class(events: Sequence[DecodedEvent]) -> type[Any] | None:
-    """Return the most specific session class that any handler requires.
-
-    Registration has checked that this class is compatible with all handlers.
-    """
-    classes = {handler.signature.session_class for event in events for handler, _ in event.calls} - {None}
-    return max(classes, key=lambda cls: len(cls.__mro__)) if classes else None  # type: ignore[union-attr]
+    # 3. Commit.
+    result = _commit(inbox, session)
+    return skipped | dict.fromkeys(new_indexes, result) if isinstance(result, Applied) else result
 
 
 def _insert_records(
@@ -150,59 +156,22 @@ def _insert_records(
     return insert(event_ids) if event_ids else set(), holds
 
 
-def _apply_in_session(
-    inbox: InboxConnection, session: Session, consumer: str, events: Sequence[DecodedEvent], holds: set[int] | None
-) -> BatchResult:
-    # 1. Insert the inbox records first, so that a duplicate is detected before its handlers run.
-    event_ids = [event.event_id for event in events]
-    try:
-        new_ids, holds = _insert_records(inbox, session, consumer, events, holds)
-    except SQLAlchemyError as error:
-        # No handler has run yet. The connection was lost, a table is missing, or another worker has locked the record.
-        if lock_holder := _describe_lock_holder(inbox, session, error):
-            return DatabaseFailure(error, FailureCause.RECORD_LOCKED, lock_holder)
-        return _handle_database_error(inbox, error)
-    results: dict[int, Result] = {}
+def _separate_new_events(
+    events: Sequence[DecodedEvent], new_ids: set[str], holds: set[int]
+) -> tuple[list[int], dict[int, Result]]:
+    """Return the indexes of the events to run, and the results of the others."""
     new_indexes: list[int] = []
-    for index, event_id in enumerate(event_ids):
-        if holds and not holds.isdisjoint(events[index].hold_hashes):
+    skipped: dict[int, Result] = {}
+    for index, event in enumerate(events):
+        if holds and not holds.isdisjoint(event.hold_hashes):
             # If the first hash has a hold, this very event is parked, and does not hold its key.
-            results[index] = Duplicate() if events[index].hold_hashes[0] in holds else Held()
-        elif event_id in new_ids:
-            new_ids.discard(event_id)
+            skipped[index] = Duplicate() if event.hold_hashes[0] in holds else Held()
+        elif event.event_id in new_ids:
+            new_ids.discard(event.event_id)
             new_indexes.append(index)
         else:
-            results[index] = Duplicate()
-    if not new_indexes:
-        return results
-
-    # 2. Run the handlers.
-    groups, completed_count = _plan_groups(events, new_indexes), 0
-    try:
-        with inbox.guard.protect(session):
-            for group in groups:
-                _run_handlers(inbox, session, [events[index] for index in group])
-                completed_count += 1
-        if inbox.guard.statement_failed:
-            check_transaction_survived(session, consumer, event_ids[new_indexes[0]])
-    except Exception as error:  # noqa: BLE001 - any exception from the user's code fails the events
-        if inbox.guard.ended_on_server:
-            return _recover_from_early_commit(
-                inbox, session, consumer, event_ids, results, groups, completed_count, error
-            )
-        if isinstance(error, HandlerTimeoutError):
-            return Failed(error)
-        if inbox.rejects_writes(error):  # The error may also come from another database that the handler uses.
-            is_own = inbox.guard.statement_failed
-            return _handle_database_error(inbox, error, FailureCause.WRITES_REJECTED) if is_own else Failed(error)
-        if inbox.is_outage(error):
-            return _handle_database_error(inbox, error, FailureCause.CONNECTION_LOST)
-        return Failed(error)
-    faultpoints.reach("consumer.after-handler")
-
-    # 3. Commit.
-    result = _commit(inbox, session)
-    return results | dict.fromkeys(new_indexes, result) if isinstance(result, Applied) else result
+            skipped[index] = Duplicate()
+    return new_indexes, skipped
 
 
 def _commit(inbox: InboxConnection, session: Session) -> Applied | Failed | DatabaseFailure:
@@ -218,6 +187,27 @@ def _commit(inbox: InboxConnection, session: Session) -> Applied | Failed | Data
 
 
 # Running the handlers
+
+
+def _run_without_transaction(inbox: InboxConnection, events: Sequence[DecodedEvent]) -> BatchResult:
+    """Run the handlers of events that the caller has claimed. The caller also writes their inbox records."""
+    try:
+        with inbox.without_transaction():
+            for group in _plan_groups(events, range(len(events))):
+                _run_handlers(inbox, None, [events[index] for index in group])
+    except Exception as error:  # noqa: BLE001 - any exception from the user's code fails the events
+        return Failed(error)
+    faultpoints.reach("consumer.after-handler")
+    return dict.fromkeys(range(len(events)), Succeeded())
+
+
+def _session_class(events: Sequence[DecodedEvent]) -> type[Any] | None:
+    """Return the most specific session class that any handler requires.
+
+    Registration has checked that this class is compatible with all handlers.
+    """
+    classes = {handler.signature.session_class for event in events for handler, _ in event.calls} - {None}
+    return max(classes, key=lambda cls: len(cls.__mro__)) if classes else None  # type: ignore[union-attr]
 
 
 def _plan_groups(events: Sequence[DecodedEvent], indexes: Sequence[int]) -> list[list[int]]:
@@ -310,22 +300,34 @@ def _handle_database_error(
     return DatabaseFailure(error, cause)
 
 
-def _describe_lock_holder(inbox: InboxConnection, session: Session, error: SQLAlchemyError) -> str:
-    """Describe the transaction that has locked the inbox record, or return "" if the error was not a row lock."""
+def _handle_insert_error(inbox: InboxConnection, session: Session, error: SQLAlchemyError) -> DatabaseFailure:
+    """No handler has run yet. The connection was lost, a table is missing, or another worker has locked the record."""
     if classify_error(error) is not ErrorKind.LOCK_CONFLICT or not inbox.dialect.has_row_locks:
-        return ""
+        return _handle_database_error(inbox, error)
     try:
         session.rollback()
-        return inbox.dialect.describe_lock_holder(session.connection(), "pillarbox_inbox_event")
+        lock_holder = inbox.dialect.describe_lock_holder(session.connection(), "pillarbox_inbox_event")
     except SQLAlchemyError as lookup_error:
-        return f"another session, which could not be identified ({lookup_error})"
+        lock_holder = f"another session, which could not be identified ({lookup_error})"
+    return DatabaseFailure(error, FailureCause.RECORD_LOCKED, lock_holder)
+
+
+def _handle_handler_error(inbox: InboxConnection, error: Exception) -> Failed | DatabaseFailure:
+    if isinstance(error, HandlerTimeoutError):
+        return Failed(error)
+    if inbox.rejects_writes(error):  # The error may also come from another database that the handler uses.
+        is_own = inbox.guard.statement_failed
+        return _handle_database_error(inbox, error, FailureCause.WRITES_REJECTED) if is_own else Failed(error)
+    if inbox.is_outage(error):
+        return _handle_database_error(inbox, error, FailureCause.CONNECTION_LOST)
+    return Failed(error)
 
 
 def _recover_from_early_commit(
     inbox: InboxConnection,
     session: Session,
     consumer: str,
-    event_ids: Sequence[str],
+    events: Sequence[DecodedEvent],
     duplicates: dict[int, Result],
     groups: Sequence[Sequence[int]],
     completed_count: int,
@@ -333,18 +335,18 @@ def _recover_from_early_commit(
 ) -> BatchResult:
     """Correct the inbox after a handler has ended the transaction on the server.
 
-    ``groups`` are lists of indexes into ``event_ids``, in the order of processing. If the handler committed, the first
+    ``groups`` are lists of indexes into ``events``, in the order of processing. If the handler committed, the first
     ``completed_count`` groups are fully applied. The current group may be partly applied and must not be retried.
     Later groups were not attempted. However, the commit included the inbox records of all groups. Delete the records of
     the current and later groups, so that their events do not count as applied.
     """
 
     def delete_unfinished_records(connection: Connection) -> bool:
-        if not all(record_exists(connection, consumer, event_ids[index]) for group in groups for index in group):
+        if not all(record_exists(connection, consumer, events[index].event_id) for group in groups for index in group):
             return False
         for group in groups[completed_count:]:
             for index in group:
-                delete_record(connection, consumer, event_ids[index])
+                delete_record(connection, consumer, events[index].event_id)
         return True
 
     inbox.require_reconnect()

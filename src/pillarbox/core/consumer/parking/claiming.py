@@ -6,9 +6,8 @@ The claims of running handlers are renewed, so that no other process starts a se
 from __future__ import annotations
 
 import threading
-import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from math import inf
@@ -16,21 +15,24 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.error_reporting import DatabaseOutage, describe_database_error, is_bug
-from pillarbox.core.consumer.handling.handlers import HandlerRegistry
+from pillarbox.core.consumer.handling.decoding import MalformedMessageError
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
+from pillarbox.core.consumer.handling.parsing import MessageParser
 from pillarbox.core.consumer.jobs import ClaimKind
 from pillarbox.core.consumer.parking.poison_detection import count_allowed_suspects, required_uptime
-from pillarbox.core.consumer.parking.unparsed import park_parsed_messages
-from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.claim_budget import POLL_SECONDS
 from pillarbox.core.consumer.work_queue import WorkQueue
-from pillarbox.core.inbox.claims import PAGE_SIZE, Claimant, ClaimedHold
-from pillarbox.core.inbox.parking import Hold, read_usage
+from pillarbox.core.inbox.claims import PAGE_SIZE, Claimant, ClaimedHold, ParkedEvent, Release
+from pillarbox.core.inbox.parking import Hold, NewEvent, hash_event_id, hash_key, park, read_usage
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.expiry_watch import ExpiryWatch
 from pillarbox.db.raw_sql import execute
+from pillarbox.events.foreign import is_unparsed
+from pillarbox.events.ids import read_event_id
 from pillarbox.support import faultpoints
 from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.text.logs import get_logger
@@ -40,9 +42,6 @@ _log = get_logger("pillarbox.consumer")
 REVIEW_SECONDS: Final = 5.0
 """How often a process counts the parked events, and looks for events that other processes had no handler for."""
 
-WATCH_SECONDS: Final = 2.0
-"""How often the process's heartbeat thread looks for holds on behalf of its idle consumers."""
-
 IDLE_SECONDS: Final = 10.0
 """After this long without work, a consumer stops polling and relies on its `HoldWatch`."""
 
@@ -50,53 +49,19 @@ _MAX_CLAIMS_PER_TRANSACTION: Final = 100
 _MAX_EVENTS_PER_TRANSACTION: Final = 500  # With many keys, each runs only a few events before its turn ends.
 
 
-class HoldWatch:
-    """What the heartbeat thread has found out about a consumer's holds. Without a recent result, the consumer polls.
-
-    Attributes:
-        wake: Makes the consumer look for due holds now.
-    """
-
-    def __init__(self) -> None:
-        self.wake: Callable[[], None] = lambda: None
-        self._valid_until = -inf
-
-    @property
-    def must_poll(self) -> bool:
-        return time.monotonic() >= self._valid_until
-
-    def record(self, *, must_poll: bool) -> None:
-        """``must_poll`` is false only if the database has answered that no hold is scheduled."""
-        was_polling = self.must_poll
-        self._valid_until = -inf if must_poll else time.monotonic() + 2 * WATCH_SECONDS
-        if must_poll and not was_polling:
-            self.wake()
-
-
 class HoldClaimer:
     """Finds due holds and adds their events to the work queue. Only the parking worker calls its methods."""
 
-    def __init__(
-        self,
-        claimant: Claimant,
-        monotonic: Callable[[], float],
-        capacity: ParkedCapacity,
-        handlers: HandlerRegistry,
-        unknown_types: UnknownTypes,
-        queue: WorkQueue,
-        outage: DatabaseOutage,
-        watch: HoldWatch,
-    ) -> None:
+    def __init__(self, context: ConsumerContext, claimant: Claimant, queue: WorkQueue, outage: DatabaseOutage) -> None:
+        self._context = context
         self._claimant = claimant
-        self._monotonic = monotonic
-        self._capacity = capacity
-        self._handlers = handlers
-        self._unknown_types = unknown_types
+        self._monotonic = context.clock.monotonic
+        self._capacity = queue.parked_capacity
         self._queue = queue
         self._outage = outage
         self._started_at = self._monotonic()
         self._reviewed_at = self._active_at = -inf
-        self._watch, watch.wake = watch, partial(self.search_after, 0.0)
+        context.hold_watch.wake = partial(self.search_after, 0.0)
         self._expired_claims = ExpiryWatch()
         self._awaited_handlers: list[str] = []  # the waiting types that this process handles or ignores
         self._skipped_until: dict[int, float] = {}  # the due holds that could not be claimed, such as locked ones
@@ -119,18 +84,19 @@ class HoldClaimer:
                 return
             limits, busy_hashes = work.budget.begin_search(started_at, may_start=may_start), work.list_busy_hashes()
             crashes = [claim.crashes for claim in work.claims.values() if claim.crashes]
+        is_idle = started_at - self._active_at >= IDLE_SECONDS and self._reviewed_at > -inf
         if self._capacity.problem or self._outage.reason or not self._queue.is_empty:
             self._active_at = started_at
-        elif not self._watch.must_poll and started_at - self._active_at >= IDLE_SECONDS and self._reviewed_at > -inf:
+        elif is_idle and not self._context.hold_watch.must_poll:
             return
         self._suspects = Counter(map(count_allowed_suspects, crashes))
         self._skipped_until = {key: until for key, until in self._skipped_until.items() if until > started_at}
         holds = self._claim(inbox, limits, busy_hashes | self._skipped_until.keys())
         if holds:
             faultpoints.reach("consumer.after-claim")
-        runnable = park_parsed_messages(holds, self._handlers.parser, self._claimant, inbox)
+        runnable = _park_parsed_messages(holds, self._context.handlers.parser, self._claimant, inbox)
         with self._queue.workflow() as work:
-            work.add_claimed(runnable, self._handlers.mode_of, started_at, self._monotonic())
+            work.add_claimed(runnable, self._context.handlers.mode_of, started_at, self._monotonic())
         if len(runnable) < len(holds):
             self.search_after(0.0)
         self.search_after(min(self._skipped_until.values(), default=inf) - self._monotonic())
@@ -196,8 +162,8 @@ class HoldClaimer:
         self._scheduled_in_future = self._claimant.find_scheduled_in_future(connection) if usage.events else []
 
     def _find_awaited(self, connection: Connection) -> list[str]:
-        names = self._claimant.find_missing_handlers(connection)
-        return [name for name in names if self._unknown_types.can_finish(connection, name, self._claimant.sources)]
+        names, unknown_types = self._claimant.find_missing_handlers(connection), self._context.unknown_types
+        return [name for name in names if unknown_types.can_finish(connection, name, self._claimant.sources)]
 
     def _choose_delay(self, hold: Hold) -> float | None:
         """Return 0 to claim a locked hold, the seconds by which to postpone it, or None to leave it as it is."""
@@ -283,3 +249,53 @@ class LeaseRenewer:
                 _log.warning(template, self._claimant.consumer, len(lost))
             for key_hash in lost:
                 claims[key_hash].is_lost = True
+
+
+# Messages that could not be parsed
+
+
+def _park_parsed_messages(
+    holds: Sequence[ClaimedHold], parser: MessageParser, claimant: Claimant, inbox: InboxConnection
+) -> list[ClaimedHold]:
+    """Replace the messages that can now be parsed, and release their holds. Return the holds that are still claimed.
+
+    Until the application added or corrected its message parser, such a message was parked without its real ID and key.
+    If it ran from there, it could run twice or beside another event of its key. It is therefore parked again as a new
+    event, which the usual checks apply to.
+    """
+    remaining = []
+    for hold in holds:
+        events = {parked.event_id: event for parked in hold.events if (event := _parse(parked, parser))}
+        if not events:
+            remaining.append(hold)
+            continue
+        try:
+            inbox.write(partial(_replace, claimant=claimant, key_hash=hold.key_hash, events=events))
+        except Exception as error:  # noqa: BLE001 - a worker schedules a retry of the hold
+            template = "consumer %s: could not store %d replayed messages under their event IDs: %s"
+            _log.warning(template, claimant.consumer, len(events), describe_database_error(error))
+            remaining.append(hold)
+    return remaining
+
+
+def _parse(parked: ParkedEvent, parser: MessageParser) -> NewEvent | None:
+    if parked.is_recorded or not is_unparsed(parked.headers):
+        return None
+    try:
+        parsed = parser.parse(IncomingMessage(parked.source, parked.headers, parked.body, parked.key, None, True))
+    except MalformedMessageError:  # A worker reports the error, and makes the message a dead letter again.
+        return None
+    event_id = read_event_id(parsed.headers)
+    key_hash = hash_event_id(event_id) if parsed.key is None else hash_key(parked.source, parsed.key)
+    return NewEvent(key_hash, event_id, parked.source, parked.origin, parsed.key, parsed.headers, parked.body)
+
+
+def _replace(connection: Connection, claimant: Claimant, key_hash: int, events: dict[str, NewEvent]) -> None:
+    claimant.release(connection, [Release(key_hash, finished=[*events])])
+    park(connection, claimant.consumer, [*events.values()])
+    sql = (
+        "INSERT INTO pillarbox_inbox_repair (consumer, event_id, action, acted_at, acted_by, reason, attempts, error)"
+        f" VALUES (?, ?, 'rename', {dialect_of(connection).now}, 'pillarbox', ?, 0, '')"
+    )
+    for old_id, event in events.items():  # A replay with --canary follows the event to its new ID.
+        execute(connection, sql, claimant.consumer, old_id, event.event_id)

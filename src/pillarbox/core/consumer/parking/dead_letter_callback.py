@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
@@ -25,6 +25,10 @@ from pillarbox.support.process.background_work import application_work
 T = TypeVar("T")
 
 
+class WithConnection(Protocol):
+    def __call__(self, work: Callable[[InboxConnection], T], /) -> T: ...
+
+
 class CallbackError(Exception):
     """The callback has failed, and the transaction must be rolled back. ``__cause__`` is its error."""
 
@@ -41,7 +45,7 @@ def write_for_callback(
     callback: Handler,
     work: Callable[[InboxConnection, Session], T],
     parking_inbox: InboxConnection,
-    with_handler_connection: Callable[[Callable[[InboxConnection], T]], T],
+    with_handler_connection: WithConnection,
 ) -> T:
     """Run and commit ``work``, which calls the callback, on a handler's connection and event loop.
 

@@ -3,7 +3,7 @@
 Each successful retry makes two holds due whose first event has the same *fingerprint*: the same event type, exception
 class and call stack. The rate therefore doubles while the tries succeed, and nothing is tried early during an outage.
 Any process can claim these holds. If an early try fails, the event keeps its count of attempts and the time of its
-regular retry (``handling/failure_handling.py``).
+regular retry (``failure_handling.py``).
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.core.consumer.error_reporting import describe_database_error
-from pillarbox.core.consumer.handling.failure_handling import EARLY_TRY_ATTEMPT_RATIO
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.jobs import Finished, JobOutcome, Park, Succeeded
+from pillarbox.core.consumer.parking.failure_handling import EARLY_TRY_ATTEMPT_RATIO
 from pillarbox.core.inbox import parking
 from pillarbox.core.inbox.claims import Claimant
 from pillarbox.db.dialects import dialect_of

@@ -15,16 +15,15 @@ that takes it over counts a crash (``core/inbox/claims.py``).
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.jobs import Job, JobOutcome, Park, Postpone
-from pillarbox.core.consumer.processor import ProcessJobs
 from pillarbox.core.inbox import heartbeats
 from pillarbox.core.inbox.parking import Failure
 from pillarbox.db.dialects import dialect_of
@@ -93,16 +92,12 @@ def is_crash_loop(connection: Connection, consumer: str) -> bool:
 
 
 class PoisonDetector:
-    """Wraps ``Processor.process``. While a suspect runs in isolation, other jobs are put back in the queue."""
+    """Isolates the suspects. While one runs in isolation, other jobs are put back in the queue."""
 
-    def __init__(
-        self, consumer: str, process: ProcessJobs, monotonic: Callable[[], float], *, crash_loop: bool, holds_key: bool
-    ) -> None:
-        self._consumer = consumer
-        self._process = process
-        self._monotonic = monotonic
+    def __init__(self, context: ConsumerContext, *, crash_loop: bool) -> None:
+        self._context = context
+        self._monotonic = context.clock.monotonic
         self._crash_loop = crash_loop
-        self._holds_key = holds_key
         self._lock = threading.Lock()
         self._track_until: float | None = None
         self._suspect: Job | None = None
@@ -118,25 +113,29 @@ class PoisonDetector:
             self._track_until = now + TRACKING_SECONDS
         return now < self._track_until
 
-    def process(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[JobOutcome]:
-        """Process the jobs, or postpone them while a suspect is isolated. A suspect is never part of a batch."""
+    def admit(self, jobs: Sequence[Job]) -> list[JobOutcome]:
+        """Return the outcomes of jobs that must not run now. If there are none, run the jobs and then call `leave`.
+
+        A suspect is never part of a batch.
+        """
         job = jobs[0]
         crashes = job.claim.crashes if job.claim else 0
         if crashes >= CRASHES_BEFORE_DEAD_LETTER:
-            failure = Failure(_DEAD_LETTER_REASON, job.attempts, None, holds_key=self._holds_key, cause="crash-loop")
+            holds_key = self._context.failures.on_failure == "hold"
+            failure = Failure(_DEAD_LETTER_REASON, job.attempts, None, holds_key=holds_key, cause="crash-loop")
             return [(job, Park(failure))]
         if not self._enter(job, is_suspect=crashes >= CRASHES_BEFORE_ISOLATION):
             return [(job, _POSTPONE_BRIEFLY) for job in jobs]
         if job is self._suspect:
             template = "consumer %s: %d processes crashed while handling %s; trying it in isolation"
-            _log.warning(template, self._consumer, crashes, job.incoming)
-        try:
-            return self._process(jobs, inbox)
-        finally:
-            with self._lock:
-                self._busy_workers -= 1
-                if job is self._suspect:
-                    self._suspect, self._isolated_until = None, 0.0
+            _log.warning(template, self._context.name, crashes, job.incoming)
+        return []
+
+    def leave(self, jobs: Sequence[Job]) -> None:
+        with self._lock:
+            self._busy_workers -= 1
+            if jobs[0] is self._suspect:
+                self._suspect, self._isolated_until = None, 0.0
 
     def _enter(self, job: Job, *, is_suspect: bool) -> bool:
         with self._lock:

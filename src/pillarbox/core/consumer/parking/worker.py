@@ -8,39 +8,38 @@ in one transaction.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
+from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.error_reporting import (
     DatabaseOutage,
-    InternalErrors,
     describe_database_error,
     is_bug,
     is_outage,
 )
-from pillarbox.core.consumer.handling.handlers import HandlerRegistry
-from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.handling.handlers import Handler
+from pillarbox.core.consumer.handling.inbox_connection import LOCK_WAIT_SECONDS, InboxConnection
 from pillarbox.core.consumer.jobs import Claim, ClaimKind, ClaimResult, Job, Park, Succeeded
-from pillarbox.core.consumer.parking.checking import Checker
 from pillarbox.core.consumer.parking.claiming import HoldClaimer
 from pillarbox.core.consumer.parking.dead_letter_callback import (
     CallbackError,
     NoConnectionError,
+    WithConnection,
     run_callback,
     write_for_callback,
 )
 from pillarbox.core.consumer.parking.early_retries import EarlyRetries
 from pillarbox.core.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER
-from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
-from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.consumer.work_queue import WorkQueue
 from pillarbox.core.consumer.workflow import ParkAndClaim, ParkEvents, ReleaseClaim, Write
 from pillarbox.core.inbox import operator_actions, parking
+from pillarbox.core.inbox.checks import CheckResult, record_and_check
 from pillarbox.core.inbox.claims import Claimant, Release
 from pillarbox.core.inbox.operator_actions import Operator
 from pillarbox.core.inbox.parking import STATEMENT_BYTES, Failure, NewEvent, ParkResult
@@ -63,9 +62,19 @@ class _TooLargeError(Exception):
     """The server's packet size is too small for an event."""
 
 
-class _Plan(NamedTuple):
-    """The changes for one transaction. ``claims`` has the writes whose first event is claimed, with that event."""
+class _Attempt(NamedTuple):
+    """The writes to store in one transaction, and whether a dead letter among them gets its callback."""
 
+    writes: Sequence[Write]
+    with_callback: bool = True
+
+
+class _Plan(NamedTuple):
+    """The changes for an `_Attempt`. ``claims`` has the writes whose first event is claimed, with that event."""
+
+    writes: Sequence[Write]
+    callback: Handler | None
+    started_at: float
     new_events: list[tuple[Job, NewEvent]]
     claims: dict[Write, NewEvent]
     releases: list[tuple[Job, Release]]
@@ -80,29 +89,22 @@ class ParkingWorker:
 
     def __init__(
         self,
+        context: ConsumerContext,
         claimant: Claimant,
         claimer: HoldClaimer,
-        capacity: ParkedCapacity,
-        monotonic: Callable[[], float],
-        handlers: HandlerRegistry,
         queue: WorkQueue,
         outage: DatabaseOutage,
-        internal_errors: InternalErrors,
-        stats: ConsumerStats,
-        with_handler_connection: Callable[[Callable[[InboxConnection], Any]], Any],
+        with_handler_connection: WithConnection,
     ) -> None:
-        self._with_handler_connection = with_handler_connection
-        self._name = claimant.consumer
+        self._context = context
+        self._name = context.name
+        self._stats = context.stats
+        self._monotonic = context.clock.monotonic
         self._claimant = claimant
         self._claimer = claimer
-        self._monotonic = monotonic
-        self._handlers = handlers
         self._queue = queue
         self._outage = outage
-        self._internal_errors = internal_errors
-        self._stats = stats
-        self._capacity = capacity
-        self._checker = Checker(self._name, queue, outage, stats, self._monotonic)
+        self._with_handler_connection = with_handler_connection
         self._early_retries = EarlyRetries(claimant, self._monotonic)
         self._log_limiter = LogRateLimiter()
 
@@ -110,11 +112,11 @@ class ParkingWorker:
         """Do the work that `WorkQueue.begin_parking` has announced. Errors only postpone it."""
         try:
             started_at = self._monotonic()
-            for task in (self._claimer.claim_due_holds, self._store_all, self._checker.record_and_check):
+            for task in (self._claimer.claim_due_holds, self._store_all, self._record_and_check):
                 try:
                     task(inbox)
                 except Exception as error:  # noqa: BLE001 - the results of running handlers must still be stored
-                    self._queue.wait_for_database(self._internal_errors.record(error))
+                    self._queue.wait_for_database(self._context.internal_errors.record(error))
                 if self._outage.last_unavailable_at > started_at:  # Do not wait for a timeout in each task.
                     break
         finally:
@@ -127,7 +129,7 @@ class ParkingWorker:
         if self._queue.in_progress and not inbox.dialect.has_row_locks:
             return  # A handler that could not be interrupted has SQLite's write lock.
         self._store_all(inbox, ignore_backoff=True)
-        self._checker.record_and_check(inbox)
+        self._record_and_check(inbox)
         self._store_all(inbox)  # A handler that ended while it was being claimed has its release now.
         # A handler that could not be interrupted runs until the process exits, so its key waits for one more lease.
         with self._queue.workflow() as work:
@@ -142,6 +144,38 @@ class ParkingWorker:
             template = "consumer %s: could not release %d claims, so their events wait for the lease to expire: %s"
             _log.warning(template, self._name, len(releases), describe_database_error(error))
 
+    def _record_and_check(self, inbox: InboxConnection) -> None:
+        """Record the events that have succeeded and check the next ones, in one round trip (``quick_handlers.py``)."""
+        queue = self._queue
+        with queue.workflow() as work:
+            checks = work.begin_checks(self._monotonic(), may_start=queue.may_start())
+        if not (checks.succeeded or checks.to_check):
+            return
+        succeeded = [job.event_id for job in checks.succeeded]
+        hashes = {event_id: job.key_hash for event_id, job in checks.to_check}
+        try:
+            results = inbox.write_in_one_round_trip(
+                lambda connection: record_and_check(connection, self._name, succeeded, hashes, LOCK_WAIT_SECONDS)
+            )
+        except Exception as error:  # Drivers raise various errors for text that they cannot encode.
+            if must_wait := is_outage(error, inbox.dialect):
+                queue.wait_for_database(self._outage.record_failure(error))
+            with queue.workflow() as work:
+                work.abandon_checks(checks, self._monotonic(), is_outage=must_wait)
+            if is_bug(error):
+                raise
+            if not must_wait:
+                template = "consumer %s: could not check or record some events together, so it claims each of them: %s"
+                _log.warning(template, self._name, describe_database_error(error))
+            return
+        if succeeded:
+            faultpoints.reach("consumer.after-commit")
+            self._outage.record_success()
+        self._stats.increment("applied", len(succeeded))
+        self._stats.increment("duplicates", sum(result is CheckResult.RECORDED for result in results.values()))
+        with queue.workflow() as work:
+            work.complete_checks(checks, results, self._monotonic())
+
     def _store_all(self, inbox: InboxConnection, *, ignore_backoff: bool = False) -> None:
         """Store the writes in one transaction, except those that could make the others fail."""
         with self._queue.workflow() as work:
@@ -150,7 +184,7 @@ class ParkingWorker:
             )
         shared, separate = list[Write](), list[Write]()
         for write in self._refuse_backlogs(writes, inbox):
-            is_risky = write.problem or write.job.size > STATEMENT_BYTES or self._needs_callback(write)
+            is_risky = write.problem or write.job.size > STATEMENT_BYTES or self._find_callback(write)
             (separate if is_risky else shared).append(write)
         started_at = self._monotonic()
         for group in filter(None, (shared, *([write] for write in separate))):
@@ -164,7 +198,7 @@ class ParkingWorker:
 
     def _refuse_backlogs(self, writes: Sequence[Write], inbox: InboxConnection) -> Sequence[Write]:
         """Return the writes to store. Those that would add to a busy key's backlog need room (``backlogs.py``)."""
-        if self._capacity.accepts_backlog:
+        if self._queue.parked_capacity.accepts_backlog:
             return writes
         waiting = [write for write in writes if not isinstance(write, ReleaseClaim) and write.may_be_refused]
         if not (hashes := {write.job.key_hash for write in waiting}):
@@ -183,73 +217,33 @@ class ParkingWorker:
                     work.refuse(write, self._monotonic())
             return [write for write in writes if work.writes.get(write.job) is write]
 
-    def _needs_callback(self, write: Write) -> bool:
-        failure = self._choose_failure(write)
-        return self._handlers.dead_letter_callback is not None and failure is not None and failure.delay is None
+    def _store(self, writes: Sequence[Write], inbox: InboxConnection) -> None:
+        """Store writes, and only then let their jobs continue. After an error, smaller attempts may follow."""
+        attempts = [_Attempt(writes)]
+        while attempts:
+            plan = self._plan(attempts.pop(0))
+            try:
+                self._check_size(plan.writes[0].job, inbox)
+                result, failed_ids = self._commit(plan, inbox)
+                self._remove_erased(plan, inbox)
+                claimed_ids = result.first | self._recover_claims(plan, inbox)
+            except Exception as error:  # noqa: BLE001 - drivers raise various errors for text that they cannot encode
+                attempts[:0] = self._handle_error(plan, error, inbox)
+            else:
+                faultpoints.reach("consumer.after-park")
+                self._outage.record_success()
+                self._count(plan, result, failed_ids)
+                self._advance_jobs(plan, result, claimed_ids)
+                self._schedule_early_retries(plan, inbox)
 
-    def _store(self, writes: Sequence[Write], inbox: InboxConnection, *, with_callback: bool = True) -> None:
-        plan, started_at, first = self._plan(writes), self._monotonic(), writes[0]
+    # The steps of `_store`
+
+    def _plan(self, attempt: _Attempt) -> _Plan:
+        writes, first = attempt.writes, attempt.writes[0]
         # If the callback itself crashes the process, the count of crashes exceeds the limit.
         has_crashed = isinstance(first, ReleaseClaim) and first.claim.crashes > CRASHES_BEFORE_DEAD_LETTER
-        callback = self._handlers.dead_letter_callback if with_callback and not has_crashed else None
-
-        def write_plan(writer: InboxConnection, session: Session) -> tuple[ParkResult, set[str]]:
-            result, failed_ids = self._write_plan(session.connection(), plan, ascii_only=bool(first.problem))
-            for job, event_id, failure in plan.list_failures() if callback else ():
-                if callback and failure.delay is None and event_id in failed_ids:
-                    run_callback(callback, writer, session, self._name, job.incoming, event_id, failure)
-            faultpoints.reach("consumer.before-park-commit")
-            return result, failed_ids
-
-        try:
-            self._check_size(first.job, inbox)
-            if callback and self._needs_callback(first):
-                result, failed_ids = write_for_callback(callback, write_plan, inbox, self._with_handler_connection)
-            else:
-                result, failed_ids = inbox.write_in_session(partial(write_plan, inbox))
-            self._remove_erased(plan, inbox)
-            claimed_ids = result.first | self._recover_claims(plan, inbox)
-        except NoConnectionError as error:
-            self._retry_later(writes, retry.OUTAGE_RETRY.delay(first.errors + 1, 1.0))
-            _log.warning("consumer %s: the dead-letter callback waits for a connection: %s", self._name, error)
-        except CallbackError as error:
-            if error.may_be_outage and first.errors < _CALLBACK_TRIES - 1:
-                self._retry_later(writes, retry.OUTAGE_RETRY.base * 2**first.errors)
-                return
-            template = "consumer %s: the dead-letter callback failed for %s; storing the dead letter without it"
-            _log.error(template, self._name, first.job.incoming, exc_info=error.__cause__)
-            self._store(writes, inbox, with_callback=False)
-        except Exception as error:  # noqa: BLE001 - drivers raise various errors for text that they cannot encode
-            self._postpone(writes, error, inbox, has_callback=callback is not None and self._needs_callback(first))
-        else:
-            faultpoints.reach("consumer.after-park")
-            self._outage.record_success()
-            self._count(plan, result, failed_ids)
-            self._complete(writes, plan, result, claimed_ids, started_at)
-            outcomes = [(write.job, write.outcome) for write in writes if not isinstance(write, ParkAndClaim)]
-            if self._early_retries.schedule(inbox, outcomes):
-                self._claimer.search_after(0.0, ClaimKind.RETRY)
-
-    def _complete(
-        self, writes: Sequence[Write], plan: _Plan, result: ParkResult, claimed_ids: set[str], started_at: float
-    ) -> None:
-        now = self._monotonic()
-        with self._queue.workflow() as work:
-            for write in writes:
-                event = plan.claims.get(write)
-                if event and event.event_id in claimed_ids:
-                    claim = Claim(event.key_hash, ClaimKind.NEW, write.job.queue, started_at, now)
-                    work.complete(write, now, ClaimResult(claim))
-                else:
-                    work.complete(write, now, ClaimResult(found_hold=write.job.event_id in result.stored))
-
-    def _recover_claims(self, plan: _Plan, inbox: InboxConnection) -> set[str]:
-        """Return the IDs of the events that an earlier try has claimed, although it reported an error."""
-        hashes = [event.key_hash for write, event in plan.claims.items() if write.errors]
-        return inbox.write(partial(self._claimant.resume, hashes=hashes)) if hashes else set()
-
-    def _plan(self, writes: Sequence[Write]) -> _Plan:
-        plan = _Plan([], {}, [])
+        callback = self._find_callback(first) if attempt.with_callback and not has_crashed else None
+        plan = _Plan(writes, callback, self._monotonic(), [], {}, [])
         with self._queue.workflow() as work:
             claimed_hashes = set(work.claims)
         for write in writes:
@@ -275,9 +269,43 @@ class ParkingWorker:
         failure = step.during_outage if saw_outage and step.during_outage else step.failure
         return failure._replace(missing_handler=None) if failure and write.problem else failure
 
-    def _write_plan(self, connection: Connection, plan: _Plan, *, ascii_only: bool) -> tuple[ParkResult, set[str]]:
+    def _find_callback(self, write: Write) -> Handler | None:
+        """Return the application's dead-letter callback, if it has one and the write stores a dead letter."""
+        if (callback := self._context.handlers.dead_letter_callback) is None:
+            return None
+        failures = [self._choose_failure(write)]
+        if isinstance(write, ParkEvents):
+            failures += [job.failure for job in (write.job, *write.later_jobs)]
+        return callback if any(failure and failure.delay is None for failure in failures) else None
+
+    def _check_size(self, job: Job, inbox: InboxConnection) -> None:
+        """MySQL closes the connection after an oversized statement, which would look like an outage."""
+        if job.size > STATEMENT_BYTES and job.claim is None and inbox.dialect is MYSQL:
+            limit = inbox.read(lambda connection: execute(connection, "SELECT @@max_allowed_packet").scalar_one())
+            if (needed := 2 * job.size + STATEMENT_BYTES // 2) > limit:  # Escaping can double the size.
+                inbox.connect().close()  # Only a new session sees a new value.
+                raise _TooLargeError(f"max_allowed_packet is {limit}; increase it to at least {needed}")
+
+    def _commit(self, plan: _Plan, inbox: InboxConnection) -> tuple[ParkResult, set[str]]:
+        """Write the plan and call the dead-letter callback, in one transaction. See `_write_plan` for the result."""
+
+        def write(writer: InboxConnection, session: Session) -> tuple[ParkResult, set[str]]:
+            result, failed_ids = self._write_plan(session.connection(), plan)
+            if plan.callback:
+                for job, event_id, failure in plan.list_failures():
+                    if failure.delay is None and event_id in failed_ids:
+                        run_callback(plan.callback, writer, session, self._name, job.incoming, event_id, failure)
+            faultpoints.reach("consumer.before-park-commit")
+            return result, failed_ids
+
+        if plan.callback is None:
+            return inbox.write_in_session(partial(write, inbox))
+        return write_for_callback(plan.callback, write, inbox, self._with_handler_connection)
+
+    def _write_plan(self, connection: Connection, plan: _Plan) -> tuple[ParkResult, set[str]]:
         """Return the result of parking, and the IDs of all events whose failure was stored."""
         result, failed_ids = ParkResult(set(), set()), set[str]()
+        ascii_only = bool(plan.writes[0].problem)
         if plan.releases:
             releases = [release for _, release in plan.releases]
             failed_ids, delay = self._claimant.release(connection, releases, ascii_only=ascii_only)
@@ -292,14 +320,6 @@ class ParkingWorker:
         _store_succeeded_handlers(connection, self._name, unfinished)
         return result, failed_ids
 
-    def _check_size(self, job: Job, inbox: InboxConnection) -> None:
-        """MySQL closes the connection after an oversized statement, which would look like an outage."""
-        if job.size > STATEMENT_BYTES and job.claim is None and inbox.dialect is MYSQL:
-            limit = inbox.read(lambda connection: execute(connection, "SELECT @@max_allowed_packet").scalar_one())
-            if (needed := 2 * job.size + STATEMENT_BYTES // 2) > limit:  # Escaping can double the size.
-                inbox.connect().close()  # Only a new session sees a new value.
-                raise _TooLargeError(f"max_allowed_packet is {limit}; increase it to at least {needed}")
-
     def _remove_erased(self, plan: _Plan, inbox: InboxConnection) -> None:
         """Remove the events that ``pillarbox erase`` could not see, because they were not committed yet."""
         claimed_ids = {event.event_id for event in plan.claims.values()}
@@ -309,35 +329,67 @@ class ParkingWorker:
         for ids in chunked(erased_ids, 100):
             inbox.write(partial(operator_actions.act, consumer=self._name, event_ids=ids, action="erase", by=_ERASER))
 
-    def _postpone(
-        self, writes: Sequence[Write], error: Exception, inbox: InboxConnection, *, has_callback: bool
-    ) -> None:
+    def _recover_claims(self, plan: _Plan, inbox: InboxConnection) -> set[str]:
+        """Return the IDs of the events that an earlier try has claimed, although it reported an error."""
+        hashes = [event.key_hash for write, event in plan.claims.items() if write.errors]
+        return inbox.write(partial(self._claimant.resume, hashes=hashes)) if hashes else set()
+
+    def _advance_jobs(self, plan: _Plan, result: ParkResult, claimed_ids: set[str]) -> None:
+        now = self._monotonic()
+        with self._queue.workflow() as work:
+            for write in plan.writes:
+                if not isinstance(write, ParkAndClaim):
+                    work.complete(write, now)
+                elif (event := plan.claims.get(write)) and event.event_id in claimed_ids:
+                    claim = Claim(event.key_hash, ClaimKind.NEW, write.job.queue, plan.started_at, now)
+                    work.complete(write, now, ClaimResult(claim))
+                else:
+                    work.complete(write, now, ClaimResult(found_hold=write.job.event_id in result.stored))
+
+    def _schedule_early_retries(self, plan: _Plan, inbox: InboxConnection) -> None:
+        outcomes = [(write.job, write.outcome) for write in plan.writes if not isinstance(write, ParkAndClaim)]
+        if self._early_retries.schedule(inbox, outcomes):
+            self._claimer.search_after(0.0, ClaimKind.RETRY)
+
+    def _handle_error(self, plan: _Plan, error: Exception, inbox: InboxConnection) -> list[_Attempt]:
+        """Postpone the writes, or return the attempts to make now. Each has fewer writes, or no callback."""
+        writes, first, internal_errors = plan.writes, plan.writes[0], self._context.internal_errors
         is_row_lock = classify_error(error) is ErrorKind.LOCK_CONFLICT
-        if is_outage(error, inbox.dialect):
+        backoff = retry.OUTAGE_RETRY.delay(first.errors + 1, 1.0)
+        if isinstance(error, NoConnectionError):
+            self._retry_later(writes, backoff)
+            _log.warning("consumer %s: the dead-letter callback waits for a connection: %s", self._name, error)
+        elif isinstance(error, CallbackError) and error.may_be_outage and first.errors < _CALLBACK_TRIES - 1:
+            self._retry_later(writes, retry.OUTAGE_RETRY.base * 2**first.errors)
+        elif isinstance(error, CallbackError):
+            template = "consumer %s: the dead-letter callback failed for %s; storing the dead letter without it"
+            _log.error(template, self._name, first.job.incoming, exc_info=error.__cause__)
+            return [_Attempt(writes, with_callback=False)]
+        elif is_outage(error, inbox.dialect):
             self._queue.wait_for_database(self._outage.record_failure(error))
             self._retry_later(writes, 0.0)
         elif len(writes) > 1:
             self._retry_later(writes, 0.0)
-            for write in writes:
-                self._store([write], inbox)
-        elif has_callback and not is_row_lock:  # The callback's writes may have violated a deferred constraint.
+            return [_Attempt([write]) for write in writes]
+        elif plan.callback and not is_row_lock:  # The callback's writes may have violated a deferred constraint.
             _log.error("consumer %s: storing a dead letter with its callback failed", self._name, exc_info=error)
-            self._store(writes, inbox, with_callback=False)
+            return [_Attempt(writes, with_callback=False)]
         elif is_bug(error):
-            self._retry_later(writes, self._internal_errors.record(error), self._internal_errors.problem)
+            self._retry_later(writes, internal_errors.record(error), internal_errors.problem)
         else:
-            write = writes[0]
             reason = str(error) if isinstance(error, _TooLargeError) else describe_database_error(error)
-            problem = f"{write.job.incoming} cannot be parked, so its key is blocked: {reason}"
-            if (write.errors + 1).bit_count() == 1:  # 1, 2, 4, 8, ...
+            problem = f"{first.job.incoming} cannot be parked, so its key is blocked: {reason}"
+            if (first.errors + 1).bit_count() == 1:  # 1, 2, 4, 8, ...
                 _log.log(logging.WARNING if is_row_lock else logging.ERROR, "consumer %s: %s", self._name, problem)
-            delay = retry.OUTAGE_RETRY.delay(write.errors + 1, 1.0)
-            self._retry_later(writes, delay, "" if is_row_lock else problem)
+            self._retry_later(writes, backoff, "" if is_row_lock else problem)
+        return []
 
     def _retry_later(self, writes: Sequence[Write], seconds: float, problem: str = "") -> None:
         """Later messages with the same keys keep waiting."""
         for write in writes:
             write.postpone(self._monotonic() + seconds, problem)
+
+    # Statistics and logs
 
     def _count(self, plan: _Plan, result: ParkResult, failed_ids: set[str]) -> None:
         """Update the statistics, log the dead letters, and schedule the next look for due holds."""
@@ -355,7 +407,7 @@ class ParkingWorker:
         waiting = [event for event in events if event.event_id in result.stored and event.event_id not in claimed_ids]
         self._stats.increment("duplicates", len(events) - len(result.stored))
         self._stats.increment("held", sum(event.failure is None for event in waiting))
-        self._capacity.add(len(waiting), sum(len(event.body) for event in waiting))
+        self._queue.parked_capacity.add(len(waiting), sum(len(event.body) for event in waiting))
         delays = (event.failure.delay if event.failure else 0.0 for event in waiting)
         self._claimer.search_after(min((delay for delay in delays if delay is not None), default=inf))
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import random
 import threading
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from hashlib import sha256
 from math import ceil
 from types import MappingProxyType
 from typing import Final
 
+from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.error_reporting import (
     DatabaseOutage,
     describe_database_error,
@@ -32,7 +33,6 @@ from pillarbox.core.consumer.jobs import (
     WaitForDatabase,
 )
 from pillarbox.core.consumer.settings import ErrorAction, FailurePolicy
-from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.inbox import parking
 from pillarbox.core.inbox.parking import Failure
 from pillarbox.db.errors import is_deadlock
@@ -78,19 +78,12 @@ _DEFAULT_ACTIONS: Final[Mapping[type[Exception], ErrorAction]] = MappingProxyTyp
 class FailureHandler:
     """Applies the ``FailurePolicy`` to failed jobs, and logs them. All workers share one instance."""
 
-    def __init__(
-        self,
-        name: str,
-        policy: FailurePolicy,
-        stats: ConsumerStats,
-        outage: DatabaseOutage,
-        monotonic: Callable[[], float],
-    ) -> None:
-        self._name = name
-        self._policy = policy
-        self._stats = stats
+    def __init__(self, context: ConsumerContext, outage: DatabaseOutage) -> None:
+        self._name = context.name
+        self._policy = context.failures
+        self._stats = context.stats
+        self._monotonic = context.clock.monotonic
         self._outage = outage
-        self._monotonic = monotonic
         self._log_limiter = LogRateLimiter()
         self._log_lock = threading.Lock()
 
@@ -167,7 +160,7 @@ class FailureHandler:
         return Park(failure, self._wait_without_attempt(job, failure.error) if may_be_outage else None)
 
     def _after_early_try(self, job: Job, error: Exception, seconds_early: float) -> Failure:
-        """Use no attempt, and keep the time of the regular retry (see ``parking/early_retries.py``)."""
+        """Use no attempt, and keep the time of the regular retry (see ``early_retries.py``)."""
         remaining = min(seconds_early, self._policy.retry.cap) - (self._monotonic() - job.started_at)
         requested = _requested_delay(error)
         return decide_after_failure(error, job.attempts, self._policy)._replace(

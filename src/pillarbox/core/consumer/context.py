@@ -1,0 +1,95 @@
+"""The settings, handlers, counters and flags that the threads of one consumer share."""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from pillarbox.core.consumer.error_reporting import InternalErrors, is_bug
+from pillarbox.core.consumer.handling.handlers import HandlerRegistry
+from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
+from pillarbox.core.consumer.lifecycle import Flag
+from pillarbox.core.consumer.monitoring import Instruments, LoopState
+from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy
+from pillarbox.core.consumer.stats import ConsumerStats
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.outages import OutageTracker
+from pillarbox.events.queue_traits import QueueTraits
+from pillarbox.support.process.clock import Clock, SystemClock
+from pillarbox.support.process.cpu_budget import UNLIMITED
+from pillarbox.support.process.health import Health
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+MIN_RECONNECT_SECONDS: Final = 1.0
+
+WATCH_SECONDS: Final = 2.0
+"""How often the process's heartbeat thread looks for holds on behalf of its idle consumers."""
+
+
+class ConsumerContext(ABC):
+    """The part of `ConsumerRuntime` that its threads use. It lasts longer than a connection or a run."""
+
+    def __init__(
+        self, name: str, sources: tuple[str, ...], settings: ConsumerSettings, failures: FailurePolicy, scheme: str
+    ) -> None:
+        self.name = name
+        self.sources = sources
+        self.settings = settings
+        self.failures = failures
+        self.clock: Clock = SystemClock()
+        self.handlers = HandlerRegistry(share_transactions=settings.batch is not None)
+        self.stats = ConsumerStats()
+        self.broker_scheme = scheme
+        self.instruments = Instruments(name, scheme)
+        self.stop_flag = Flag()
+        self.pause_flag = Flag()
+        self.interval: float | None = None  # The seconds between scheduled runs, for the last heartbeat.
+        self.budget = UNLIMITED  # Limited while the consumer runs next to an application's requests.
+        self.hold_watch = HoldWatch()
+        self.unknown_types = UnknownTypes(name, self.handlers, failures, self.stats, self.clock.monotonic)
+        self.queue_traits: dict[str, QueueTraits] = {}  # The source updates this whenever it reconnects.
+        self.outage = OutageTracker(_log, f"consumer {name}", "its database or broker", self.clock.monotonic)
+        self.internal_errors = InternalErrors(name)
+
+    def record_connection_error(self, error: Exception) -> float:
+        """Log an error after which the consumer reconnects, and return the seconds to wait before that."""
+        if is_bug(error):
+            return self.internal_errors.record(error)
+        return self.outage.record_failure(error, MIN_RECONNECT_SECONDS)
+
+    @abstractmethod
+    def loop_state(self) -> LoopState: ...
+    @abstractmethod
+    def health(self) -> Health: ...
+    @abstractmethod
+    def database_for_probe(self) -> Database: ...
+    @abstractmethod
+    def broker_url(self) -> str: ...
+
+
+class HoldWatch:
+    """What the heartbeat thread has found out about a consumer's holds. Without a recent result, the consumer polls.
+
+    Attributes:
+        wake: Makes the consumer look for due holds now.
+    """
+
+    def __init__(self) -> None:
+        self.wake: Callable[[], None] = lambda: None
+        self._valid_until = -inf
+
+    @property
+    def must_poll(self) -> bool:
+        return time.monotonic() >= self._valid_until
+
+    def record(self, *, must_poll: bool) -> None:
+        """``must_poll`` is false only if the database has answered that no hold is scheduled."""
+        was_polling = self.must_poll
+        self._valid_until = -inf if must_poll else time.monotonic() + 2 * WATCH_SECONDS
+        if must_poll and not was_polling:
+            self.wake()
