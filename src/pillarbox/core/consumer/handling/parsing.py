@@ -3,7 +3,7 @@
 A message is parsed right after the poll, because the scheduler needs its key. Its ID, type and key never change after
 that. Its body and original headers are parked with it, so each retry gets its payload from the current parser.
 
-A message that cannot be parsed is malformed. ``parking/unparsed.py`` parses it again after a replay.
+A message that cannot be parsed is malformed. ``parking/claiming.py`` parses it again after a replay.
 
 Every message of every broker passes through `MessageParser.parse_all`, which also limits its headers and its key.
 """
