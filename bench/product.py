@@ -19,7 +19,7 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.core.relay import Relay, RelaySettings
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.core.relay.wakeup.watcher import CommitWatcher
+from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.support.process.memory_limit import tuned_memory_management

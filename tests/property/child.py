@@ -13,7 +13,7 @@ from pillarbox.core.relay import housekeeping, leases, watermark
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql import crash_detector
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.core.relay.wakeup.watcher import CommitWatcher
+from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.support import faultpoints
 from pillarbox.support.config.relay import RelaySettings

@@ -7,8 +7,8 @@ from functools import partial
 from random import Random
 
 from pillarbox.core.relay.runner import RelayRunner
+from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.core.relay.store import CrashDetector
-from pillarbox.core.relay.wakeup.watcher import CommitWatcher
 from pillarbox.support.config.relay import RelaySettings
 from pillarbox.support.process.clock import SystemClock
 from tests.property.broker import Broker, FaultyPublisher, random_fault_rates

@@ -52,11 +52,11 @@ IDLE_APPLICATION = """
     from pillarbox import install, relay_for
     from pillarbox.brokers.memory.publisher import MemoryPublisher
     from pillarbox.db.connections.engines import relay_engine
-    from pillarbox.core.relay.wakeup import watcher
+    from pillarbox.core.relay.sql import wakeup
 
     install(relay_engine(sys.argv[1]), ["outbox"])
     with relay_for(sys.argv[1], MemoryPublisher()).started():
-        while not watcher._connected_watchers:
+        while not wakeup._connected_watchers:
             gevent.sleep(0.01)
         for _ in range(20):
             gevent.sleep(0.01)

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, ConsumerSettings, Event, Inbox, Outbox, Received, install, relay_for
-from pillarbox.core.relay.wakeup.detectors import create_detector
+from pillarbox.core.relay.sql.wakeup import create_detector
 from pillarbox.core.retention.lock import create_prune_lock
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import StatementRejectedError

@@ -21,7 +21,7 @@ from pillarbox.core.outbox import Outbox
 from pillarbox.core.relay import RelaySettings
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.core.relay.wakeup.watcher import CommitWatcher
+from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.db.connections.engines import relay_engine, sqlite_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message

@@ -1,4 +1,4 @@
-"""The steps of ``Outbox.add`` that need no database: route, validate and encode events, and assign their IDs."""
+"""The steps of ``Outbox.add`` that need no database: route, validate and encode events, and limit their size."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from uuid import UUID
 
 from pillarbox.core import tracing
 from pillarbox.core.outbox.sql.insert import Row, build_row
-from pillarbox.errors import InvalidEventError, NoDestinationError
+from pillarbox.errors import InvalidEventError, NoDestinationError, TransactionTooLargeError
 from pillarbox.events.destination import Destination, To, destinations
 from pillarbox.events.event import Event, get_event_type, to_message
 from pillarbox.events.ids import EventIdGenerator
@@ -39,7 +39,9 @@ class Drafter:
     """Turns events into drafts, using the routes and the size limit of one outbox."""
 
     def __init__(self, routes: Routes, max_payload_bytes: int, clock: Clock) -> None:
-        self._routes = _normalize_routes(routes)
+        self._routes = {
+            name if isinstance(name, str) else declared_type(name).name: destinations(to) for name, to in routes.items()
+        }
         self._max_payload_bytes = max_payload_bytes
         self._clock = clock
         self._ids = EventIdGenerator()
@@ -75,6 +77,30 @@ class Drafter:
         return self._routes[name]
 
 
+class Limits(NamedTuple):
+    """The size limit for one payload, and the limits on the number and total size of one transaction's events."""
+
+    max_payload_bytes: int
+    max_events: int
+    max_bytes: int
+
+    def check(self, events: int, size: int) -> None:
+        """Raise TransactionTooLargeError (PB-025) if this number of events, or their size in bytes, is too large."""
+        if events > self.max_events:
+            raise TransactionTooLargeError(
+                f"This transaction would contain {events:,} events, the limit is {self.max_events:,}."
+            )
+        if size > self.max_bytes:
+            raise TransactionTooLargeError(
+                f"The events of this transaction would have {size:,} bytes, the limit is {self.max_bytes:,}."
+            )
+
+
+def total_size(rows: Sequence[Row]) -> int:
+    """Return the size in bytes of the rows' payloads and headers."""
+    return sum(len(row.message.payload) + len((row.message.headers or "").encode()) for row in rows)
+
+
 def _check_unique_ids(drafts: Sequence[Draft]) -> None:
     if len({draft.id for draft in drafts}) == len(drafts):
         return
@@ -82,9 +108,3 @@ def _check_unique_ids(drafts: Sequence[Draft]) -> None:
     raise InvalidEventError(
         f"An event ID is in the list twice: {duplicate_id}.", fix="Omit the IDs, or give each event a unique ID."
     )
-
-
-def _normalize_routes(routes: Routes) -> dict[str, tuple[Destination, ...]]:
-    return {
-        name if isinstance(name, str) else declared_type(name).name: destinations(to) for name, to in routes.items()
-    }

@@ -1,126 +1,170 @@
-"""Write events to the outbox, after checking that they will commit together with the caller's data."""
+"""The guards that make events commit together with the caller's data, or not at all.
+
+The rows are inserted on the caller's own connection, so the database provides the atomicity. The guards refuse the
+cases in which that connection has no real transaction, or in which the transaction has ended unnoticed:
+
+* `write` checks the transaction before it inserts the rows.
+* `_after_statement` detects MySQL's implicit commits.
+* `_before_commit` refuses the commit if an event was only partly written, or the server has ended the transaction.
+
+The last two are SQLAlchemy event listeners, which are never removed. All their state is in ``Connection.info``, so they
+keep no reference to an Outbox.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, text
-from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy import Connection, Engine
+from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.exc import DBAPIError
 
-from pillarbox.core.outbox.sql.insert import ConnectionExecutor, Executor, Row, insert_with, is_past
-from pillarbox.core.outbox.tracking import TransactionState, get_transaction_state
-from pillarbox.db import modes
-from pillarbox.db.application.transaction_state import Driver, begins_implicitly, driver_of, is_autocommit
+from pillarbox.core.outbox.drafts import Limits, total_size
+from pillarbox.core.outbox.sql.insert import ConnectionExecutor, Row, find_stored_ids, insert_with
+from pillarbox.core.outbox.sql.tables import TableInfo, translate_insert_error
+from pillarbox.db.application import sessions
+from pillarbox.db.application.transaction_state import DRIVERS, Driver, begins_implicitly, driver_of, is_autocommit
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.errors import ErrorKind, classify_error, server_message, translate_error
-from pillarbox.db.inspection import check_id_allocation, check_schema
+from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry, get_root_engine, listen_while_in_use
+from pillarbox.db.errors import ErrorKind, classify_error, is_mysql_rollback_error, sqlstate_of
 from pillarbox.db.naming import Naming
+from pillarbox.db.notify import disable_notify_if_two_phase
 from pillarbox.errors import (
-    InvalidEventError,
+    ImplicitCommitError,
     NoTransactionError,
-    PayloadTooLargeError,
     PillarboxError,
-    SchemaMismatchError,
-    TablesMissingError,
     TransactionAbortedError,
-    TransactionTooLargeError,
     UnsafeSavepointError,
     UnsupportedWithDebeziumError,
+    UsedAfterForkError,
 )
-from pillarbox.events.partitions import HASH_NAME
 from pillarbox.support import faultpoints
 
-_PACKET_TOO_LARGE = 1153  # MySQL's ER_NET_PACKET_TOO_LARGE
+_AFTER_COMMIT_KEY: Final = "pillarbox.committed"
+_STATE_KEY: Final = "pillarbox.transaction_state"
+_PROCESS_KEY: Final = "pillarbox.process"
 
 
-class Limits(NamedTuple):
-    """The size limit for one payload, and the limits on the number and total size of one transaction's events."""
-
-    max_payload_bytes: int
-    max_events: int
-    max_bytes: int
-
-    def check(self, events: int, size: int) -> None:
-        """Raise TransactionTooLargeError (PB-025) if this number of events, or their size in bytes, is too large."""
-        if events > self.max_events:
-            raise TransactionTooLargeError(
-                f"This transaction would contain {events:,} events, the limit is {self.max_events:,}."
-            )
-        if size > self.max_bytes:
-            raise TransactionTooLargeError(
-                f"The events of this transaction would have {size:,} bytes, the limit is {self.max_bytes:,}."
-            )
+class _Savepoint(NamedTuple):
+    event_count: int
+    size: int
+    partially_written: bool
 
 
-def total_size(rows: Sequence[Row]) -> int:
-    """Return the size in bytes of the rows' payloads and headers."""
-    return sum(len(row.message.payload) + len((row.message.headers or "").encode()) for row in rows)
-
-
-class TableInfo(NamedTuple):
-    """Information about an outbox's tables, read once per engine.
+@dataclass(slots=True)
+class TransactionState:
+    """The state of one transaction. It is stored in ``Connection.info``, which belongs to the DBAPI connection.
 
     Attributes:
-        partitions: The outbox's number of partitions.
-        is_utf8mb3: The connection uses MySQL's three-byte utf8, which can silently turn an emoji into ``????``.
-        naming: The names of the outbox's tables.
+        tracked_from_begin: False if the listeners were installed after this transaction had begun.
+        event_ids: The IDs of the events added so far.
+        namings: For each event, the table names of the outbox that it was added to.
+        size: The total size of the payloads and headers, in bytes.
+        partially_written: ``add()`` failed after its first statement, so an event may lack the rows that queue it for
+            publishing. Also set if the failure aborted the transaction (on PostgreSQL, or on SQLite with a full disk).
+        ended_by: A description of the statement after which the server reported that no transaction was open.
+        was_still_open: The server reported the transaction as ended, but it was open until Pillarbox rolled it back.
+        maybe_aborted: A statement failed in a way that may have aborted the transaction: any error on PostgreSQL, or a
+            lock conflict on MySQL.
+        rolled_back_by_server: MySQL rolled the transaction back and silently continues in a new one.
+        unsafe_savepoint: On SQLite, a SAVEPOINT was set before BEGIN, so releasing it would commit.
+        savepoints: The state at each open savepoint, starting with the oldest.
     """
 
-    partitions: int
-    is_utf8mb3: bool
-    naming: Naming
+    tracked_from_begin: bool = True
+    event_ids: list[str] = field(default_factory=list)
+    namings: list[Naming] = field(default_factory=list)
+    size: int = 0
+    partially_written: bool = False
+    ended_by: str | None = None
+    was_still_open: bool = False
+    maybe_aborted: bool = False
+    rolled_back_by_server: bool = False
+    unsafe_savepoint: bool = False
+    savepoints: list[_Savepoint] = field(default_factory=list)
 
+    @property
+    def has_pending_events(self) -> bool:
+        """True if the transaction contains events and is not yet known to have failed."""
+        return bool(self.event_ids) and self.ended_by is None and not self.partially_written
 
-def inspect_tables(connection: Connection, naming: Naming) -> TableInfo:
-    """Check that this release can write to the outbox's tables, and read their settings.
+    def find_error(self) -> PillarboxError | None:
+        """Return the error that prevents the transaction from continuing, or None."""
+        if self.partially_written:
+            return TransactionAbortedError("This transaction cannot be committed, because an earlier add() failed.")
+        if self.was_still_open:
+            return ImplicitCommitError(
+                "The server reported that no transaction was open, although one was. Pillarbox cannot detect implicit "
+                f"commits on this connection, so it rolled the transaction back; {len(self.event_ids)} of its events "
+                "were committed.",
+                fix="Connect directly to the database, or through a proxy that forwards the transaction status flag.",
+            )
+        if self.ended_by is not None:
+            return ImplicitCommitError(self._describe_early_end())
+        return None
 
-    Raises:
-        TablesMissingError: The tables do not exist (PB-006).
-        SchemaMismatchError: The tables have an unsupported version, hash function or mode (PB-007).
-        UnorderedIdsError: The database does not allocate row IDs in order (PB-156).
-    """
-    check_schema(connection, naming=naming)
-    naming = naming.with_schema(connection.dialect)
-    check_id_allocation(connection, naming)
-    sql = naming("SELECT partitions, hash_name, mode FROM pillarbox_meta WHERE singleton = 1")
-    meta = connection.execute(text(sql)).one()
-    if meta.hash_name != HASH_NAME or meta.mode not in modes.KNOWN:
-        raise SchemaMismatchError(
-            f"The outbox uses the hash {meta.hash_name!r} in mode {meta.mode!r}; this release writes "
-            f"{HASH_NAME!r} in the modes {', '.join(sorted(modes.KNOWN))}."
+    def roll_back_and_mark_ended(self, statement: str, connection: Connection) -> None:
+        """Roll back and record which events were committed. Call this if the server reports no open transaction.
+
+        The report can be wrong, for example behind a proxy, and a connection sees its own uncommitted rows. So only
+        the events that still exist after a rollback count as committed. The commit is refused in either case.
+        """
+        self.ended_by = statement
+        visible_ids = self.find_stored_events(connection)
+        connection.dialect.do_rollback(connection.connection)
+        self.event_ids = self.find_stored_events(connection)
+        self.was_still_open = len(self.event_ids) < len(visible_ids)
+        self.namings.clear()
+
+    def find_stored_events(self, connection: Connection) -> list[str]:
+        """Return the IDs of this transaction's events that currently exist, grouped by outbox."""
+        stored: list[str] = []
+        for naming in dict.fromkeys(self.namings):
+            ids = [event_id for event_id, target in zip(self.event_ids, self.namings, strict=True) if target is naming]
+            # This query raises if PostgreSQL has aborted the transaction.
+            stored += find_stored_ids(ConnectionExecutor(connection, naming), ids)
+        return stored
+
+    def _describe_early_end(self) -> str:
+        if not self.event_ids:
+            return f"{self.ended_by} ended the transaction. None of its events were committed."
+        ids = ", ".join(self.event_ids[:5]) + (", …" if len(self.event_ids) > 5 else "")
+        return (
+            f"{self.ended_by} ended the transaction. The earlier writes are committed, including "
+            f"{len(self.event_ids)} event(s) ({ids}). Later writes are not part of that transaction."
         )
-    return TableInfo(meta.partitions, _uses_utf8mb3(connection), naming)
 
 
-def _uses_utf8mb3(connection: Connection) -> bool:
-    if not dialect_of(connection).has_utf8mb3:
-        return False
-    return connection.exec_driver_sql("SELECT @@character_set_client").scalar_one() in ("utf8", "utf8mb3")
+def find_transaction_state(connection: Connection) -> TransactionState | None:
+    """Return the state of the current transaction, or None if there is none or the connection is unusable."""
+    return None if connection.closed or connection.invalidated else connection.info.get(_STATE_KEY)
 
 
-def write(
-    connection: Connection, rows: Sequence[Row], tables: TableInfo, limits: Limits, *, may_be_due: bool = False
-) -> None:
+# Writing events
+
+
+def write(connection: Connection, rows: Sequence[Row], tables: TableInfo, limits: Limits, may_be_due: bool) -> None:
     """Insert the rows in the connection's transaction, or raise an error that explains why that is unsafe.
 
-    Pass ``may_be_due`` if the rows' ``available_at`` may be in the past. If the database's clock confirms that it is,
-    the rows are inserted without a delay.
+    `insert_with` explains ``may_be_due``.
     """
-    if tables.is_utf8mb3:
-        check_utf8mb3(rows)
+    disable_notify_if_two_phase(connection)
+    tables.check_text(rows)
     if not connection.in_transaction():
         # The first statement would begin the transaction anyway, but the checks below need its state before then.
         connection.begin()
-    state, driver = get_transaction_state(connection), driver_of(connection)
+    state, driver = connection.info.get(_STATE_KEY), driver_of(connection)
+    if state is None:  # The transaction began before the listeners were installed.
+        state = connection.info[_STATE_KEY] = TransactionState(tracked_from_begin=False)
     _check_transaction(connection, driver, state)
     size = total_size(rows)
     limits.check(len(state.event_ids) + len(rows), state.size + size)
     executor, was_in_transaction = ConnectionExecutor(connection, tables.naming), driver.in_transaction(connection)
     try:
-        if may_be_due:
-            rows = clear_expired_delay(executor, connection.dialect.name, rows)
-        insert_with(executor, connection.dialect.name, rows)
+        insert_with(executor, connection.dialect.name, rows, may_be_due=may_be_due)
     except UnsupportedWithDebeziumError:
         raise  # Nothing was inserted, so the transaction can continue.
     except BaseException as error:
@@ -130,41 +174,31 @@ def write(
         state.partially_written = (
             state.partially_written or transaction_ended or _failure_breaks_transaction(connection, executor)
         )
-        translated = _translate_error(error, connection)
-        if translated is None:
+        if (translated := translate_insert_error(error, connection)) is None:
             raise
         raise translated from error
-    state.record_events([row.message.event_id for row in rows], size, tables.naming)
+    state.event_ids += [row.message.event_id for row in rows]
+    state.namings += [tables.naming] * len(rows)
+    state.size += size
 
 
 def write_plain(
-    connection: Connection, rows: Sequence[Row], tables: TableInfo, limits: Limits, *, may_be_due: bool = False
+    connection: Connection, rows: Sequence[Row], tables: TableInfo, limits: Limits, may_be_due: bool
 ) -> None:
     """Insert the rows like `write`, on a connection from ``PlainConnection.borrow``, which has checked the transaction.
 
     A driver does not report where a transaction begins, so the limits apply to each call.
     """
-    if tables.is_utf8mb3:
-        check_utf8mb3(rows)
+    tables.check_text(rows)
     limits.check(len(rows), total_size(rows))
     executor = ConnectionExecutor(connection, tables.naming)
     try:
-        if may_be_due:
-            rows = clear_expired_delay(executor, connection.dialect.name, rows)
-        insert_with(executor, connection.dialect.name, rows)
+        insert_with(executor, connection.dialect.name, rows, may_be_due=may_be_due)
     except (DBAPIError, UnicodeEncodeError) as error:
-        if (translated := _translate_error(error, connection)) is None:
+        if (translated := translate_insert_error(error, connection)) is None:
             raise
         raise translated from error
     faultpoints.reach("outbox.before-commit")
-
-
-def clear_expired_delay(executor: Executor, dialect_name: str, rows: Sequence[Row]) -> Sequence[Row]:
-    """Remove the rows' delay if it has already expired according to the database's clock."""
-    due = next((row.schedule.due for row in rows if row.schedule is not None), None)
-    if due is None or not is_past(executor, dialect_name, due):
-        return rows
-    return [row._replace(schedule=None) for row in rows]
 
 
 def _check_transaction(connection: Connection, driver: Driver, state: TransactionState) -> None:
@@ -201,52 +235,193 @@ def _failure_breaks_transaction(connection: Connection, executor: ConnectionExec
     return dialect_of(connection).error_aborts_transaction or executor.insert_count > 0
 
 
-def _is_duplicate_id(error: DBAPIError) -> bool:
-    return isinstance(error, IntegrityError) and "event_id" in str(error.orig)
+# Detecting use after a fork
 
 
-def check_utf8mb3(rows: Sequence[Row]) -> None:
-    """Raise InvalidEventError (PB-010) if the rows contain text that MySQL's three-byte utf8 cannot represent."""
-    for row in rows:
-        for value in (*row.message, row.more_destinations):
-            if isinstance(value, str) and value and max(value) > "\uffff":
-                raise _charset_error(repr(value[:40]))
+def check_process(connection: Connection, inherited: list[object]) -> None:
+    """Raise UsedAfterForkError (PB-028) if another process opened or used this connection.
 
-
-def _charset_error(detail: str) -> InvalidEventError:
-    return InvalidEventError(
-        f"The database connection's character set cannot represent a name, key or header of this event: {detail}.",
-        fix="Add ?charset=utf8mb4 to the engine's URL (Django: \"charset\" in the database's OPTIONS; "
-        "PyMySQL: the charset argument).",
-    )
-
-
-def _translate_error(error: BaseException, connection: Connection) -> PillarboxError | None:
-    """Return the Pillarbox error for a failed write, or None to let the original error propagate.
-
-    Deadlocks and lock timeouts remain SQLAlchemy errors, because the callers' retry logic looks for those.
+    Before raising, append the DBAPI connection to ``inherited``. The caller must keep that list, so that the garbage
+    collector never closes the connection.
     """
-    if isinstance(error, UnicodeEncodeError):
-        return _charset_error(str(error))
-    if not isinstance(error, DBAPIError) or classify_error(error) is ErrorKind.LOCK_CONFLICT:
-        return None
-    if _is_duplicate_id(error):
-        return InvalidEventError(
-            "The outbox already contains an event with this id.", fix="Omit the ID, or use a new one."
+    opened_by = connection.info.setdefault(_PROCESS_KEY, os.getpid())
+    if opened_by != os.getpid():
+        inherited.append(_detach_silently(connection))
+        raise UsedAfterForkError(f"The connection was opened by process {opened_by}, this is process {os.getpid()}.")
+
+
+def _detach_silently(connection: Connection) -> object:
+    """Take the DBAPI connection away from SQLAlchemy without writing to its socket, which the parent process shares.
+
+    Otherwise the rollback at the end of the caller's block would end the parent's transaction, and closing the
+    connection would end the parent's session.
+    """
+    dbapi_connection = connection.connection.dbapi_connection
+    pool_entry: Any = get_pool_entry(connection)
+    pool_entry.dbapi_connection = None  # As in SQLAlchemy's recipe for pools and fork().
+    connection.invalidate()
+    return dbapi_connection
+
+
+# The listeners
+
+
+def install_listeners(engine: Engine) -> None:
+    """Install the listeners on an engine and its ``execution_options()`` copies, unless they are already installed."""
+    engine = get_root_engine(engine)
+    listeners = dict(_LISTENERS)
+    if not dialect_of(engine).has_transactional_ddl and engine.dialect.driver in DRIVERS:
+        listeners["after_cursor_execute"] = _after_statement
+    for name, listener in listeners.items():
+        listen_while_in_use(engine, name, listener)
+
+
+def _on_begin(connection: Connection, *_xid: object) -> None:
+    _run_after_commit(connection.info)
+    connection.info[_STATE_KEY] = TransactionState()
+
+
+def _on_commit(connection: Connection) -> None:
+    """Check the transaction before it commits. If the check fails, roll back, so that nothing can commit it later."""
+    try:
+        _before_commit(connection)
+    except BaseException:
+        _on_rollback(connection)
+        connection.dialect.do_rollback(connection.connection)
+        raise
+
+
+def _before_commit(connection: Connection, *_xid: object) -> None:
+    """Raise if the transaction must not commit. Otherwise stop tracking it.
+
+    If this raises in a two-phase commit, SQLAlchemy rolls back by itself.
+    """
+    state = find_transaction_state(connection)
+    if state is not None and state.has_pending_events and not _has_transaction(connection):
+        state.roll_back_and_mark_ended("A statement before this commit", connection)
+    if state is not None and state.has_pending_events and state.maybe_aborted:
+        _check_events_exist(connection, state)
+    error = sessions.not_awaited_error(connection.info) or (state.find_error() if state is not None else None)
+    if error is not None:
+        raise error
+    if state is not None and state.event_ids:
+        faultpoints.reach("outbox.before-commit")
+        connection.info[_AFTER_COMMIT_KEY] = True
+    if not (connection.closed or connection.invalidated):
+        connection.info.pop(_STATE_KEY, None)
+
+
+def _check_events_exist(connection: Connection, state: TransactionState) -> None:
+    """Check that the events still exist after a database error that the caller caught."""
+    try:
+        lost_count = len(state.event_ids) - len(state.find_stored_events(connection))
+    except DBAPIError:  # In an aborted transaction, PostgreSQL rejects all queries and turns COMMIT into ROLLBACK.
+        lost_count = len(state.event_ids)
+    if lost_count:
+        raise TransactionAbortedError(
+            f"A statement failed in this transaction and its error was caught. The server has rolled back {lost_count} "
+            "event(s) and the data that was written with them.",
+            fix="Let that error end the transaction, or wrap the statement in session.begin_nested().",
         )
-    if "_ready_partition" in str(error.orig):  # The start of the constraint's name depends on the table prefix.
-        return SchemaMismatchError(
-            "The number of partitions of this outbox changed after this process started.", fix="Restart the process."
-        )
-    if error.orig is not None and error.orig.args[:1] == (_PACKET_TOO_LARGE,):
-        return PayloadTooLargeError(
-            f"The server refuses a statement of this size: {server_message(error, connection.engine.url)}.",
-            fix="Raise max_allowed_packet, or store the body elsewhere and send a reference.",
-        )
-    if classify_error(error) is ErrorKind.NO_TABLE:  # inspect_tables() found them, so they have disappeared since.
-        return TablesMissingError(
-            f"The outbox's tables can no longer be found: {server_message(error, connection.engine.url)}.",
-            fix='If the search_path was changed, name their schema: Outbox(schema="public"). '
-            "If they were dropped, run `pillarbox init`.",
-        )
-    return None if classify_error(error) is ErrorKind.UNKNOWN else translate_error(error, connection.engine.url)
+
+
+def _on_error(context: ExceptionContext) -> None:
+    """Record errors that may have aborted the transaction without SQLAlchemy noticing.
+
+    Also close the pool's connections if the server has become read-only.
+    """
+    connection, error = context.connection, context.original_exception
+    if classify_error(error) is ErrorKind.READ_ONLY and not context.is_disconnect:
+        # After a failover, the pool is full of working connections to a server that no longer accepts writes.
+        context.is_disconnect = True
+    state = None if connection is None else find_transaction_state(connection)
+    if state is None:
+        return
+    state.rolled_back_by_server |= is_mysql_rollback_error(error)
+    aborts_transaction = sqlstate_of(error) is not None and dialect_of(context.dialect.name).error_aborts_transaction
+    state.maybe_aborted |= aborts_transaction or classify_error(error) is ErrorKind.LOCK_CONFLICT
+
+
+def _on_rollback(connection: Connection, *_xid: object) -> None:
+    if not (connection.closed or connection.invalidated):
+        sessions.discard_pending_calls(connection.info)
+        connection.info.pop(_AFTER_COMMIT_KEY, None)
+        connection.info.pop(_STATE_KEY, None)
+
+
+def _on_savepoint(connection: Connection, _name: str | None) -> None:
+    if state := find_transaction_state(connection):
+        # SQLite's driver does not send BEGIN before SAVEPOINT. The savepoint then acts as a transaction of its own,
+        # which RELEASE commits.
+        if dialect_of(connection).driver_delays_begin and not _has_transaction(connection):
+            state.unsafe_savepoint = True
+        state.savepoints.append(_Savepoint(len(state.event_ids), state.size, state.partially_written))
+
+
+def _on_rollback_savepoint(connection: Connection, _name: str, _context: None) -> None:
+    """Forget the events since the last savepoint, or all events if it was set before tracking began."""
+    if state := find_transaction_state(connection):
+        savepoint = state.savepoints.pop() if state.savepoints else _Savepoint(0, 0, False)
+        count, state.size, state.partially_written = savepoint
+        del state.event_ids[count:], state.namings[count:]
+
+
+def _on_release_savepoint(connection: Connection, _name: str, _context: None) -> None:
+    if (state := find_transaction_state(connection)) and state.savepoints:
+        state.savepoints.pop()
+
+
+def _after_statement(connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
+    """On MySQL, detect implicit commits from the status flag in the server's response."""
+    state = find_transaction_state(connection)
+    if state is None or not state.has_pending_events or _has_transaction(connection):
+        return
+    state.roll_back_and_mark_ended(" ".join(statement.split()[:2]), connection)
+    if (error := state.find_error()) is not None:
+        raise error
+
+
+def _has_transaction(connection: Connection) -> bool:
+    """Return False only if the driver reports that no transaction is open. Some drivers cannot report this."""
+    return driver_of(connection).in_transaction(connection) is not False
+
+
+def _on_connect(_dbapi_connection: Any, record: Any) -> None:
+    record.info[_PROCESS_KEY] = os.getpid()
+
+
+def _on_reset(_dbapi_connection: Any, record: Any, _state: Any) -> None:
+    if record is not None:  # None means that the connection was detached from its pool.
+        _run_after_commit(record.info)
+
+
+def _on_checkin(_dbapi_connection: Any, record: Any) -> None:
+    # Forget async calls that were never awaited. A rollback normally does that, but there may have been no transaction.
+    sessions.discard_pending_calls(record.info)
+    _run_after_commit(record.info)
+
+
+def _run_after_commit(info: dict[str, Any]) -> None:
+    """Reach the fault point after a commit that contained events.
+
+    SQLAlchemy has no event after a connection's commit, so the "begin", "reset" and "checkin" listeners call this.
+    """
+    if info.pop(_AFTER_COMMIT_KEY, False):
+        faultpoints.reach("outbox.after-commit")
+
+
+_LISTENERS: Final[Mapping[str, Callable[..., None]]] = {
+    "begin": _on_begin,
+    "begin_twophase": _on_begin,
+    "commit": _on_commit,
+    "prepare_twophase": _before_commit,
+    "rollback": _on_rollback,
+    "rollback_twophase": _on_rollback,
+    "savepoint": _on_savepoint,
+    "rollback_savepoint": _on_rollback_savepoint,
+    "release_savepoint": _on_release_savepoint,
+    "connect": _on_connect,
+    "reset": _on_reset,
+    "checkin": _on_checkin,
+    "handle_error": _on_error,
+}

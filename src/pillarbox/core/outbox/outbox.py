@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, NamedTuple, cast
@@ -16,9 +17,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox.core.outbox import guards
 from pillarbox.core.outbox.cancel import CANCELED_IN_KEY, CancelResult, cancel_scheduled
-from pillarbox.core.outbox.drafts import Drafter, Routes
+from pillarbox.core.outbox.drafts import Drafter, Limits, Routes
 from pillarbox.core.outbox.sql.insert import ConnectionExecutor
-from pillarbox.core.outbox.tracking import check_process, install_listeners
+from pillarbox.core.outbox.sql.tables import TableInfo, inspect_tables
 from pillarbox.db.application.borrowing import is_borrowing
 from pillarbox.db.application.multi_engine import track_multi_engine_sessions
 from pillarbox.db.application.sessions import (
@@ -33,7 +34,6 @@ from pillarbox.db.application.sessions import (
 )
 from pillarbox.db.application.transaction_state import DRIVERS, is_autocommit
 from pillarbox.db.naming import Naming
-from pillarbox.db.notify import disable_notify_if_two_phase
 from pillarbox.errors import NoTransactionError, PillarboxWarning
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event, to_utc
@@ -109,18 +109,18 @@ class Outbox:
     ) -> None:
         self._naming = Naming(table_prefix, schema)
         self._bind = sync_engine(bind)
-        self._limits = guards.Limits(max_payload_bytes, max_events, max_bytes)
+        self._limits = Limits(max_payload_bytes, max_events, max_bytes)
         # The Pillarbox class sets this callback to find out which engines the application uses to add events.
         self._on_engine: Callable[[Engine], None] | None = None
         self._clock = SystemClock()
         self._drafter = Drafter(routes or {}, max_payload_bytes, self._clock)
         # The key is the engine's dialect object, because an engine shares it with its execution_options() copies.
-        self._table_info: WeakKeyDictionary[Dialect, guards.TableInfo] = WeakKeyDictionary()
+        self._table_info: WeakKeyDictionary[Dialect, TableInfo] = WeakKeyDictionary()
         # Garbage collection of a connection inherited through a fork would end the parent process's database session,
         # so this list keeps a reference to each one.
         self._inherited_connections: list[object] = []
         if self._bind is not None:
-            install_listeners(self._bind)
+            guards.install_listeners(self._bind)
         track_multi_engine_sessions()
 
     def add(
@@ -177,24 +177,16 @@ class Outbox:
         """
         due = None if available_at is None else to_utc("available_at", available_at)
         drafts = self._drafter.drafts(events, to)  # Validate and encode the events before using the database.
-        # may_be_due makes write() query the database's clock, so set it only if the events are due by the local clock.
+        # may_be_due costs a query of the database's clock, so set it only if the events are due by the local clock.
         may_be_due = due is not None and due <= self._clock.now()
-        if (plain := plain_connection_of(session, self._bind, _SYNC_API)) is not None:
-            with plain.borrow() as connection:
-                tables = self._table_info.get(connection.dialect) or self._set_up_engine(connection)
-                if self._on_engine is not None:
-                    self._on_engine(connection.engine)
-                rows = [draft.row(tables.partitions, due) for draft in drafts]
-                guards.write_plain(connection, rows, tables, self._limits, may_be_due=may_be_due)
-            return [Queued(draft.id) for draft in drafts]
-        connection = connection_of(session, self._bind, _SYNC_API)
-        check_process(connection, self._inherited_connections)
-        tables = self._table_info.get(connection.dialect) or self._set_up_engine(connection)
-        if self._on_engine is not None:
-            self._on_engine(connection.engine)
-        rows = [draft.row(tables.partitions, due) for draft in drafts]
-        disable_notify_if_two_phase(connection)
-        guards.write(connection, rows, tables, self._limits, may_be_due=may_be_due)
+        transaction, is_plain = self._join_transaction(session)
+        with transaction as connection:
+            tables = self._get_tables(connection)
+            if self._on_engine is not None:
+                self._on_engine(connection.engine)
+            rows = [draft.row(tables.partitions, due) for draft in drafts]
+            write = guards.write_plain if is_plain else guards.write
+            write(connection, rows, tables, self._limits, may_be_due)
         return [Queued(draft.id) for draft in drafts]
 
     def cancel(self, session: Target, event_id: UUID | str) -> CancelResult:
@@ -221,25 +213,32 @@ class Outbox:
                 invoice.paid = True
                 outbox.cancel(session, invoice.reminder_id)
         """
-        if (plain := plain_connection_of(session, self._bind, _SYNC_API)) is not None:
-            with plain.borrow() as connection:
-                tables = self._table_info.get(connection.dialect) or self._set_up_engine(connection)
-                executor = ConnectionExecutor(connection, tables.naming)
-                return cancel_scheduled(executor, connection.dialect.name, event_id)
-        connection = connection_of(session, self._bind, _SYNC_API)
-        check_process(connection, self._inherited_connections)
-        tables = self._table_info.get(connection.dialect) or self._set_up_engine(connection)
-        if not connection.in_transaction():
-            connection.begin()  # Until then, a connection of `sqlite_engine` appears to be in autocommit mode.
-        if is_autocommit(connection):
-            raise NoTransactionError("The connection is in AUTOCOMMIT mode, so the cancellation could not roll back.")
-        connection.info.setdefault(CANCELED_IN_KEY, {})[tables.naming.qualifier] = tables.naming
-        return cancel_scheduled(ConnectionExecutor(connection, tables.naming), connection.dialect.name, event_id)
+        transaction, is_plain = self._join_transaction(session)
+        with transaction as connection:
+            naming = self._get_tables(connection).naming
+            if not is_plain:  # A plain connection's transaction has been checked already.
+                if not connection.in_transaction():
+                    connection.begin()  # Until then, a connection of `sqlite_engine` appears to be in autocommit mode.
+                if is_autocommit(connection):
+                    problem = "The connection is in AUTOCOMMIT mode, so the cancellation could not roll back."
+                    raise NoTransactionError(problem)
+                connection.info.setdefault(CANCELED_IN_KEY, {})[naming.qualifier] = naming
+            return cancel_scheduled(ConnectionExecutor(connection, naming), connection.dialect.name, event_id)
 
-    def _set_up_engine(self, connection: Connection) -> guards.TableInfo:
-        """Install the listeners, check the tables and cache the result. This runs for an engine's first event."""
+    def _join_transaction(self, session: Target) -> tuple[AbstractContextManager[Connection], bool]:
+        """Return a context that provides the caller's connection, and whether that is a driver's plain connection."""
+        if (plain := plain_connection_of(session, self._bind, _SYNC_API)) is not None:
+            return plain.borrow(), True
+        connection = connection_of(session, self._bind, _SYNC_API)
+        guards.check_process(connection, self._inherited_connections)
+        return nullcontext(connection), False
+
+    def _get_tables(self, connection: Connection) -> TableInfo:
+        """Return the information about the tables. For an engine's first event, check them and install the guards."""
+        if (tables := self._table_info.get(connection.dialect)) is not None:
+            return tables
         if not is_borrowing(connection.engine):
-            install_listeners(connection.engine)
+            guards.install_listeners(connection.engine)
         if connection.dialect.driver not in DRIVERS:
             warnings.warn(
                 f"Pillarbox is not tested with the database driver {connection.dialect.driver!r}, only with "
@@ -247,8 +246,7 @@ class Outbox:
                 PillarboxWarning,
                 stacklevel=4,
             )
-        tables = guards.inspect_tables(connection, self._naming)
-        self._table_info[connection.dialect] = tables
+        tables = self._table_info[connection.dialect] = inspect_tables(connection, self._naming)
         return tables
 
 

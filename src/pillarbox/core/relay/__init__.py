@@ -1,7 +1,7 @@
 """The relay, which publishes committed events from the outbox to the broker.
 
-Start with `RelayLoop._process_batch` in ``loop.py``, which names the steps of a batch. The modules outside ``sql/`` and
-``wakeup/`` do not contain SQL. They read and write the outbox through the ``Store`` protocol in ``store.py``.
+Start with `RelayLoop._process_batch` in ``loop.py``, which names the steps of a batch. The modules outside ``sql/``
+do not contain SQL. They read and write the outbox through the ``Store`` protocol in ``store.py``.
 """
 
 from pillarbox.core.relay.relay import Relay, RelayStats

@@ -56,10 +56,6 @@ class Batch:
         """Return True if the broker seemed to fail while only one event was in flight, namely this batch's."""
         return self.is_isolated and len(outcomes) == 1 and is_interrupted(outcomes[0])
 
-    def max_ids(self) -> dict[int, int]:
-        """Return the highest row ID to publish in each partition."""
-        return {number: max(row_ids) for number, row_ids in group_ids_by_partition(self.deliveries).items()}
-
     def set_busy(self, busy: bool) -> None:
         """Record whether the batch's partitions have a batch in flight."""
         for partition in self.partitions.values():
@@ -137,3 +133,8 @@ def group_ids_by_partition(rows: Sequence[Any]) -> Mapping[int, Sequence[int]]:
     for row in rows:
         ids[row.key.partition_no].append(row.key.id)
     return dict(ids)
+
+
+def max_ids_by_partition(rows: Sequence[Any]) -> dict[int, int]:
+    """Return the highest row ID in each partition. See `group_ids_by_partition`."""
+    return {number: max(row_ids) for number, row_ids in group_ids_by_partition(rows).items()}

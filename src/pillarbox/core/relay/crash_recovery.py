@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.core.relay.batch import Batch
+from pillarbox.core.relay.batch import Batch, max_ids_by_partition
 from pillarbox.core.relay.partitions import OwnedPartition, OwnedPartitions
 from pillarbox.core.relay.store import ISOLATION_THRESHOLD, Lease, Progress, Settlement, Store
 from pillarbox.errors import DatabaseError
@@ -75,7 +75,7 @@ class CrashRecovery:
         try:
             progress = [
                 batch.partitions[number].progress()
-                for number, max_id in batch.max_ids().items()
+                for number, max_id in max_ids_by_partition(batch.deliveries).items()
                 if self._update_in_flight_bound(batch.partitions[number], batch, max_id)
             ]
             if progress:
@@ -97,7 +97,7 @@ class CrashRecovery:
         """
         if any(partition.crashes for partition in self.partitions):
             return []
-        max_id = max(batch.max_ids().values())
+        max_id = max(max_ids_by_partition(batch.deliveries).values())
         others = [
             partition
             for partition in self.partitions

@@ -246,16 +246,14 @@ class Rebalancer:
         if acquired:
             log.info("acquired partitions %s", _format_numbers(partition.number for partition in acquired))
         self.stats.acquired += len(acquired)
-        crashes_by_partition: dict[int, int] = {}
         for partition in acquired:
             # After repeated crashes, the relay must run for a while before it retries the events that were in flight.
             # If it crashes during this warm-up period, those events were not the cause.
             warmup = crash_recovery.warmup_seconds(partition.crashes, self.settings.lease)
             partition.warmup_until = self._started_at + warmup
             if partition.in_recovery:
-                crashes_by_partition[partition.number] = partition.crashes
                 log.debug("partition %d: recovering rows up to ID %d", partition.number, partition.recovery_max_id)
-        if crashes_by_partition:
+        if crashes_by_partition := {owned.number: owned.crashes for owned in acquired if owned.in_recovery}:
             self.stats.crashes_seen += len(crashes_by_partition)
             crash_log.warning(
                 "partitions %s: the previous owner crashed and may have had events in flight (consecutive crashes: %d)",

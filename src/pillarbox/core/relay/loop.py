@@ -42,8 +42,8 @@ from pillarbox.core.relay.sender import Sender
 from pillarbox.core.relay.settling import Settler
 from pillarbox.core.relay.sql.broker_registry import BrokerGuard
 from pillarbox.core.relay.sql.journal import Journal
+from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.core.relay.store import CrashDetector, Store
-from pillarbox.core.relay.wakeup.watcher import CommitWatcher
 from pillarbox.errors import AccessDeniedError, BrokerError, DatabaseError
 from pillarbox.support import faultpoints
 from pillarbox.support.text.logs import get_logger
@@ -110,7 +110,7 @@ class RelayLoop:
         self._settler = Settler(store, self.rebalancer, run_state, journal)
         self._pacing = Pacing(settings)
         self._watcher = create_watcher(self._on_new_event) if create_watcher else None
-        self._paused: dict[Batch, BatchSteps] = {}  # The batches that are at step 4.
+        self._at_broker: dict[Batch, BatchSteps] = {}  # The batches at step 4, each with its remaining steps.
         # The time of the last database error. None once the leases have been renewed after that error.
         self._renewal_needed_since: float | None = None
         self.is_stepping_down = self._is_caught_up = False
@@ -154,7 +154,7 @@ class RelayLoop:
     def _leases_are_valid(self) -> bool:
         """Return True if the latest renewal of the leases is recent and happened after the last database error.
 
-        This only avoids needless work. A lease can end right after this check, so the database checks it again.
+        A lease can end right after this check, so each read and write checks it again in the database.
         """
         if self._renewal_needed_since is not None:
             if not self._heartbeat.has_renewed_since(self._renewal_needed_since):
@@ -222,7 +222,7 @@ class RelayLoop:
         if batch.deliveries:
             faultpoints.reach("relay.after-claim")
             self._stats.claimed += len(batch.deliveries)
-            self._paused[batch] = steps
+            self._at_broker[batch] = steps
             self.sender.submit(batch)
         else:  # There is nothing to publish, but the batch may have rows to park.
             _resume(steps, ())
@@ -245,10 +245,10 @@ class RelayLoop:
         for index, (batch, outcomes) in enumerate(published):
             faultpoints.reach("relay.after-confirm")
             try:
-                _resume(self._paused.pop(batch), outcomes)
+                _resume(self._at_broker.pop(batch), outcomes)
             except DatabaseError:
                 for unsettled, _ in published[index + 1 :]:
-                    del self._paused[unsettled]
+                    del self._at_broker[unsettled]
                     self._settler.abandon(unsettled, len(unsettled.deliveries))
                 raise
             faultpoints.reach("relay.after-settle")

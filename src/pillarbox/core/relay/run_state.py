@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
@@ -107,7 +107,7 @@ class HealthInputs(NamedTuple):
     fair_share: int | None = None  # The number of partitions that it should own, if known.
 
 
-def evaluate_health(inputs: HealthInputs, timeout: float, details: Mapping[str, object] | None = None) -> Health:
+def evaluate_health(inputs: HealthInputs, timeout: float) -> Health:
     """Decide whether a relay is live and ready.
 
     A relay is live if its loop has iterated within ``timeout`` seconds. An unavailable broker or database does not
@@ -129,7 +129,14 @@ def evaluate_health(inputs: HealthInputs, timeout: float, details: Mapping[str, 
         "the relay does not own a partition yet": inputs.owned == 0 and inputs.fair_share != 0,
     }
     problems = tuple(problem for problem, applies in checks.items() if applies)
-    return Health(inputs.running and age <= timeout, not problems, problems, details or {})
+    details = {
+        "database_reachable": inputs.database_reachable,
+        "broker_reachable": inputs.broker_reachable,
+        "moved_seconds_ago": None if inputs.last_iteration_age is None else round(age, 3),
+        "partitions_owned": inputs.owned,
+        "partitions_entitled": inputs.fair_share,
+    }
+    return Health(inputs.running and age <= timeout, not problems, problems, details)
 
 
 class LivenessTracker:
@@ -166,22 +173,8 @@ class LivenessTracker:
         if self._iterated_at is not None:
             self._iterated_at = self._clock.monotonic() + seconds
 
-    def health(
-        self,
-        *,
-        broker_reachable: bool,
-        owned: int | None = None,
-        fair_share: int | None = None,
-        details: Mapping[str, object] | None = None,
-    ) -> Health:
+    def health(self, *, broker_reachable: bool, owned: int | None = None, fair_share: int | None = None) -> Health:
         """Return the current health. The relay owns ``owned`` partitions, and should own ``fair_share``."""
         age = None if self._iterated_at is None else max(0.0, self._clock.monotonic() - self._iterated_at)
         inputs = HealthInputs(self._running, age, self._database_reachable, broker_reachable, owned, fair_share)
-        common_details = {
-            "database_reachable": self._database_reachable,
-            "broker_reachable": broker_reachable,
-            "moved_seconds_ago": None if age is None else round(age, 3),  # The time since the last loop iteration.
-        }
-        if owned is not None:
-            common_details |= {"partitions_owned": owned, "partitions_entitled": fair_share}
-        return evaluate_health(inputs, self._timeout, common_details | dict(details or {}))
+        return evaluate_health(inputs, self._timeout)

@@ -216,12 +216,10 @@ class RelayRunner(Relay):
             broker_reachable=self.broker_reachable and state.name not in ("broker-outage", "wrong-broker"),
             owned=len(loop.partitions),
             fair_share=loop.rebalancer.fair_share,
-            details={
-                "held_keys": loop.partitions.count_holds(),
-                "waits_for": [str(reason) for reason in reasons if reason],
-                "state": state.name,
-            },
         )
+        waits_for = [str(reason) for reason in reasons if reason]
+        details = {"held_keys": loop.partitions.count_holds(), "waits_for": waits_for, "state": state.name}
+        health = health._replace(details={**health.details, **details})
         if restart:
             return health._replace(ready=False, problems=("the relay is restarting after an error",))
         return health
@@ -253,7 +251,6 @@ class RelayRunner(Relay):
     def _is_server_unresponsive(self) -> bool:
         """Return True if the broker or the database is unavailable or slow, so that stopping would take long."""
         has_unsettled_batches = any(partition.busy for partition in list(self._loop.partitions))
-        is_stalled = self._run_state.liveness.is_stalled(
-            NOT_READY_AFTER if has_unsettled_batches else FAST_STOP_TIMEOUT
-        )
+        timeout = NOT_READY_AFTER if has_unsettled_batches else FAST_STOP_TIMEOUT
+        is_stalled = self._run_state.liveness.is_stalled(timeout)
         return not self.broker_reachable or bool(self._run_state.database_outage.reason) or is_stalled

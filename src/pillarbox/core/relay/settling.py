@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.core.relay.batch import Batch, Decision, group_ids_by_partition
+from pillarbox.core.relay.batch import Batch, Decision, max_ids_by_partition
 from pillarbox.core.relay.crash_recovery import IN_FLIGHT_MARGIN
 from pillarbox.core.relay.leases import Rebalancer
 from pillarbox.core.relay.run_state import RunState
@@ -107,8 +107,7 @@ class Settler:
         The next read starts after `low_watermark`. After a crash, the next owner assumes that the rows up to
         `in_flight_max_id` were in flight. An `in_flight_max_id` of 0 means that nothing was in flight.
         """
-        settled_ids = group_ids_by_partition([*decision.sent, *parked] if parked else decision.sent)
-        max_settled_ids = {number: max(row_ids) for number, row_ids in settled_ids.items()}
+        max_settled_ids = max_ids_by_partition([*decision.sent, *parked] if parked else decision.sent)
         for number, partition in batch.partitions.items():
             if partition.reset_while_busy:  # The watermark was reset after this batch was read. Do not undo the reset.
                 partition.reset_while_busy = False

@@ -14,7 +14,7 @@ from pillarbox.brokers.publishing import Publisher
 from pillarbox.core.relay import RelaySettings
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.core.relay.wakeup.watcher import CommitWatcher
+from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy

@@ -12,8 +12,8 @@ from sqlalchemy import Connection, Engine, event, text
 from pillarbox import Event, Outbox, Relay, RelaySettings, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay.pacing import Pacing
+from pillarbox.core.relay.sql.wakeup import create_detector
 from pillarbox.core.relay.store import Span
-from pillarbox.core.relay.wakeup.detectors import create_detector
 from pillarbox.db.connections import listener
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.notify import NOTIFY_SQL
@@ -254,8 +254,8 @@ def test_the_waiting_statement_sees_inserts_and_is_not_slow_and_blocks_neither_w
         results: list[bool] = []
         is_waiting = text("SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE() AND state = :s")
         with pytest.MonkeyPatch.context() as patch, engine.connect() as writer:
-            patch.setattr("pillarbox.core.relay.wakeup.detectors.MAX_WAIT", 9.0)
-            patch.setattr("pillarbox.core.relay.wakeup.detectors._MAX_CHECKS", 90)
+            patch.setattr("pillarbox.core.relay.sql.wakeup.MAX_WAIT", 9.0)
+            patch.setattr("pillarbox.core.relay.sql.wakeup._MAX_CHECKS", 90)
             thread = threading.Thread(target=lambda: results.append(detector.wait(20.0)))
             thread.start()
             wait_until(lambda: writer.scalar(is_waiting, {"s": "User sleep"}))

@@ -20,7 +20,7 @@ the switch to Debezium waits. On MySQL, the read is an additional statement.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, Protocol
@@ -120,19 +120,15 @@ class Executor(Protocol):
 
     def execute_insert(self, sql: str, parameters: Sequence[object]) -> int:
         """Run an INSERT and return the ID of its first row, or 0 if the driver does not report one."""
-        ...
 
     def execute_count(self, sql: str, parameters: Sequence[object]) -> int:
         """Run a statement and return the number of rows that it wrote. This is cheaper than RETURNING."""
-        ...
 
     def execute_many(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
         """Run a statement once for each list of parameters."""
-        ...
 
     def fetch_all(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
         """Run a statement and return its rows."""
-        ...
 
 
 class ConnectionExecutor:
@@ -197,16 +193,20 @@ def insert(connection: Connection, rows: Sequence[Row]) -> list[int]:
     return insert_with(ConnectionExecutor(connection), connection.dialect.name, rows)
 
 
-def insert_with(executor: Executor, dialect_name: str, rows: Sequence[Row]) -> list[int]:
-    """Insert events and their deliveries, and return the row IDs in order."""
-    return _INSERT_FUNCTIONS[dialect_of(dialect_name)](executor, rows) if rows else []
+def insert_with(executor: Executor, dialect_name: str, rows: Sequence[Row], *, may_be_due: bool = False) -> list[int]:
+    """Insert events and their deliveries, and return the row IDs in order.
 
-
-def is_past(executor: Executor, dialect_name: str, due: datetime) -> bool:
-    """Return True if the database's clock has reached ``due``, which must be in UTC."""
+    Pass ``may_be_due`` if the rows' due time may be in the past. If the database's clock confirms that it is, the rows
+    are inserted without a delay.
+    """
+    if not rows:
+        return []
     dialect = dialect_of(dialect_name)
-    sql = f"SELECT {dialect.now} >= {dialect.cast_to_timestamp('?')}"
-    return bool(executor.fetch_all(sql, (dialect.timestamp_parameter(due),))[0][0])
+    if may_be_due and (schedule := rows[0].schedule) is not None:
+        sql = f"SELECT {dialect.now} >= {dialect.cast_to_timestamp('?')}"
+        if executor.fetch_all(sql, (dialect.timestamp_parameter(schedule.due),))[0][0]:
+            rows = [row._replace(schedule=None) for row in rows]
+    return _INSERT_FUNCTIONS[dialect](executor, rows)
 
 
 def find_stored_ids(executor: Executor, event_ids: Sequence[str]) -> list[str]:
@@ -324,18 +324,14 @@ def _insert_postgres_many(executor: Executor, rows: Sequence[Row]) -> list[int]:
             hashes = ",".join(map(str, schedule.destination_hashes))
             values.append((*message, more_destinations, partition_no, key_hash, schedule.due, hashes))
     sql = _PG_MANY_SCHEDULED if rows[0].schedule else _PG_MANY_SEVERAL_DESTINATIONS if _needs_relay(rows) else _PG_MANY
-    return _order_row_ids(rows, _require_rows(executor.fetch_all(sql, _as_arrays(values))))
+    arrays = [list(column) for column in zip(*values, strict=True)]
+    return _order_row_ids(rows, _require_rows(executor.fetch_all(sql, arrays)))
 
 
 def _require_rows(result: Sequence[Sequence[Any]]) -> Sequence[Sequence[Any]]:
     if not result:
         raise UnsupportedWithDebeziumError(_NEEDS_RELAY)
     return result
-
-
-def _as_arrays(values: Sequence[Sequence[object]]) -> list[list[object]]:
-    """Transpose rows of values into one list for each column."""
-    return [list(column) for column in zip(*values, strict=True)]
 
 
 # MySQL and SQLite, which insert the events and the deliveries in separate statements
@@ -360,15 +356,12 @@ _SQLITE_INSERT_SCHEDULED: Final = f"{_INSERT_SCHEDULED}VALUES {_SCHEDULED_VALUES
 def _insert_mysql(executor: Executor, rows: Sequence[Row]) -> list[int]:
     if _needs_relay(rows) and any(row[0] == modes.DEBEZIUM for row in executor.fetch_all(_MYSQL_LOCK_MODE, ())):
         raise UnsupportedWithDebeziumError(_NEEDS_RELAY)
-    if len(rows) == 1:
-        # Pass the row ID explicitly. Another task or an event listener could change LAST_INSERT_ID() between inserts.
-        row_ids = [_insert_mysql_events(executor, rows) or _read_row_ids(executor, rows)[0]]
-        _insert_mysql_deliveries(executor, rows, row_ids)
-        return row_ids
     row_ids = []
-    for chunk in _split_for_mysql(rows):
-        _insert_mysql_events(executor, chunk)
-        chunk_ids = _read_row_ids(executor, chunk)
+    # No statement may exceed max_allowed_packet. A very large event gets its own statement.
+    for chunk in chunked_by_weight(rows, _MYSQL_STATEMENT_ROWS, _estimate_escaped_size, _MYSQL_STATEMENT_BYTES):
+        first_id = _insert_mysql_events(executor, chunk)
+        # Pass the row IDs explicitly. Another task or an event listener could change LAST_INSERT_ID() between inserts.
+        chunk_ids = [first_id] if first_id and len(rows) == 1 else _read_row_ids(executor, chunk)
         _insert_mysql_deliveries(executor, chunk, chunk_ids)
         row_ids += chunk_ids
     return row_ids
@@ -396,11 +389,6 @@ def _insert_mysql_deliveries(executor: Executor, rows: Sequence[Row], row_ids: S
         deliveries = _scheduled_parameters(rows, row_ids, MYSQL)
     parameters = [value for delivery in deliveries for value in delivery]
     executor.execute_insert(f"{sql}VALUES {', '.join([values] * len(deliveries))}", parameters)
-
-
-def _split_for_mysql(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
-    """Split the rows so that no statement exceeds ``max_allowed_packet``. A very large event gets its own statement."""
-    return chunked_by_weight(rows, _MYSQL_STATEMENT_ROWS, _estimate_escaped_size, _MYSQL_STATEMENT_BYTES)
 
 
 def _estimate_escaped_size(row: Row) -> int:

@@ -19,11 +19,11 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, text
 from sqlalchemy.exc import OperationalError
 
-from pillarbox.core.relay.sql.parked import find_key_hash, load_holds
+from pillarbox.core.relay.sql.parked import load_holds
 from pillarbox.core.relay.sql.statements import LeaseTerms, Statements, sql_list
 from pillarbox.core.relay.store import (
     ISOLATION_THRESHOLD,
-    DeliveryKey,
+    Hold,
     Lease,
     Members,
     Partition,
@@ -33,7 +33,7 @@ from pillarbox.core.relay.store import (
 from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.inspection import check_schema
-from pillarbox.db.schema import MAX_ATTEMPTS, NEVER
+from pillarbox.db.schema import NEVER
 
 NO_OWNER: Final = f"owner = '', leased_until = '{NEVER}'"
 """The SQL assignments that end a partition's lease."""
@@ -77,21 +77,6 @@ def read_members(connection: Connection) -> Members:
         if partition_no >= 0
     ]
     return Members(sorted(row.relay_id for row in rows if row.partition_no < 0), sorted(states))
-
-
-def read_owners(connection: Connection, partition_nos: Sequence[int]) -> dict[int, tuple[str, int]]:
-    """Return the owner (empty if there is none) and the fencing token of each partition."""
-    sql = (
-        f"SELECT partition_no, owner, token FROM pillarbox_partition WHERE partition_no IN ({sql_list(partition_nos)})"
-    )
-    return {partition_no: (owner, token) for partition_no, owner, token in connection.execute(text(sql))}
-
-
-def read_low_watermarks(connection: Connection, partition_nos: Sequence[int]) -> dict[int, int]:
-    sql = (
-        f"SELECT partition_no, low_watermark FROM pillarbox_partition WHERE partition_no IN ({sql_list(partition_nos)})"
-    )
-    return {row.partition_no: row.low_watermark for row in connection.execute(text(sql))}
 
 
 # Acquiring
@@ -143,13 +128,10 @@ def acquire(
     else:
         results = _acquire_with_lock_timeout(connection, statements, claim, rows, max_event_id, timed_out)
     acquired = [partition for partition in results if partition is not None]
-    holds = load_holds(connection, [partition.lease.partition_no for partition in acquired])
-    return [
-        partition._replace(
-            holds=[hold for hold in holds if hold.ordering_key.partition_no == partition.lease.partition_no]
-        )
-        for partition in acquired
-    ]
+    holds: dict[int, list[Hold]] = {partition.lease.partition_no: [] for partition in acquired}
+    for hold in load_holds(connection, list(holds)):
+        holds[hold.ordering_key.partition_no].append(hold)
+    return [partition._replace(holds=holds[partition.lease.partition_no]) for partition in acquired]
 
 
 def _select_acquirable(connection: Connection, claim: Claim, *, skip_locked: bool) -> list[_PartitionRow]:
@@ -270,25 +252,6 @@ def lock_lease(connection: Connection, owner: str, lease: Lease) -> bool:
     """Lock the partition so that it cannot be taken over during the transaction. Return False if the lease is lost."""
     sql = f"SELECT 1 FROM pillarbox_partition WHERE {_HAS_LEASE}{dialect_of(connection).for_update()}"
     return connection.execute(text(sql), _lease_parameters(lease, owner)).first() is not None
-
-
-def count_isolated_attempt(connection: Connection, owner: str, lease: Lease, key: DeliveryKey, *, parked: bool) -> int:
-    """Count an attempt to publish an event in isolation. A relay isolates events to find the one that causes crashes.
-
-    `parked` selects the table of the event's row. Return the new count, or 0 if the lease or the row is gone.
-    """
-    if not lock_lease(connection, owner, lease):
-        return 0
-    table, parameters = "pillarbox_ready", key._asdict()
-    if parked:
-        table, parameters["key_hash"] = "pillarbox_parked", find_key_hash(connection, key)
-    row_condition = " AND ".join(f"{column} = :{column}" for column in parameters)
-    update = (
-        f"UPDATE {table} SET isolated_attempts = isolated_attempts + 1"
-        f" WHERE {row_condition} AND isolated_attempts < {MAX_ATTEMPTS}"
-    )
-    connection.execute(text(update), parameters)
-    return connection.scalar(text(f"SELECT isolated_attempts FROM {table} WHERE {row_condition}"), parameters) or 0
 
 
 def release(connection: Connection, owner: str, progress: Sequence[Progress]) -> None:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
-from sqlalchemy import Connection, exc, text
+from sqlalchemy import Connection, exc
 
 from pillarbox.core.relay.sql.statements import (
     ALWAYS,
@@ -34,22 +34,23 @@ from pillarbox.core.relay.sql.statements import (
     Key,
     LeaseTerms,
     PartialDelivery,
-    PrimaryKey,
     Receipt,
     SizedRow,
     Statements,
-    TransactionNames,
     build_message,
+    hold_values,
     in_span_sql,
     match_leases,
     new_tuple,
+    parked_values,
     parse_time,
     sql_list,
 )
-from pillarbox.core.relay.store import Delivery, DeliveryKey, Hold, Lease, Parked, Progress, Span
+from pillarbox.core.relay.store import Delivery, DeliveryKey, Hold, Parked, Progress, Span
 from pillarbox.core.relay.watermark import ON_OTHER_NODES
 from pillarbox.db.connections.persistent_connection import Database
 from pillarbox.db.dialects import MYSQL, is_mariadb
+from pillarbox.db.dialects.base import KeyIndex
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.inspection import is_multi_primary
 from pillarbox.db.queries.event_rows import find_other_destination
@@ -83,11 +84,9 @@ _TRANSACTION_LIST_INTERVAL: Final = 0.12
 
 class MysqlStatements(Statements):
     dialect = MYSQL
-    renews_in_autocommit = True
 
     def __init__(self) -> None:
         super().__init__()
-        self._transaction_names = TransactionNames()
         self._transactions: frozenset[str] | None = None
         self._has_warned_about_privilege = False
         self._listed_at = -_TRANSACTION_LIST_INTERVAL
@@ -156,15 +155,9 @@ class MysqlStatements(Statements):
         names = frozenset(str(name) for name, thread, _, _ in rows if thread != own_thread)
         return self._transaction_names.update((session, own_thread), names)
 
-    def renew_all(self, connection: Connection, terms: LeaseTerms, leases: Sequence[Lease]) -> bool:
-        """Renew the leases. Forcing the primary key makes the UPDATE lock the rows in key order."""
-        sql = (
-            "UPDATE pillarbox_partition FORCE INDEX (PRIMARY)"
-            f" SET leased_until = {self.dialect.now_plus(f'{terms.seconds:f}')}, lease_ms = :lease_ms"
-            f" WHERE owner = :owner AND ({match_leases(leases)})"
-        )
-        parameters = {"lease_ms": terms.milliseconds, "owner": terms.owner}
-        return connection.execute(text(sql), parameters).rowcount == len(leases)
+    def update_partitions_sql(self, assignments: str, condition: str) -> str:
+        """Forcing the primary key makes the UPDATE lock the rows in key order."""
+        return f"UPDATE pillarbox_partition FORCE INDEX (PRIMARY) SET {assignments} WHERE {condition}"
 
     @contextmanager
     def short_lock_timeout(self, connection: Connection) -> Iterator[None]:
@@ -190,7 +183,7 @@ class MysqlStatements(Statements):
             (_microseconds(terms.seconds), terms.milliseconds, terms.owner),
         ).rowcount
 
-    def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
+    def lock_rows(self, connection: Connection, primary_key: KeyIndex, keys: Sequence[Key]) -> set[Key]:
         """Lock the rows. The join prevents a table scan, even if the table is small."""
         columns = ", ".join(f"r.{name}" for name in primary_key.columns)
         existing: set[Key] = set()
@@ -199,7 +192,7 @@ class MysqlStatements(Statements):
             existing.update(fetch(connection, f"SELECT STRAIGHT_JOIN {columns} FROM {join} FOR UPDATE"))
         return existing
 
-    def delete_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> int:
+    def delete_rows(self, connection: Connection, primary_key: KeyIndex, keys: Sequence[Key]) -> int:
         """Delete the rows. The hint or the join prevents a table scan, even if the table is small."""
         table, deleted = primary_key.table, 0
         for chunk in chunked(keys, KEYS_PER_STATEMENT):
@@ -229,10 +222,7 @@ class MysqlStatements(Statements):
         """Upsert the parked rows in as few statements as ``max_allowed_packet`` allows."""
         row_sql = f"(%s,%s,%s,%s,%s,{_NOW_PLUS},%s,0,%s,%s,%s,UTC_TIMESTAMP(6))"
         for chunk in chunked_by_weight(rows, KEYS_PER_STATEMENT, _parked_row_bytes, _MAX_STATEMENT_BYTES):
-            values: list[Any] = []
-            for key, ordering_key, state, due_in, attempts, error, cause in chunk:
-                values += (key.partition_no, ordering_key.key_hash, key.id, key.destination_no)
-                values += (state, _microseconds(due_in), attempts, ordering_key.destination_hash, error, cause)
+            values = [value for row in chunk for value in parked_values(row, _microseconds(row.due_in))]
             sql = f"{INSERT_PARKED} VALUES {','.join([row_sql] * len(chunk))}{self.overwrite_parked}"
             connection.exec_driver_sql(sql, tuple(values))
 
@@ -240,9 +230,7 @@ class MysqlStatements(Statements):
         """Upsert the holds in as few statements as ``max_allowed_packet`` allows."""
         row_sql = f"(%s,%s,%s,%s,%s,{_NOW_PLUS},UTC_TIMESTAMP(6),%s,%s,%s)"
         for chunk in chunked_by_weight(holds, KEYS_PER_STATEMENT, _hold_bytes, _MAX_STATEMENT_BYTES):
-            values: list[Any] = []
-            for ordering_key, mode, head_id, due_in, destination, reason, cause in chunk:
-                values += (*ordering_key, mode, head_id, _microseconds(due_in), destination, reason, cause)
+            values = [value for hold in chunk for value in hold_values(hold, _microseconds(hold.due_in))]
             sql = f"{INSERT_HOLDS} VALUES {','.join([row_sql] * len(chunk))}{self.overwrite_holds}"
             connection.exec_driver_sql(sql, tuple(values))
 
@@ -288,7 +276,7 @@ def _is_mysql_8(connection: Connection) -> bool:
     return not is_mariadb(connection) and (connection.dialect.server_version_info or ()) >= (8, 0, 20)
 
 
-def _join_from_keys(connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> str:
+def _join_from_keys(connection: Connection, primary_key: KeyIndex, keys: Sequence[Key]) -> str:
     """Return a join that starts from a derived table ``k`` of keys and looks up each row ``r``."""
     columns = primary_key.columns
     if _is_mysql_8(connection):
@@ -302,7 +290,7 @@ def _join_from_keys(connection: Connection, primary_key: PrimaryKey, keys: Seque
     return f"{key_table} STRAIGHT_JOIN {primary_key.table} AS r FORCE INDEX (PRIMARY) ON {join_condition}"
 
 
-def _match_keys(primary_key: PrimaryKey, keys: Sequence[Key]) -> str:
+def _match_keys(primary_key: KeyIndex, keys: Sequence[Key]) -> str:
     """Return a condition that matches exactly these keys.
 
     Keys that differ only in ``id`` share one IN list. The range optimizer would need a third of a second to plan a

@@ -12,10 +12,9 @@ from typing import Final
 from sqlalchemy import Connection, text
 
 from pillarbox.core.relay.sql.statements import HOLDS, PARKED, Statements, sql_list
-from pillarbox.core.relay.store import EVERY_KEY, DeliveryKey, Hold, OrderingKey
+from pillarbox.core.relay.store import EVERY_KEY, Hold, OrderingKey
 from pillarbox.db import clock
 from pillarbox.db.dialects import Dialect, dialect_of
-from pillarbox.db.dialects.base import KeyIndex
 from pillarbox.db.queries.event_rows import detect_lock_clause
 from pillarbox.db.raw_sql import chunked, fetch
 
@@ -172,12 +171,12 @@ def _lock_due(connection: Connection, state: str, rows: Sequence[tuple[int, ...]
     the relay, so a locked scheduled row is left for a later call. Rows are locked by primary key, because on MySQL a
     locking scan of the due retries would also wait for the first scheduled row.
     """
-    index, key_length = KeyIndex(*PARKED), len(PARKED.columns)
+    key_length = len(PARKED.columns)
     locked: set[tuple[int, ...]] = set()
     lock = detect_lock_clause(connection) if rows and state == "SCHEDULED" else dialect_of(connection).for_update()
     for keys in chunked(sorted(row[:key_length] for row in rows), _KEYS_PER_STATEMENT):
         sql = dialect_of(connection).select_by_keys(
-            index, ", ".join(PARKED.columns), keys, where=f"state = '{state}'", lock=lock
+            PARKED, ", ".join(PARKED.columns), keys, where=f"state = '{state}'", lock=lock
         )
         locked.update(map(tuple, fetch(connection, sql)))
     return [row for row in rows if row[:key_length] in locked]
@@ -210,17 +209,6 @@ def reset_retries_from_the_future(connection: Connection, partition_nos: Sequenc
         f" AND {clock.is_in_future(connection, 'error_at')} AND partition_no IN ({sql_list(partition_nos)})"
     )
     connection.execute(text(sql))
-
-
-def find_key_hash(connection: Connection, key: DeliveryKey) -> int:
-    """Look up the key hash of a parked row, which is part of its primary key. Return -1 if there is no such row."""
-    sql = (
-        f"SELECT key_hash FROM pillarbox_parked{dialect_of(connection).force_index('pillarbox_parked_state')}"
-        " WHERE state IN ('HELD', 'RETRY') AND id = :id AND destination_no = :destination_no"
-        " AND partition_no = :partition_no"
-    )
-    key_hash = connection.scalar(text(sql), key._asdict())
-    return -1 if key_hash is None else int(key_hash)
 
 
 # Held rows whose hold was deleted by hand

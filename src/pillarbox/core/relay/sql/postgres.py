@@ -1,4 +1,4 @@
-"""The PostgreSQL statements of a relay that polls the outbox tables.
+"""The PostgreSQL statements of the relay.
 
 Primary keys are passed as one array per column, and each key is resolved to a row address (`ctid`) with one index
 lookup. A plain join would let the planner scan the whole table. A LATERAL subquery with `OFFSET 0` prevents that,
@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
-from sqlalchemy import Connection, text
+from sqlalchemy import Connection
 
 from pillarbox.core.relay.sql.statements import (
     ALWAYS,
@@ -21,15 +21,13 @@ from pillarbox.core.relay.sql.statements import (
     Condition,
     Key,
     LeaseTerms,
-    PrimaryKey,
     Receipt,
     Statements,
-    TransactionNames,
-    match_leases,
 )
-from pillarbox.core.relay.store import Hold, Lease, Parked, Progress, Sent, Span
+from pillarbox.core.relay.store import Hold, Parked, Progress, Sent, Span
 from pillarbox.db.connections.persistent_connection import Database
 from pillarbox.db.dialects import POSTGRES
+from pillarbox.db.dialects.base import KeyIndex
 from pillarbox.db.raw_sql import array_literal, fetch, unnest_sql
 
 _DUE_AT: Final = "clock_timestamp() + k.due_in * interval '1 second'"
@@ -76,15 +74,10 @@ _LIST_LOCKS: Final = (
 
 class PostgresStatements(Statements):
     dialect = POSTGRES
-    renews_in_autocommit = True
     empty_payload = "''::bytea"
     # OFFSET 0 forces one index lookup per event. A plain join that was planned while the table was nearly empty reads
     # the whole table for each row, and the server keeps that plan.
     join_event = "LEFT JOIN LATERAL (SELECT * FROM pillarbox_event WHERE id = r.id OFFSET 0) e ON true"
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._transaction_names = TransactionNames()
 
     def ready_from_clause(
         self, spans: Sequence[Span], limit: int, owner: str, only_if: Condition = ALWAYS
@@ -122,30 +115,22 @@ class PostgresStatements(Statements):
         server_start_time = locks[0][3] if locks else None
         return self._transaction_names.update(server_start_time, frozenset(virtual_ids | real_ids))
 
-    def renew_all(self, connection: Connection, terms: LeaseTerms, leases: Sequence[Lease]) -> bool:
-        """Return True if all were renewed. UPDATE guarantees no lock order, so a subquery locks rows in key order."""
-        is_owned = f"owner = :owner AND ({match_leases(leases)})"
-        locked = (
-            f"SELECT partition_no FROM pillarbox_partition WHERE {is_owned} ORDER BY partition_no FOR NO KEY UPDATE"
-        )
-        sql = (
-            f"UPDATE pillarbox_partition SET leased_until = {self.dialect.now_plus(f'{terms.seconds:f}')},"
-            f" lease_ms = :lease_ms WHERE {is_owned} AND partition_no = ANY(ARRAY({locked}))"
-        )
-        parameters = {"lease_ms": terms.milliseconds, "owner": terms.owner}
-        return connection.execute(text(sql), parameters).rowcount == len(leases)
+    def update_partitions_sql(self, assignments: str, condition: str) -> str:
+        """UPDATE guarantees no lock order, so a subquery locks the rows in key order."""
+        rows = f"SELECT partition_no FROM pillarbox_partition WHERE {condition} ORDER BY partition_no FOR NO KEY UPDATE"
+        return f"UPDATE pillarbox_partition SET {assignments} WHERE {condition} AND partition_no = ANY(ARRAY({rows}))"
 
     def write_progress(self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress]) -> int:
         return connection.exec_driver_sql(_WRITE_PROGRESS, _progress_parameters(terms, progress)).rowcount
 
-    def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
+    def lock_rows(self, connection: Connection, primary_key: KeyIndex, keys: Sequence[Key]) -> set[Key]:
         if not keys:
             return set()
         columns = ", ".join(primary_key.columns)
         sql = f"SELECT {columns} FROM {primary_key.table} WHERE {_match_keys(primary_key)} FOR UPDATE"
         return set(fetch(connection, sql, _column_arrays(keys)))
 
-    def delete_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> int:
+    def delete_rows(self, connection: Connection, primary_key: KeyIndex, keys: Sequence[Key]) -> int:
         if not keys:
             return 0
         sql = f"DELETE FROM {primary_key.table} WHERE {_match_keys(primary_key)}"
@@ -227,7 +212,7 @@ class PostgresStatements(Statements):
         return True
 
 
-def _match_keys(primary_key: PrimaryKey) -> str:
+def _match_keys(primary_key: KeyIndex) -> str:
     """Return a condition that takes one array parameter for each column of the key."""
     types = {"partition_no": "smallint", "destination_no": "smallint"}
     arrays = ", ".join(f"%s::{types.get(name, 'bigint')}[]" for name in primary_key.columns)

@@ -19,13 +19,15 @@ from pillarbox.core.relay.sql.statements import (
     Condition,
     Key,
     LeaseTerms,
-    PrimaryKey,
     Receipt,
     Statements,
+    hold_values,
+    parked_values,
 )
 from pillarbox.core.relay.store import Hold, Parked, Progress, Span
 from pillarbox.db.connections.persistent_connection import Database
 from pillarbox.db.dialects import SQLITE
+from pillarbox.db.dialects.base import KeyIndex
 
 _NOW: Final = "strftime('%Y-%m-%d %H:%M:%f', 'now')"
 _NOW_PLUS: Final = "strftime('%Y-%m-%d %H:%M:%f', 'now', ?)"  # NULL if the parameter is NULL.
@@ -33,7 +35,6 @@ _NOW_PLUS: Final = "strftime('%Y-%m-%d %H:%M:%f', 'now', ?)"  # NULL if the para
 
 class SqliteStatements(Statements):
     dialect = SQLITE
-    has_server = False
 
     def ready_from_clause(
         self, spans: Sequence[Span], limit: int, owner: str, only_if: Condition = ALWAYS
@@ -65,12 +66,12 @@ class SqliteStatements(Statements):
         duration = (_time_modifier(terms.seconds), terms.milliseconds)
         return _execute_many(connection, sql, [(*duration, *state, *lease, terms.owner) for lease, *state in progress])
 
-    def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
+    def lock_rows(self, connection: Connection, primary_key: KeyIndex, keys: Sequence[Key]) -> set[Key]:
         """Return the keys whose rows exist. The transaction's database lock already protects those rows."""
         sql = f"SELECT 1 FROM {primary_key.table} WHERE {_match_key(primary_key)}"
         return {key for key in keys if connection.exec_driver_sql(sql, tuple(key)).first()}
 
-    def delete_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> int:
+    def delete_rows(self, connection: Connection, primary_key: KeyIndex, keys: Sequence[Key]) -> int:
         sql = f"DELETE FROM {primary_key.table} WHERE {_match_key(primary_key)}"
         return _execute_many(connection, sql, [tuple(key) for key in keys])
 
@@ -86,24 +87,14 @@ class SqliteStatements(Statements):
 
     def write_parked(self, connection: Connection, rows: Sequence[Parked]) -> None:
         sql = f"{INSERT_PARKED} VALUES (?, ?, ?, ?, ?, {_NOW_PLUS}, ?, 0, ?, ?, ?, {_NOW}){self.overwrite_parked}"
-        values: list[tuple[Any, ...]] = []
-        for key, ordering_key, state, due_in, attempts, error, cause in rows:
-            primary_key = (key.partition_no, ordering_key.key_hash, key.id, key.destination_no)
-            values.append(
-                (*primary_key, state, _time_modifier(due_in), attempts, ordering_key.destination_hash, error, cause)
-            )
-        _execute_many(connection, sql, values)
+        _execute_many(connection, sql, [parked_values(row, _time_modifier(row.due_in)) for row in rows])
 
     def write_holds(self, connection: Connection, holds: Sequence[Hold]) -> None:
         sql = f"{INSERT_HOLDS} VALUES (?, ?, ?, ?, ?, {_NOW_PLUS}, {_NOW}, ?, ?, ?){self.overwrite_holds}"
-        values: list[tuple[Any, ...]] = [
-            (*ordering_key, mode, head_id, _time_modifier(due_in), destination, reason, cause)
-            for ordering_key, mode, head_id, due_in, destination, reason, cause in holds
-        ]
-        _execute_many(connection, sql, values)
+        _execute_many(connection, sql, [hold_values(hold, _time_modifier(hold.due_in)) for hold in holds])
 
 
-def _match_key(primary_key: PrimaryKey) -> str:
+def _match_key(primary_key: KeyIndex) -> str:
     return " AND ".join(f"{name} = ?" for name in primary_key.columns)
 
 

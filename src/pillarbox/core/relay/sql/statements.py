@@ -1,4 +1,4 @@
-"""The base class for the database-specific SQL of a relay that polls the outbox tables.
+"""The base class for the relay's database-specific SQL.
 
 The statements on the hot path are written separately for each database, because their query plans must not depend on
 table statistics. Callers pass keys in sorted order, so that all transactions lock rows in the same order.
@@ -13,12 +13,13 @@ from datetime import datetime
 from math import ceil
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, exc
+from sqlalchemy import Connection, exc, text
 
 from pillarbox.core.relay.store import Delivery, DeliveryKey, Hold, Lease, Parked, Progress, Sent, Span
 from pillarbox.db import clock
 from pillarbox.db.connections.persistent_connection import Database
 from pillarbox.db.dialects import Dialect
+from pillarbox.db.dialects.base import KeyIndex
 from pillarbox.db.queries.event_rows import ERASED_CONTENT_TYPE, find_other_destination
 from pillarbox.db.raw_sql import fetch
 from pillarbox.events.message import Message
@@ -52,14 +53,9 @@ new_tuple: Any = tuple.__new__  # Faster than the constructor of a named tuple.
 Key = tuple[int, ...]
 
 
-class PrimaryKey(NamedTuple):
-    table: str
-    columns: tuple[str, ...]
-
-
-READY: Final = PrimaryKey("pillarbox_ready", ("partition_no", "id", "destination_no"))
-PARKED: Final = PrimaryKey("pillarbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
-HOLDS: Final = PrimaryKey("pillarbox_hold", ("partition_no", "key_hash", "destination_hash"))
+READY: Final = KeyIndex("pillarbox_ready", ("partition_no", "id", "destination_no"))
+PARKED: Final = KeyIndex("pillarbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
+HOLDS: Final = KeyIndex("pillarbox_hold", ("partition_no", "key_hash", "destination_hash"))
 
 
 class Condition(NamedTuple):
@@ -103,19 +99,16 @@ class Statements(ABC):
 
     Attributes:
         dialect: The SQL fragments that the rest of Pillarbox shares.
-        has_server: False for an embedded database, where a statement does not need a network round trip.
-        renews_in_autocommit: Whether the relay should first try to renew its leases without a transaction.
         empty_payload: A literal for an empty binary value.
         join_event: Joins the table `r` with `pillarbox_event e`.
     """
 
     dialect: Dialect
-    has_server = True
-    renews_in_autocommit = False
     empty_payload = "X''"
     join_event = "LEFT JOIN pillarbox_event e ON e.id = r.id"
 
     def __init__(self) -> None:
+        self._transaction_names = TransactionNames()
         on_conflict = self.dialect.on_conflict_update
         self.overwrite_receipts = on_conflict(
             "id, destination_no", ("sent_at", "relay", "token", "broker_partition", "broker_offset")
@@ -189,11 +182,15 @@ class Statements(ABC):
     # Leases
 
     def renew_all(self, connection: Connection, terms: LeaseTerms, leases: Sequence[Lease]) -> bool:
-        """Renew the leases in one statement, which must lock rows in primary key order to avoid deadlocks.
+        """Renew the leases in one statement. Return False if one is lost, or if the database has no such statement."""
+        renewal = f"leased_until = {self.dialect.now_plus(f'{terms.seconds:f}')}, lease_ms = :lease_ms"
+        sql = self.update_partitions_sql(renewal, f"owner = :owner AND ({match_leases(leases)})")
+        parameters = {"lease_ms": terms.milliseconds, "owner": terms.owner}
+        return sql is not None and connection.execute(text(sql), parameters).rowcount == len(leases)
 
-        Return False if a lease is lost, or if the database has no such statement.
-        """
-        return False
+    def update_partitions_sql(self, assignments: str, condition: str) -> str | None:
+        """Return an UPDATE of ``pillarbox_partition`` that locks the rows in primary key order, to avoid deadlocks."""
+        return None
 
     def short_lock_timeout(self, connection: Connection) -> AbstractContextManager[None]:
         """Return a context that shortens the lock timeout. Servers without SKIP LOCKED need this."""
@@ -207,14 +204,18 @@ class Statements(ABC):
 
     @abstractmethod
     def write_progress(self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress]) -> int:
-        """Store the progress and renew the lease of each partition that the relay still owns. Return how many."""
+        """Store the progress and renew the lease of each partition that the relay still owns. Return how many.
+
+        This is the fencing check: the UPDATE matches a row only if its owner, token and nonce are those of the lease.
+        It also locks the row, so no other relay can acquire the partition until the transaction ends.
+        """
 
     @abstractmethod
-    def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
+    def lock_rows(self, connection: Connection, primary_key: KeyIndex, keys: Sequence[Key]) -> set[Key]:
         """Lock rows until the transaction ends, and return the keys of those that exist."""
 
     @abstractmethod
-    def delete_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> int:
+    def delete_rows(self, connection: Connection, primary_key: KeyIndex, keys: Sequence[Key]) -> int:
         """Delete rows and return how many existed."""
 
     @abstractmethod
@@ -288,6 +289,17 @@ def match_leases(leases: Iterable[Lease]) -> str:
         f"(partition_no = {partition_no:d} AND token = {token:d} AND nonce = {nonce:d})"
         for partition_no, token, nonce in leases
     )
+
+
+def parked_values(row: Parked, due_in: object) -> tuple[object, ...]:
+    """Return the parameters for one row of ``INSERT_PARKED``. ``due_in`` is the delay in the database's format."""
+    (partition_no, row_id, destination_no), (_, key_hash, destination_hash), state, _, attempts, error, cause = row
+    return partition_no, key_hash, row_id, destination_no, state, due_in, attempts, destination_hash, error, cause
+
+
+def hold_values(hold: Hold, due_in: object) -> tuple[object, ...]:
+    """Return the parameters for one row of ``INSERT_HOLDS``. ``due_in`` is the delay in the database's format."""
+    return *hold.ordering_key, hold.mode, hold.head_id, due_in, hold.destination, hold.reason, hold.cause
 
 
 def build_message(event: Sequence[Any], destination_no: int) -> Message | None:

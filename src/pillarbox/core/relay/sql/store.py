@@ -1,16 +1,22 @@
-"""``SqlStore``, which implements the relay's ``Store`` protocol by querying the outbox tables."""
+"""``SqlStore``, which implements the relay's ``Store`` protocol by querying the outbox tables.
+
+This module has the connections and the reads. ``leases.py`` acquires partitions, and ``settling.py`` records outcomes.
+
+A read checks the partition's owner in the same snapshot as the rows, but not its fencing token. That is enough, because
+relay IDs are unique and the token changes only when a partition is acquired. The thread that reads is also the one that
+acquires partitions, so a relay cannot lose and reacquire a partition during a read.
+"""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Final
+from typing import Final, cast
 
-from sqlalchemy import Connection, Engine, select
+from sqlalchemy import Connection, Engine, select, text
 
 from pillarbox.core.relay.sql import leases as lease_sql
 from pillarbox.core.relay.sql import parked as parked_sql
-from pillarbox.core.relay.sql import reading
 from pillarbox.core.relay.sql.broker_registry import BrokerRegistry
 from pillarbox.core.relay.sql.crash_detector import SessionLockDetector
 from pillarbox.core.relay.sql.election import Election
@@ -21,8 +27,11 @@ from pillarbox.core.relay.sql.postgres import PostgresStatements
 from pillarbox.core.relay.sql.registration import Registration
 from pillarbox.core.relay.sql.settling import SettlementWriter
 from pillarbox.core.relay.sql.sqlite import SqliteStatements
-from pillarbox.core.relay.sql.statements import LeaseTerms, Statements
+from pillarbox.core.relay.sql.statements import LeaseTerms, SizedRow, Statements, in_span_sql, sql_list
 from pillarbox.core.relay.store import (
+    EVERY_KEY,
+    DanglingDelivery,
+    Delivery,
     DeliveryKey,
     Hold,
     Lease,
@@ -36,20 +45,22 @@ from pillarbox.core.relay.store import (
     SettleResult,
     Span,
 )
-from pillarbox.db import modes
+from pillarbox.db import clock, modes
 from pillarbox.db.connections.persistent_connection import Database, PersistentConnection, RunStatement
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.inspection import Capabilities, check_id_allocation, check_server
 from pillarbox.db.queries.event_rows import read_partition_count
-from pillarbox.db.schema import outbox_meta
+from pillarbox.db.raw_sql import fetch
+from pillarbox.db.schema import MAX_ATTEMPTS, outbox_meta
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, PublisherMismatchError
 from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.db")
 
 MAX_RELAY_ID_LENGTH: Final = 64
+_INITIAL_PAYLOAD_ESTIMATE: Final = 65_536.0
 
 _STATEMENT_CLASSES: Final[Mapping[str, Callable[[], Statements]]] = {
     "mysql": MysqlStatements,
@@ -114,7 +125,7 @@ class SqlStore:
         self.database: Database = transactions
         self._heartbeat_database: Database = transactions
         run_journal = transactions.write
-        if self._statements.has_server:
+        if self._statements.dialect.has_server:
             self.database = PersistentConnection(
                 engine, transactions, self._check_connection, self._record_access_denied
             )
@@ -127,7 +138,7 @@ class SqlStore:
             engine, self._registration, lease, self.crash_detector, self._heartbeat_database, self._inspect_server
         )
 
-        self._reader = reading.DeliveryReader(self._statements, relay_id)
+        self._payload_estimate = _INITIAL_PAYLOAD_ESTIMATE
         self._writer = SettlementWriter(self._statements, self._terms)
         self._lost_hold_scanner = parked_sql.LostHoldScanner()
         self._is_idle = False  # The latest poll found no ready rows, and no read has found any since.
@@ -153,7 +164,7 @@ class SqlStore:
             self._registration.renew(connection, seconds)
             return lease_sql.renew(connection, self._statements, self._terms, leases)
 
-        if self._statements.renews_in_autocommit and self._heartbeat_database.read(renew_in_autocommit):
+        if self._statements.dialect.has_server and self._heartbeat_database.read(renew_in_autocommit):
             return []  # No lease was lost.
         lost = self._heartbeat_database.write(renew_in_transaction)
         self._log_lost_leases(self._heartbeat_database, lost, "its lease was not renewed")
@@ -199,25 +210,92 @@ class SqlStore:
         if progress:
             self.database.write(lambda connection: lease_sql.release(connection, self.relay_id, progress))
 
-    # Reading and settling
+    # Reading
 
     def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
         """Read ready rows. An idle relay that is woken reads before it polls, so this read checks for lost commits.
 
         After a rewind, the read returns nothing, and the next call of `has_work` or `members` raises the error.
         """
-        only_if = self._rewind_detector.not_rewound(self._statements.dialect.placeholder, enabled=self._is_idle)
-        result = self.database.read(
-            lambda connection: self._reader.read(connection, spans, limit, max_bytes, held, only_if)
-        )
+        limit, spans, statements = self._row_limit(limit, max_bytes), sorted(spans), self._statements
+        if not spans or limit < 1:
+            return ReadResult((), (), False)
+        only_if = self._rewind_detector.not_rewound(statements.dialect.placeholder, enabled=self._is_idle)
+
+        def read_spans(connection: Connection) -> ReadResult:
+            rows: list[SizedRow] = []
+            # A database server reads all spans in one query. SQLite needs one query for each span.
+            for group in [spans] if statements.dialect.has_server else [[span] for span in spans]:
+                from_clause, parameters = statements.ready_from_clause(group, limit - len(rows), self.relay_id, only_if)
+                rows += statements.read_rows(connection, from_clause, parameters, held)
+                if len(rows) >= limit:
+                    break
+            return self._build_result(connection, rows, limit, max_bytes)
+
+        result = self.database.read(read_spans)
         self._rewind_detector.note_read(result)
         self._is_idle = self._is_idle and not (result.deliveries or result.dangling)
         return result
 
     def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
-        return self.database.read(
-            lambda connection: self._reader.read_parked(connection, ordering_key, limit, max_bytes)
+        limit = self._row_limit(limit, max_bytes)
+        if limit < 1:
+            return ReadResult((), (), False)
+        partition_no, key_hash, destination_hash = ordering_key
+        dialect = self._statements.dialect
+        tables, key_filter = f"pillarbox_parked r{dialect.force_index()}", f"r.key_hash = {key_hash:d}"
+        if key_hash == EVERY_KEY:  # The hold is on a whole destination. Skip the keys that also have their own hold.
+            tables += (
+                f" LEFT JOIN pillarbox_hold h{dialect.force_index()} ON h.partition_no = r.partition_no"
+                " AND h.key_hash = r.key_hash AND h.destination_hash = r.destination_hash"
+            )
+            key_filter = "h.key_hash IS NULL"
+        from_clause = (
+            f"{tables} {self._statements.join_event}"
+            f" WHERE r.partition_no = {partition_no:d} AND {key_filter}"
+            f" AND r.destination_hash = {destination_hash:d} AND r.state IN ('HELD', 'RETRY')"
+            f" AND (SELECT p.owner FROM pillarbox_partition p WHERE p.partition_no = {partition_no:d})"
+            f" = {dialect.placeholder} ORDER BY r.partition_no, r.key_hash, r.id, r.destination_no LIMIT {limit:d}"
         )
+
+        def read_rows(connection: Connection) -> ReadResult:
+            rows = self._statements.read_rows(connection, from_clause, (self.relay_id,), ())
+            return self._build_result(connection, rows, limit, max_bytes)
+
+        return self.database.read(read_rows)
+
+    def _row_limit(self, limit: int, max_bytes: int) -> int:
+        """Return the number of rows to request: 25% more than are expected to fit, but at most ``limit``."""
+        return min(limit, max(1, int(max_bytes / max(self._payload_estimate, 1.0) * 1.25)))
+
+    def _build_result(
+        self, connection: Connection, sized_rows: list[SizedRow], limit: int, max_bytes: int
+    ) -> ReadResult:
+        """Keep the rows that fit into ``max_bytes``, but at least one. Fetch large payloads, which the query omits."""
+        total_size = sum([size for _, size in sized_rows])
+        if sized_rows:  # The estimate rises at once, but each read lowers it by at most a factor of 4.
+            self._payload_estimate = max(total_size / len(sized_rows), self._payload_estimate / 4)
+        more = len(sized_rows) >= limit
+        rows = [row for row, _ in sized_rows]
+        if total_size <= max_bytes and {*map(type, rows)} <= {Delivery}:  # No row lacks its event or its payload.
+            return ReadResult(cast("list[Delivery]", rows), [], more)
+
+        deliveries: list[Delivery] = []
+        dangling: list[DanglingDelivery] = []
+        used_bytes = 0
+        for row, size in sized_rows:
+            if used_bytes and used_bytes + size > max_bytes:  # Stop here, so that no smaller event overtakes this one.
+                return ReadResult(deliveries, dangling, True)
+            message = row.message
+            if message is not None and message.payload is None:
+                payload = self._statements.read_payload(connection, row.key.id)
+                message = None if payload is None else message._replace(payload=payload)
+            if message is None:  # The event has been deleted, which leaves this delivery dangling.
+                dangling.append(DanglingDelivery(*row[:4]))
+            else:
+                used_bytes += size
+                deliveries.append(Delivery(*row[:4], message))
+        return ReadResult(deliveries, dangling, more)
 
     def holds(self, partition_nos: Sequence[int], *, drain_only: bool) -> Sequence[Hold]:
         return self.database.read(
@@ -226,10 +304,7 @@ class SqlStore:
 
     def has_work(self, spans: Sequence[Span]) -> PendingWork:
         """Check for work. Raise DatabaseUnavailableError if the server has lost commits or shows no running relay."""
-        is_rewound_sql = self._rewind_detector.is_rewound_sql
-        pending, is_rewound = self.database.read(
-            lambda connection: reading.poll(connection, self._statements, spans, is_rewound_sql)
-        )
+        pending, is_rewound = self.database.read(lambda connection: self._poll(connection, spans))
         self._is_idle = not pending.ready
         if is_rewound:
             self._check_for_rewind()
@@ -240,6 +315,23 @@ class SqlStore:
                 fix="Either that server no longer receives writes, or the relay was frozen. The relay will reconnect.",
             )
         return pending
+
+    def _poll(self, connection: Connection, spans: Sequence[Span]) -> tuple[PendingWork, bool]:
+        """Check for work and for lost commits with one query, in which each subquery stops at its first row."""
+        dialect = self._statements.dialect
+        partition_nos = sorted({span.partition_no for span in spans})
+        any_ready = self._statements.any_ready_sql(spans) if spans else "1 = 0"
+        any_released_hold = (
+            f"EXISTS (SELECT 1 FROM pillarbox_hold{dialect.force_index('pillarbox_hold_mode')}"
+            f" WHERE mode = 'drain' AND partition_no IN ({sql_list(partition_nos)}))"
+        )
+        conditions = (any_ready, parked_sql.any_due_sql(dialect, partition_nos), any_released_hold)
+        flags = ", ".join(f"CASE WHEN {condition} THEN 1 ELSE 0 END" for condition in conditions)
+        is_alive = clock.is_leased(connection, "alive_until")
+        relay_count = f"SELECT COUNT(*) FROM pillarbox_relay WHERE wants_partitions AND {is_alive}"
+        sql = f"SELECT {flags}, ({relay_count}), {self._rewind_detector.is_rewound_sql}"
+        ready, due, drain, relays, is_rewound = fetch(connection, sql)[0]
+        return PendingWork(bool(ready), bool(due), bool(drain), relays), bool(is_rewound)
 
     def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
         """Return the partitions that have unpublished rows at or below their low watermark, where reads miss them.
@@ -252,7 +344,22 @@ class SqlStore:
             log.warning("%d held rows had no hold (deleted by hand?) and will be published", released)
         if self.database.read(parked_sql.has_retries_from_the_future) and partition_nos:
             self.database.write(lambda connection: parked_sql.reset_retries_from_the_future(connection, partition_nos))
-        return self.database.read(lambda connection: reading.find_stragglers(connection, spans))
+        if not spans:
+            return []
+        dialect = self._statements.dialect
+        # SQLite allows LIMIT inside a UNION only in a derived table.
+        selects = [
+            f"SELECT partition_no FROM (SELECT r.partition_no FROM pillarbox_ready r{dialect.force_index()}"
+            f" WHERE {in_span_sql(Span(number, 0, after_id))} LIMIT 1) s{number}"
+            for number, after_id, _ in spans
+        ]
+        rows = self.database.read(lambda connection: fetch(connection, " UNION ALL ".join(selects)))
+        return sorted(row[0] for row in rows)
+
+    def open_transactions(self) -> frozenset[str] | None:
+        return self._statements.open_transactions(self.database)
+
+    # Writing. Each write checks the lease.
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
         partition_nos = [lease.partition_no for lease in leases]
@@ -273,22 +380,32 @@ class SqlStore:
                 return lowest_ids
             # This is a retry, and the earlier attempt may have committed although its reply was lost. The rows that it
             # moved are unknown, but it lowered each partition's stored low watermark to just below them.
-            watermarks = lease_sql.read_low_watermarks(connection, partition_nos)
-            return {partition_no: watermark + 1 for partition_no, watermark in watermarks.items()} | lowest_ids
+            where = f"partition_no IN ({sql_list(partition_nos)})"
+            watermarks = fetch(connection, f"SELECT partition_no, low_watermark FROM pillarbox_partition WHERE {where}")
+            return {partition_no: watermark + 1 for partition_no, watermark in watermarks} | lowest_ids
 
         return self.database.write(move)
 
-    def open_transactions(self) -> frozenset[str] | None:
-        return self._statements.open_transactions(self.database)
-
     def count_isolated_attempt(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
-        """Count an attempt to publish a delivery alone, and return the new count (0 if the lease or row is gone).
-
-        Relays publish deliveries one at a time to find the delivery that makes them crash.
-        """
-        return self.database.write(
-            lambda connection: lease_sql.count_isolated_attempt(connection, self.relay_id, lease, key, parked=parked)
+        hint = self._statements.dialect.force_index("pillarbox_parked_state")
+        find_key_hash = text(  # It is part of a parked row's primary key.
+            f"SELECT key_hash FROM pillarbox_parked{hint} WHERE state IN ('HELD', 'RETRY') AND id = :id"
+            " AND destination_no = :destination_no AND partition_no = :partition_no"
         )
+
+        def count(connection: Connection) -> int:
+            if not lease_sql.lock_lease(connection, self.relay_id, lease):
+                return 0
+            table, row = "pillarbox_ready", key._asdict()
+            if parked:
+                key_hash = connection.scalar(find_key_hash, row)
+                table, row = "pillarbox_parked", row | {"key_hash": -1 if key_hash is None else key_hash}
+            is_row = " AND ".join(f"{column} = :{column}" for column in row)
+            increment = f"UPDATE {table} SET isolated_attempts = isolated_attempts + 1"
+            connection.execute(text(f"{increment} WHERE {is_row} AND isolated_attempts < {MAX_ATTEMPTS}"), row)
+            return connection.scalar(text(f"SELECT isolated_attempts FROM {table} WHERE {is_row}"), row) or 0
+
+        return self.database.write(count)
 
     def settle(self, settlement: Settlement) -> SettleResult:
         """Record a batch's results. It is safe to repeat the call after an error, even if the first one committed."""
@@ -350,7 +467,9 @@ class SqlStore:
         if not lost:
             return
         partition_nos = [lease.partition_no for lease in lost]
-        owners = database.read(lambda connection: lease_sql.read_owners(connection, partition_nos))
+        where = f"partition_no IN ({sql_list(partition_nos)})"
+        sql = f"SELECT partition_no, owner, token FROM pillarbox_partition WHERE {where}"
+        owners = {row[0]: row[1:] for row in database.read(lambda connection: fetch(connection, sql))}
         if unowned := sorted(number for number in partition_nos if not owners.get(number, ("", 0))[0]):
             log.warning(
                 "partitions %s no longer have an owner; this is expected after redirect, erase or a switch to Debezium,"
