@@ -6,7 +6,7 @@ tests:
     interval: 15s
     input_series:
       - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
-      - {series: 'pillarbox_outbox_oldest_seconds{outbox="shop"}', values: 4x120}
+      - {series: 'pillarbox_outbox_oldest_unsent_seconds{outbox="shop"}', values: 4x120}
     promql_expr_test:
       - expr: &rang group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[30m]))
         eval_time: 30m
@@ -15,7 +15,7 @@ tests:
     interval: 15s
     input_series:
       - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 0x120}
-      - {series: 'pillarbox_outbox_oldest_seconds{outbox="shop"}', values: 200x120}
+      - {series: 'pillarbox_outbox_oldest_unsent_seconds{outbox="shop"}', values: 200x120}
       - {series: 'pillarbox_outbox_between_runs{outbox="shop"}', values: 1x120}
     promql_expr_test:
       - expr: *rang
@@ -52,7 +52,7 @@ tests:
       - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop",instance="a"}', values: 2x20 stale _x5 2x95}
       - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop",instance="b"}', values: 2x22 stale _x5 2x95}
       - {series: 'pillarbox_outbox_finding{outbox="shop",cause="no-relay"}', values: _x22 2x4 stale}
-      - {series: 'pillarbox_outbox_oldest_seconds{outbox="shop"}', values: 0x22 0+15x4 0x95}
+      - {series: 'pillarbox_outbox_oldest_unsent_seconds{outbox="shop"}', values: 0x22 0+15x4 0x95}
     promql_expr_test:
       - expr: *rang
         eval_time: 30m
@@ -61,7 +61,7 @@ tests:
     interval: 15s
     input_series:
       - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
-      - {series: 'pillarbox_outbox_oldest_seconds{outbox="shop"}', values: 0x20 6x100}
+      - {series: 'pillarbox_outbox_oldest_unsent_seconds{outbox="shop"}', values: 0x20 6x100}
     promql_expr_test:
       - expr: *rang
         eval_time: 30m
@@ -201,8 +201,8 @@ tests:
     promql_expr_test:
       - expr: *rang
         eval_time: 30m
-        exp_samples: [{labels: '{alertname="OutboxConsumerKeysHeld"}', value: 1}]
-  - name: a consumer has reached its limit of parked events
+        exp_samples: [{labels: '{alertname="OutboxKeysHeld"}', value: 1}]
+  - name: a consumer has reached its limit of unfinished events
     interval: 15s
     input_series:
       - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
@@ -219,7 +219,7 @@ tests:
     promql_expr_test:
       - expr: *rang
         eval_time: 30m
-        exp_samples: [{labels: '{alertname="OutboxConsumerParking"}', value: 1}]
+        exp_samples: [{labels: '{alertname="OutboxConsumerHalfFull"}', value: 1}]
   - name: a consumer's brief retries fire no alert
     interval: 15s
     input_series:

@@ -5,11 +5,11 @@ groups:
   - name: pillarbox
     rules:
       - alert: OutboxLate
-        expr: max by (outbox) (pillarbox_outbox_oldest_seconds) > 5 unless max by (outbox) (pillarbox_outbox_between_runs) == 1
+        expr: max by (outbox) (pillarbox_outbox_oldest_unsent_seconds) > 5 unless max by (outbox) (pillarbox_outbox_between_runs) == 1
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: An event of outbox {{ $labels.outbox }} has waited for {{ $value | humanizeDuration }}
+          summary: An event of outbox {{ $labels.outbox }} has waited for {{ $value | humanizeDuration }} to be published
           runbook: pillarbox status
       - alert: OutboxWithoutRelay
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"no-relay|relay-stalled"})
@@ -58,16 +58,16 @@ groups:
           summary: The broker of outbox {{ $labels.outbox }} has a new identity and may have lost messages
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxKeysHeld
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"held-keys"})
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"held-keys|consumer-held-keys"})
         labels: {severity: page}
         annotations:
-          summary: Events of outbox {{ $labels.outbox }} wait behind a dead letter
+          summary: Events of outbox {{ $labels.outbox }} are held behind a dead letter, in the relay or in a consumer
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxDeadLetters
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"dead-letters"})
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"dead-letters|consumer-dead-letters"})
         labels: {severity: ticket}
         annotations:
-          summary: Outbox {{ $labels.outbox }} has dead letters
+          summary: The relay or a consumer of outbox {{ $labels.outbox }} has dead letters
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxConsumerDown
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-down"}) == 2
@@ -83,26 +83,19 @@ groups:
         annotations:
           summary: A consumer of outbox {{ $labels.outbox }} fails every event
           runbook: pillarbox runbook {{ $labels.cause }}
-      - alert: OutboxConsumerKeysHeld
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-held-keys"})
-        for: 1m
-        labels: {severity: page}
-        annotations:
-          summary: A consumer of outbox {{ $labels.outbox }} holds events behind a dead letter
-          runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxConsumerFull
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-parked-limit"}) == 2
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: A consumer of outbox {{ $labels.outbox }} has stopped fetching, because too many events are parked
+          summary: A consumer of outbox {{ $labels.outbox }} has stopped fetching, because it has too many unfinished events
           runbook: pillarbox runbook {{ $labels.cause }}
-      - alert: OutboxConsumerParking
+      - alert: OutboxConsumerHalfFull
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-parked-limit"}) == 1
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: A consumer of outbox {{ $labels.outbox }} has used half of its limit of parked events
+          summary: A consumer of outbox {{ $labels.outbox }} has used half of its limit of unfinished events
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxConsumerRetrying
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-retries"}) >= 1
@@ -152,12 +145,12 @@ groups:
         annotations:
           summary: A queue of outbox {{ $labels.outbox }} can discard or reorder events
           runbook: pillarbox runbook {{ $labels.cause }}
-      - alert: OutboxConsumerNeedsAction
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-dead-letters|effects-in-doubt"})
+      - alert: OutboxEffectsInDoubt
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"effects-in-doubt"})
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: A consumer of outbox {{ $labels.outbox }} has dead letters or effects that need an operator
+          summary: A consumer of outbox {{ $labels.outbox }} has external effects whose outcome is unknown
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxTablesGrowing
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"table-growth"})

@@ -2,7 +2,6 @@
 
 import ast
 import inspect
-import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,15 +11,8 @@ from docs_build.reference.descriptions import comment, require
 from docs_build.reference.markdown import code_list, prose, table
 from pillarbox.db import schema
 from pillarbox.db.migrations.scripts import REVISION_TABLES
-from pillarbox.ops.status import STATE_DESCRIPTIONS
 
 POSTGRESQL = make_url("postgresql://").get_dialect()()
-
-# The documented query has these states in addition to those that `pillarbox status` describes, but not MISPLACED.
-STATES = {name: text for name, text in STATE_DESCRIPTIONS.items() if name != "MISPLACED"} | {
-    "SENT": "confirmed by the broker",
-    "ORPHAN": "neither queued nor published, because a row was deleted: pillarbox runbook orphans",
-}
 
 GROUPS = {
     "Publishing events": "pillarbox_event pillarbox_ready pillarbox_receipt",
@@ -42,9 +34,6 @@ GROUPS = {
 
 
 def generate() -> Iterator[str]:
-    yield "## States"
-    states = [(f"`{name}`", re.sub(r"pillarbox .*", r"`\g<0>`", text)) for name, text in STATES.items()]
-    yield table(("Status", "Deliveries that are"), states)
     yield "## Tables by purpose"
     links = {purpose: ", ".join(f"[`{name}`](#{name})" for name in names.split()) for purpose, names in GROUPS.items()}
     yield table(("Purpose", "Tables"), [*links.items(), ("Applied migrations", code_list(REVISION_TABLES.values()))])

@@ -127,7 +127,7 @@ def test_holds_are_retried_released_and_discarded(shop: Shop, run: Run) -> None:
     due_at = "SELECT MAX(due_at) FROM pillarbox_inbox_hold"
     (in_an_hour,) = shop.rows(due_at)
 
-    assert run("failures", "replay", "--state", "retry", "--yes", "--json").json["replayed"] == 1
+    assert run("failures", "replay", "--state", "retrying", "--yes", "--json").json["replayed"] == 1
     assert shop.rows(due_at)[0] < in_an_hour
     assert run("failures", "release", "a-1", "--json").json["released"] == 1
     discard = partial(run, "failures", "discard", "--key", "b", "--reason", "spam", "--yes")

@@ -58,8 +58,8 @@ def test_broker_outage_fails_the_readiness_probe_but_not_the_health_probe(cli: C
         assert get(relay, "/ready")[0] == 503
         assert get(relay, "/health")[0] == 200
         assert metric(relay, "pillarbox_relay_broker_reachable") == 0
-        assert metric(relay, "pillarbox_outbox_deliveries") == 3
-        assert metric(relay, "pillarbox_outbox_oldest_seconds") > 0
+        assert metric(relay, "pillarbox_outbox_unsent_deliveries") == 3
+        assert metric(relay, "pillarbox_outbox_oldest_unsent_seconds") > 0
 
 
 def test_frozen_relay_does_not_respond_until_it_is_resumed(cli: Cli, shop: Shop) -> None:

@@ -32,6 +32,7 @@ class Monitored:
     def query(self, expression: str) -> list[float]:
         """Return the current values. The dashboard's variables are replaced as in Grafana."""
         expression = expression.replace("$outbox", "default").replace("$__rate_interval", "1m")
+        expression = expression.replace("$__range", "1m")
         return [float(series["value"][1]) for series in self.get("query", {"query": expression})["result"]]
 
     def wait_for_data(self, *expressions: str) -> None:
@@ -82,7 +83,11 @@ def test_every_query_of_the_dashboard_and_every_metric_of_the_alerts_has_data(
         ((metric, label),) = re.findall(r"^label_values\((\w+), (\w+)\)$", variable["query"])
         assert variable["name"] == "outbox"
         assert monitored.get(f"label/{label}/values", {"match[]": metric}) == ["default"]
-        need_a_problem = ("Findings", "Oldest waiting event", "Waiting, by destination")
+        need_a_problem = (
+            "Findings",
+            "Oldest waiting event, in the relay or a consumer",
+            "Relay: unsent events, by destination",
+        )
         monitored.wait_for_data(*(query for title in PANELS.keys() - need_a_problem for query in PANELS[title]))
 
         stop(monitored.relay)

@@ -15,6 +15,7 @@ from typing import Final, Literal, NamedTuple
 from pillarbox.brokers.subscriptions import Subscription
 from pillarbox.core.inbox.heartbeats import INTERVAL_SECONDS, Heartbeat
 from pillarbox.events.queue_traits import QueueTraits
+from pillarbox.ops.states import StateCounts
 
 GRACE_SECONDS: Final = 20.0
 """How long a consumer may be absent, blocked or behind before that is a finding. Restarts and bursts are shorter."""
@@ -24,6 +25,13 @@ _SILENT_MEMBER_SECONDS: Final = 60.0  # how long a broker may take to notice tha
 _STOPPED_MEMBER_SECONDS: Final = 20.0
 """The same for a process that has stopped normally. If its request to leave the group is lost, Kafka lists it until its
 session expires after 10 s, and that answer may have been cached."""
+
+
+class HandlerTotals(NamedTuple):
+    """A number of applied events, and of failed attempts."""
+
+    handled: int
+    failed: int
 
 
 class ParkedGroup(NamedTuple):
@@ -36,6 +44,8 @@ class ParkedGroup(NamedTuple):
         size: The total size in bytes.
         age: The seconds since the oldest of the events was parked.
         overdue: The longest time in seconds for which one of the holds has been due.
+        is_pending: The events are stored as HELD, but no earlier event of their key is failing. For example, they are
+            running in a handler without a transaction.
     """
 
     source: str
@@ -46,6 +56,7 @@ class ParkedGroup(NamedTuple):
     size: int
     age: float
     overdue: float = 0.0
+    is_pending: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,10 +156,15 @@ class ConsumerFacts:
             accounted_for -= self.standby
         return max(0, (self.members or 0) - accounted_for) if self.running else 0
 
-    def count_parked(self, *states: str) -> int | None:
-        """Return the number of parked events in these states, or None if the consumer's database is not known."""
-        count = sum(group.events for group in self.parked if group.state in states)
-        return count if self.heartbeats or self.parked else None
+    @property
+    def counts(self) -> StateCounts:
+        if not (self.heartbeats or self.parked):  # The consumer's database is not known.
+            return StateCounts(self.in_broker, oldest_age=self.lag)
+        events = Counter[str]()
+        for group in self.parked:
+            events["PENDING" if group.is_pending else group.state] += group.events
+        pending = self._add_to_broker_count(events["PENDING"])
+        return StateCounts(pending, events["RETRY"], events["HELD"], events["DEAD"], self.lag)
 
     @property
     def in_broker(self) -> int | None:
@@ -158,7 +174,7 @@ class ConsumerFacts:
     @property
     def waiting(self) -> int | None:
         """The lag in events, including the parked events except dead letters. None if nothing is known."""
-        return self._add_to_broker_count(self.count_parked("RETRY", "HELD") or 0)
+        return self._add_to_broker_count(sum(group.events for group in self.parked if group.state != "DEAD"))
 
     @property
     def ready(self) -> int | None:
@@ -196,9 +212,9 @@ class ConsumerFacts:
         return sum(beat.report.rate for beat in self.running) if self.heartbeats else None
 
     @property
-    def retried(self) -> int | None:
-        """The failed attempts of the running instances, for all sources. None without heartbeats."""
-        return sum(beat.report.retried for beat in self.running) if self.heartbeats else None
+    def last_hour(self) -> HandlerTotals | None:
+        """The totals for all of the consumer's sources, or None without heartbeats."""
+        return count_last_hour(self.heartbeats) if self.heartbeats else None
 
     @property
     def dropped_types(self) -> Counter[str]:
@@ -249,6 +265,11 @@ class ConsumerFacts:
             if beat.report.uptime > GRACE_SECONDS:
                 break
         return crashed
+
+
+def count_last_hour(heartbeats: Sequence[Heartbeat]) -> HandlerTotals:
+    minutes = [row for beat in heartbeats for row in beat.report.history if beat.age + row.age <= 3_600]
+    return HandlerTotals(sum(row.handled for row in minutes), sum(row.failed for row in minutes))
 
 
 def is_overdue(age: float, interval: float) -> bool:

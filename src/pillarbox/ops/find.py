@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -17,8 +18,9 @@ from pillarbox.errors import ConfigError, DatabaseError, InvalidEventIdError
 from pillarbox.ops.failures import Failures
 from pillarbox.ops.failures.reading import FailedEvent, search_consumers
 from pillarbox.ops.sql import events
-from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
+from pillarbox.ops.sql.deliveries import DeliveryState, add_consumer_states, read_deliveries
 from pillarbox.ops.sql.events import EventFilter
+from pillarbox.ops.sql.parked_health import read_consumer_states
 
 TimeOrAge = datetime | timedelta
 """A timezone-aware time, or a duration before the database's current time."""
@@ -108,9 +110,18 @@ def find(
 
 
 def find_everywhere(
-    failures: Failures, criteria: EventFilter, *, limit: int, before: int | None, timeout: float
+    failures: Failures,
+    inboxes: Sequence[Transactions],
+    criteria: EventFilter,
+    *,
+    limit: int,
+    before: int | None,
+    timeout: float,
 ) -> SearchResult:
-    """Like `find`, and also return up to `limit` failures of each consumer. A continued search omits those."""
+    """Like `find`, and also return up to `limit` failures of each consumer. A continued search omits those.
+
+    The deliveries include their states in the consumers of the outbox's database and of `inboxes`.
+    """
     _check_storable(criteria)
     matches = [
         transactions.read(partial(search_consumers, criteria=criteria, limit=limit, consumer=consumer))
@@ -124,6 +135,9 @@ def find_everywhere(
         except InvalidEventIdError:
             if not failed:  # Otherwise the ID is that of another producer.
                 raise
+        read = partial(read_consumer_states, event_ids=[delivery.event.event_id for delivery in result.deliveries])
+        states = [state for database in (outbox, *inboxes) for state in database.read(read)]
+        result = replace(result, deliveries=add_consumer_states(result.deliveries, states))
     return replace(result, failures=failed, more_failures=not all(match.complete for match in matches))
 
 

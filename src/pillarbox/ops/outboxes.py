@@ -38,7 +38,7 @@ def sort_worst_first(outboxes: Iterable[OutboxHealth]) -> list[OutboxHealth]:
     """Sort by state, and then by the age of the oldest waiting event. Outboxes without findings keep their order."""
 
     def rank(outbox: OutboxHealth) -> tuple[int, float]:
-        oldest_age = outbox.status.oldest_age if outbox.status and outbox.findings else None
+        oldest_age = outbox.status.facts.total_counts.oldest_age if outbox.status and outbox.findings else None
         return _STATES_WORST_FIRST.index(outbox.state), -(oldest_age or 0.0)
 
     return sorted(outboxes, key=rank)

@@ -22,6 +22,7 @@ from pillarbox.ops.sql import consumer_failures, relay_failures, repair, unsent
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import get_by_event_ids
 from pillarbox.ops.sql.relay_failures import FailureFilter
+from pillarbox.ops.states import STATE_NAMES
 
 NO_SUCH_EVENT: Final = "no such event"
 
@@ -170,7 +171,8 @@ def _classify_ids(failures: Failures, plan: Plan, event_ids: Sequence[str]) -> l
         elif relay_states[event_id].intersection(unsent.WAITING_TO_SEND) and plan.action == "discard":
             plan.waiting.append(relay_failures.normalize_name(event_id))
         else:
-            plan.left_out[event_id] = " and ".join(sorted(states[event_id])).lower() or NO_SUCH_EVENT
+            names = sorted(STATE_NAMES.get(state, state) for state in states[event_id])
+            plan.left_out[event_id] = " and ".join(names) or NO_SUCH_EVENT
     return failed
 
 

@@ -125,7 +125,7 @@ def erase(
 
     This also erases their error messages and the stored results of their external effects. It covers all configured
     outboxes, their archive tables, their inboxes and the database broker. It cannot be undone, and it does not change
-    any other broker. Consumers' parked events, including dead letters, are deleted without being handled.
+    any other broker. Consumers' unfinished events, including dead letters, are deleted without being handled.
     """
     from pillarbox.brokers.database import maintenance
     from pillarbox.db.connections.transactions import Transactions
@@ -216,7 +216,7 @@ def discard_unfinished(
             raise typer.BadParameter(f"the database is {name}; if it is the copy, pass --confirm {name}")
     message = (
         f"{'Would discard' if dry_run else 'Discarded'} {counted(work.unsent, 'unsent event')},"
-        f" {counted(work.messages, 'broker message')} and {counted(work.parked, 'parked event')} in {name}."
+        f" {counted(work.messages, 'broker message')} and {counted(work.parked, 'consumer event')} in {name}."
     )
     return Result({"database": name, "dry_run": dry_run, **work._asdict()}, lambda: message)
 
@@ -227,7 +227,7 @@ def _render_erasure(data: dict[str, Any]) -> list[str]:
     if not data["events"]:
         lines.append("No event has this aggregate. Check its exact spelling. Events without `aggregate=` never match.")
     if data["parked"]:
-        lines.append(f"{counted(data['parked'], 'parked event')} of consumers {verb}deleted without being handled.")
+        lines.append(f"{counted(data['parked'], 'unfinished event')} of consumers {verb}deleted without being handled.")
     if data["canceled"]:
         lines.append(f"{counted(data['canceled'], 'scheduled event')} {verb}canceled.")
     if data["discarded"]:

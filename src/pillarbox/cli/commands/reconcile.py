@@ -52,10 +52,7 @@ _DISCREPANCIES: Final = {
         "a consumer dead-lettered the event",
         "pillarbox trace {event} prints the command that replays it",
     ),
-    "parked": (
-        "a consumer will retry the event, or holds it behind an earlier event",
-        "pillarbox status shows the error",
-    ),
+    "consumer_waiting": ("the event is retrying, held or pending in a consumer", "pillarbox status shows the error"),
     "behind": (
         "a consumer has not reached the event yet",
         "start the consumer; if it is idle: pillarbox requeue --unapplied --file {file}",
@@ -257,7 +254,7 @@ def _render_requeued(result: RequeueResult, dry_run: bool) -> object:
     # An event has one delivery for each destination, and each delivery is requeued separately.
     matched = counted(result.matched, "delivery", "deliveries")
     return [
-        delivery_table(result.examples),
+        delivery_table(result.examples, "In the outbox, without the states in consumers:"),
         f"{matched} would be requeued; nothing was changed."
         if dry_run
         else f"{result.requeued:,} of {matched} requeued.",

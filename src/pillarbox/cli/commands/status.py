@@ -16,16 +16,19 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, Inboxes, Reason, Yes, option
 from pillarbox.cli.outboxes import combine
-from pillarbox.cli.output import Styled, print_json, print_lines
+from pillarbox.cli.output import Styled, print_json, print_lines, table
 from pillarbox.errors import ConfigError, DatabaseError, PillarboxError
 from pillarbox.support.process.concurrency import map_concurrently
 from pillarbox.support.text.masking import printable
 from pillarbox.support.text.wording import PROGRAM, adapt_commands, age, counted
 
 if TYPE_CHECKING:
+    from rich.table import Table
+
     from pillarbox.ops.consumer_health import ConsumerFacts, ParkedGroup
     from pillarbox.ops.facts import Facts, Finding
     from pillarbox.ops.outboxes import OutboxHealth
+    from pillarbox.ops.states import StateCounts
     from pillarbox.ops.status import Status
     from pillarbox.support.config import Config
 
@@ -142,7 +145,7 @@ def retire(
     `status` no longer reports the consumer as down, until it runs again. You can also name a destination that is not
     meant to have a consumer. The inbox records are kept.
 
-    The consumer's parked events are discarded, including its dead letters. The database broker also deletes its offsets
+    The consumer's dead letters, retrying and held events are discarded. The database broker also deletes its offsets
     and stops keeping messages for it. For a consumer that is still running, this affects only the topics that it no
     longer reads. The command asks for confirmation if the consumer has unhandled messages. Other brokers are unchanged.
     """
@@ -229,16 +232,22 @@ def _to_json(outbox_status: Status) -> dict[str, object]:
             asdict(finding) | {"ack": finding.ack and finding.ack._asdict(), "runbook": finding.cause}
             for finding in outbox_status.findings
         ],
-        "counts": outbox_status.counts,
-        "estimated": sorted(outbox_status.estimated),
-        "waiting": outbox_status.waiting if outbox_status.counts else None,
-        "oldest_age_seconds": outbox_status.oldest_age,
-        "destinations": [destination._asdict() for destination in facts.backlog.destinations] if facts.backlog else [],
+        **_counts_to_json(facts.total_counts),
+        "relay": {
+            **_counts_to_json(facts.relay_counts),
+            "counts": outbox_status.counts,
+            "estimated": sorted(outbox_status.estimated),
+            "destinations": [row._asdict() for row in facts.backlog.destinations] if facts.backlog else [],
+        },
         "relays": [relay._asdict() for relay in facts.active_relays()],
-        "consumers": [_consumer_to_json(consumer) for consumer in facts.consumers],
+        "consumers": [_consumer_to_json(consumer) for consumer in facts.all_consumers],
         "checked": [*list_checked(facts)],
         "not_checked": [*list_not_checked(facts)],
     }
+
+
+def _counts_to_json(counts: StateCounts) -> dict[str, object]:
+    return {**counts.by_state, "waiting": counts.waiting, "oldest_age_seconds": counts.oldest_age}
 
 
 def _consumer_to_json(consumer: ConsumerFacts) -> dict[str, Any]:
@@ -250,20 +259,16 @@ def _consumer_to_json(consumer: ConsumerFacts) -> dict[str, Any]:
         "standby": consumer.standby,
         "unordered_reason": consumer.unordered_reason or None,
         "members": consumer.members,
-        "lag_events": consumer.waiting,
-        "lag_seconds": consumer.lag,
+        **_counts_to_json(consumer.counts),
         "rate": consumer.rate,
-        "retries": consumer.retried,
-        "parked": consumer.count_parked("RETRY", "HELD"),
-        "dead_letters": consumer.count_parked("DEAD"),
+        "last_hour": consumer.last_hour and consumer.last_hour._asdict(),
         "handling": consumer.busiest and consumer.busiest.report.handling,
         "handling_seconds": consumer.handling_seconds,
     }
 
 
-def _render_status(outbox_status: Status) -> Iterator[str]:
+def _render_status(outbox_status: Status) -> Iterator[Table | str]:
     from pillarbox.ops.coverage import list_checked, list_not_checked
-    from pillarbox.ops.status import STATE_DESCRIPTIONS
 
     facts = outbox_status.facts
     for finding in outbox_status.findings:
@@ -276,28 +281,44 @@ def _render_status(outbox_status: Status) -> Iterator[str]:
     else:
         yield _colorize(f"Healthy. Checked: {checked}.", "green")
     yield from (*(f"Not checked: {part}" for part in not_checked), "")
-    for state, count in outbox_status.counts.items():
-        count_text = f"{'about ' if state in outbox_status.estimated else ''}{count:,}"
-        yield f" {state:<10} {count_text:>16}  {STATE_DESCRIPTIONS.get(state, '') if count else ''}".rstrip()
-    if outbox_status.counts:
-        yield f" oldest unconfirmed: {age(outbox_status.oldest_age)}"
+    yield from (_build_counts_table(outbox_status), "")
+    # The table has the other states.
+    states = [
+        f"{'about ' if state in outbox_status.estimated else ''}{count:,} {state.lower()}"
+        for state, count in outbox_status.counts.items()
+        if state not in ("PENDING", "PROCESSING", "RETRY", "HELD", "DEAD")
+    ]
+    if states:
+        yield f" relay: {', '.join(states)}"
+    if "MISPLACED" in outbox_status.counts:
+        yield "   misplaced events were written with a different hash or number of partitions"
     for consumer in facts.consumers:
         yield from _render_consumer(consumer)
 
 
+def _build_counts_table(outbox_status: Status) -> Table:
+    facts = outbox_status.facts
+    parts = {"relay": facts.relay_counts} if facts.has_outbox else {}
+    parts |= {f"{consumer.name} on {consumer.source}": consumer.counts for consumer in facts.all_consumers}
+    rows = [(name, *counts.by_state.values(), age(counts.oldest_age)) for name, counts in parts.items()]
+    rows.append(("total", *facts.total_counts.by_state.values(), age(facts.total_counts.oldest_age)))
+    title = "Some of the relay's counts are estimates." if outbox_status.estimated - {"SENT"} else None
+    result = table(("", "pending", "retrying", "held", "dead letters", "oldest waiting"), rows, title=title)
+    for column in result.columns[1:]:
+        column.justify = "right"
+    return result
+
+
 def _render_consumer(consumer: ConsumerFacts) -> Iterator[str]:
-    parked, dead_letters = consumer.count_parked("RETRY", "HELD"), consumer.count_parked("DEAD")
+    hour = consumer.last_hour
     parts = [
         consumer.instances is not None and counted(consumer.instances, "instance"),
         consumer.standby and f"{consumer.standby} of them on standby",
-        consumer.waiting is not None and f"{counted(consumer.waiting, 'event')} waiting",
-        parked and f"{parked:,} of them parked",
-        consumer.lag and f"lag {age(consumer.lag)}",
-        consumer.rate is not None and f"{consumer.rate:,.1f} events/s",
-        consumer.retried is not None and counted(consumer.retried, "retry", "retries"),
-        dead_letters is not None and counted(dead_letters, "dead letter"),
+        (consumer.rate or 0.0) >= 1 and f"{consumer.rate:,.1f} events/s",
+        hour and f"{hour.handled:,} handled and {counted(hour.failed, 'failed attempt')} in the last hour",
     ]
-    yield f" consumer {consumer.name} on {consumer.source}: {', '.join(map(str, filter(None, parts)))}"
+    if details := ", ".join(map(str, filter(None, parts))):
+        yield f" consumer {consumer.name} on {consumer.source}: {details}"
     if dropped := [f"{name} ({count:,})" for name, count in consumer.dropped_types.most_common()]:
         yield f"   dropped without a handler: {', '.join(dropped[:10])}{', ...' if dropped[10:] else ''}"
     if consumer.unordered_reason:
@@ -311,14 +332,14 @@ def _render_outboxes(outboxes: Sequence[OutboxHealth]) -> Iterator[str]:
     from pillarbox.ops.coverage import list_not_checked
 
     width = max(len("outbox"), *(len(outbox.name) for outbox in outboxes))
-    line = f"{{:<{width}}}  {{:<11}} {{:>11}} {{:>13}} {{:>9}} {{:>7}}  {{}}"
-    yield line.format("outbox", "state", "waiting", "oldest", "dead", "relays", "findings")
+    line = f"{{:<{width}}}  {{:<11}} {{:>11}} {{:>13}} {{:>13}} {{:>7}}  {{}}"
+    yield line.format("outbox", "state", "waiting", "oldest", "dead letters", "relays", "findings")
     sections: dict[tuple[str, ...], list[str]] = {}
     for outbox in outboxes:
         status, numbers = outbox.status, ["-"] * 4
         if status and status.counts:
-            relays = len(status.facts.active_relays())
-            numbers = [f"{status.waiting:,}", age(status.oldest_age), f"{status.counts['DEAD']:,}", str(relays)]
+            total, relays = status.facts.total_counts, len(status.facts.active_relays())
+            numbers = [f"{total.waiting:,}", age(total.oldest_age), f"{total.dead_letters:,}", str(relays)]
         causes = ", ".join(dict.fromkeys(finding.cause for finding in outbox.findings))
         text = line.format(outbox.name, outbox.state, *numbers, causes).rstrip()
         yield _colorize(text, _SEVERITY_COLORS.get(outbox.state, "red")) if outbox.findings else text

@@ -72,6 +72,7 @@ def find(
     from pillarbox.ops import find as ops
     from pillarbox.ops.sql.events import EventFilter
     from pillarbox.ops.wiring.failures import open_failures
+    from pillarbox.ops.wiring.systems import open_systems
 
     times = [
         None if text is None else parse_time(text, name) for text, name in ((since, "--since"), (until, "--until"))
@@ -80,14 +81,18 @@ def find(
     if before is not None and len(outboxes) > 1:
         raise typer.BadParameter("requires --outbox when several outboxes are configured", param_hint="--before")
 
+    # A separate inbox is assigned to one outbox, but its consumers may have received the events of any outbox.
+    separate = [inbox for databases in outboxes.values() for inbox in databases.inboxes]
+
     def search(databases: FailureDatabases) -> SearchResult:
-        with open_failures(databases, consumer) as failures:
+        with open_failures(databases, consumer) as failures, open_systems({}, separate) as systems:
             if not failures.owners:
                 return ops.SearchResult()
             transactions = failures.owners[0].transactions
             timestamps = (None if time is None else ops.resolve_time(transactions, time) for time in times)
             query = EventFilter(event_id, aggregate_type, aggregate, key, event_type, error, *timestamps)
-            return ops.find_everywhere(failures, query, limit=limit, before=before, timeout=timeout)
+            inboxes = [inbox.transactions for inbox in systems.inboxes]
+            return ops.find_everywhere(failures, inboxes, query, limit=limit, before=before, timeout=timeout)
 
     searches = {}
     for name, outcome in map_failures(outboxes, search).items():
@@ -194,18 +199,21 @@ def _render_trace(result: Trace) -> list[Table | str]:
 
 
 def delivery_to_json(delivery: DeliveryState) -> dict[str, object]:
-    """Merge the fields of a delivery and of its event into one JSON object."""
+    """Merge the fields of a delivery and of its event into one JSON object. Its `state` is the worst one."""
     name, routing_key = delivery.destination
     fields = delivery.event._asdict() | delivery._asdict() | {"destination": name, "routing_key": routing_key}
+    fields |= {"state": delivery.shown_states[0].code, "relay_state": delivery.state}
+    fields["in_consumers"] = {state.consumer: state.code for state in delivery.in_consumers}
     return {field: value for field, value in fields.items() if field not in ("event", "destinations")}
 
 
 def delivery_table(deliveries: Sequence[DeliveryState], title: str | None = None) -> Table:
     columns = ("event id", "recorded at", "type", "key", "destination", "state", "error")
-    rows = [
-        (d.event.event_id, d.event.recorded_at, d.event.event_type, d.event.key, d.destination.name, d.state, d.error)
-        for d in deliveries
-    ]
+    rows = []
+    for delivery in deliveries:
+        event, states = delivery.event, ", ".join(state.label for state in delivery.shown_states)
+        names = event.event_type, event.key, delivery.destination.name
+        rows.append((event.event_id, event.recorded_at, *names, states, delivery.error))
     return table(columns, rows, title=title)
 
 

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from pillarbox.db.queries.backlog import MinuteStats
-from pillarbox.ops.consumer_health import ConsumerFacts, ParkedFacts
+from pillarbox.ops.consumer_health import ConsumerFacts
 from pillarbox.ops.consumers import InboxFacts
 from pillarbox.ops.facts import Facts, Finding
 from pillarbox.ops.status import Status
@@ -26,9 +25,12 @@ _CAUSES_BLOCKING_ONE_DESTINATION: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Graph:
-    """A metric's current value (`now`), its peak, and the points of an SVG line in a box of 100 by 100."""
+    """A metric's `value`, its peak, and the points of an SVG line in a box of 100 by 100.
 
-    now: float
+    The value of a counter is its total in the period, and its peak is the highest count in one minute.
+    """
+
+    value: float
     peak: float
     points: str
 
@@ -41,19 +43,20 @@ class History:
         minutes: The length of the period shown. It is less than 60 if the outbox has a shorter history.
         problem_since: When the most severe problem began.
         problem_x: The x coordinate of `problem_since`, or None if that time is outside the graph.
-        oldest: The age of the oldest waiting event, in seconds.
-        rate: The number of events published per second.
-        dead: The number of the relays' dead letters.
-        handled: The number of events that consumers applied per second.
-        failed: The number of the handlers' failed attempts per second.
+        oldest: The age of the oldest event that waits to be published, in seconds.
+        unsent: The number of those events.
+        sent: Counts the published events.
+        dead: Counts the relays' new dead letters.
+        handled: Counts the events that consumers applied.
+        failed: Counts the handlers' failed attempts.
     """
 
     minutes: int
     problem_since: datetime | None
     problem_x: float | None
     oldest: Graph
-    waiting: Graph
-    rate: Graph
+    unsent: Graph
+    sent: Graph
     dead: Graph
     handled: Graph
     failed: Graph
@@ -63,37 +66,37 @@ class History:
 class DestinationRow:
     """A row of the destinations table.
 
-    `oldest` is the longest wait in seconds, and `rate` is in events per second. `held` counts the keys that are
-    blocked by failed events. `waiting` and `dead` (dead letters) count events.
+    `oldest` is the longest wait in seconds, and `sent` covers the last hour. `held` counts the keys that are
+    held by failed events. `waiting` and `dead` (dead letters) count events. The row covers only the relay.
     """
 
     name: str
     stopped: bool
     waiting: int
     oldest: float | None
-    rate: float
+    sent: int
+    is_publishing: bool
     held: int
     dead: int
 
 
 @dataclass(frozen=True, slots=True)
 class ConsumerRow:
-    """A row of the consumers table. `state` is None for a consumer that is known only from its inbox records."""
+    """A row of the consumers table."""
 
-    name: str
-    state: ConsumerFacts | None
+    state: ConsumerFacts
     # When the consumer processed its newest event, and that event's age in seconds at the time.
     latest_applied: tuple[datetime, float] | None
-    dead_letters: int | None
-    parked: int | None  # Events that wait for a retry, or behind another event.
     in_doubt: int  # Calls to external services whose outcome is unknown.
 
 
 def build_history(status: Status) -> History:
     """Build graphs with one point for each completed minute, and one for the current time."""
-    facts, stats_by_minute = status.facts, defaultdict(list)
+    facts, stats_by_minute, sent, dead = status.facts, defaultdict(list), Counter[datetime](), Counter[datetime]()
     for row in facts.stats:
         stats_by_minute[row.at].append(row)
+        sent[row.at] += row.sent
+        dead[row.at] += row.dead
     handled, failed = _count_handler_outcomes(facts)
     problem_since = next((finding.since for finding in status.findings if finding.since), None)
     minute_count = min(60, max(5, int(max(map(facts.age, [*stats_by_minute, *handled, problem_since])) // 60) + 1))
@@ -108,10 +111,13 @@ def build_history(status: Status) -> History:
         points = " ".join(f"{100 - 100 * ago / span_seconds:.1f},{100 - 100 * value / top:.1f}" for ago, value in pairs)
         return Graph(current, max(*by_minute, current), points)
 
-    def build_rate_graph(counts: Counter[datetime]) -> Graph:
-        return build_graph([counts[minute] / 60 for minute in minutes], _current_rate(counts, facts.now))
+    def build_counter_graph(counts: Counter[datetime]) -> Graph:
+        by_minute = [counts[minute] for minute in minutes]
+        # The current minute is incomplete, so the line ends at the recent rate.
+        points = build_graph(by_minute, 60 * _current_rate(counts, facts.now)).points
+        return Graph(sum(by_minute), max(by_minute), points)
 
-    oldest_age, dead_count = status.oldest_age or 0.0, facts.count("DEAD")
+    oldest_age = facts.relay_counts.oldest_age or 0.0
     # No statistics are written while no relay runs. To fill such gaps, take the event that is the oldest now, and
     # compute how old it was in each earlier minute.
     ages = [
@@ -119,8 +125,6 @@ def build_history(status: Status) -> History:
         for minute, ago in zip(minutes, seconds_ago, strict=True)
     ]
     waiting = [sum(row.waiting for row in stats_by_minute[minute]) for minute in minutes]
-    rates = [sum(row.sent for row in stats_by_minute[minute]) / 60 for minute in minutes]
-    new_dead = [sum(row.dead for row in stats_by_minute[minute]) for minute in minutes]
     problem_age = facts.age(problem_since)
     return History(
         minute_count,
@@ -129,21 +133,19 @@ def build_history(status: Status) -> History:
         if problem_since and 0 <= problem_age <= span_seconds
         else None,
         oldest=build_graph(ages, oldest_age),
-        waiting=build_graph(waiting, facts.count("READY", "RETRY", "HELD")),
-        rate=build_graph(rates, _publish_rate(facts, facts.stats)),
-        # Estimate each minute's total by subtracting the later dead letters from the current total.
-        dead=build_graph(
-            [max(count, dead_count - sum(new_dead[index + 1 :])) for index, count in enumerate(new_dead)], dead_count
-        ),
-        handled=build_rate_graph(handled),
-        failed=build_rate_graph(failed),
+        unsent=build_graph(waiting, facts.relay_counts.waiting or 0),
+        sent=build_counter_graph(sent),
+        dead=build_counter_graph(dead),
+        handled=build_counter_graph(handled),
+        failed=build_counter_graph(failed),
     )
 
 
-def measure_handled_rate(facts: Facts) -> float:
-    """Return the events that all consumers apply per second. Events that fail or are parked do not count."""
+def measure_handled(facts: Facts) -> tuple[float, int]:
+    """Return the events that all consumers apply per second, and the number that they applied in the last hour."""
     handled, _ = _count_handler_outcomes(facts)
-    return _current_rate(handled, facts.now)
+    in_last_hour = sum(count for minute, count in handled.items() if facts.age(minute) <= 3_600)
+    return _current_rate(handled, facts.now), in_last_hour
 
 
 def _current_rate(counts: Counter[datetime], now: datetime) -> float:
@@ -189,7 +191,8 @@ def build_destination_rows(status: Status) -> list[DestinationRow]:
             stopped=find_blocker(status.findings, name) is not None,
             waiting=backlogs[name].waiting if name in backlogs else 0,
             oldest=backlogs[name].oldest_age if name in backlogs else None,
-            rate=_publish_rate(facts, [row for row in facts.stats if row.destination == name]),
+            sent=sum(row.sent for row in facts.stats if row.destination == name),
+            is_publishing=any(row.sent and facts.age(row.at) < 120 for row in facts.stats if row.destination == name),
             held=sum(hold.keys for hold in holds if hold.destination == name),
             dead=round(scale * sum(group.events for group in dead_groups if group.destination == name)),
         )
@@ -203,25 +206,9 @@ def build_consumer_rows(inboxes: Sequence[InboxFacts], facts: Facts | None) -> l
     """Return one row for each consumer and source. `facts` is None if the outbox cannot be read."""
     latest_applied = {name: latest for inbox in inboxes for name, latest in inbox.latest_applied.items()}
     in_doubt = Counter(effect.consumer for inbox in inboxes for effect in inbox.in_doubt)
-    rows = [
-        ConsumerRow(
-            state.name,
-            state,
-            latest_applied.get(state.name),
-            state.count_parked("DEAD"),
-            state.count_parked("RETRY", "HELD"),
-            in_doubt.pop(state.name, 0),  # Count a consumer's effects only once, although it may have several rows.
-        )
-        for state in (facts.consumers if facts else ())
-    ]
-    parked = {summary.consumer: summary for summary in facts.parked} if facts else {}
-    for name in sorted({*latest_applied, *parked, *in_doubt} - {row.name for row in rows}):
-        summary = parked.get(name, ParkedFacts(name, "", ()))
-        dead, waiting = (summary.count("DEAD"), summary.count("RETRY", "HELD")) if facts else (None, None)
-        rows.append(ConsumerRow(name, None, latest_applied.get(name), dead, waiting, in_doubt[name]))
-    return rows
-
-
-def _publish_rate(facts: Facts, stats: Sequence[MinuteStats]) -> float:
-    """Return the events published per second in the current and the previous minute."""
-    return sum(row.sent for row in stats if facts.age(row.at) < 120) / (60 + facts.now.second)
+    states = facts.all_consumers if facts else []
+    # Some consumers are known only from their inbox records.
+    others = sorted({*latest_applied, *in_doubt} - {state.name for state in states})
+    states += [ConsumerFacts(name, source=name) for name in others]
+    # Count a consumer's effects only once, although it may have several rows.
+    return [ConsumerRow(state, latest_applied.get(state.name), in_doubt.pop(state.name, 0)) for state in states]

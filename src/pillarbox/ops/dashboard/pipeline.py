@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.ops.dashboard.overview import measure_handled_rate
+from pillarbox.ops.dashboard.overview import measure_handled
 from pillarbox.ops.facts import LATE_SECONDS
 from pillarbox.ops.status import Status
 from pillarbox.support.text.i18n import gettext, ngettext
@@ -58,12 +58,12 @@ def build_pipeline(status: Status) -> list[Stage]:
     has_heartbeats = any(consumer.heartbeats for consumer in facts.consumers)
     relays = "Debezium" if facts.mode == "debezium" else _running(len(facts.active_relays()))
     producer = [
-        Stage(gettext("Application"), _per_second(facts.write_rate)),
+        Stage(gettext("Application"), _format_traffic(facts.write_rate, facts.added_last_hour)),
         Stage(
             gettext("Outbox"),
-            _waiting(facts.count("READY", "RETRY", "HELD")) if facts.backlog else None,
+            _waiting(facts.relay_counts.waiting or 0) if facts.backlog else None,
             severities.get("outbox", ""),
-            is_waiting=bool(findings) and (status.oldest_age or 0.0) > LATE_SECONDS,
+            is_waiting=bool(findings) and (facts.relay_counts.oldest_age or 0.0) > LATE_SECONDS,
         ),
         Stage(gettext("Relays"), relays, severities.get("relays", "")),
     ]
@@ -80,9 +80,9 @@ def build_pipeline(status: Status) -> list[Stage]:
         Stage(gettext("Consumers"), _running(sum(instances)) if instances else None, severities.get("consumers", "")),
         Stage(
             gettext("Handlers"),
-            _per_second(measure_handled_rate(facts)) if has_heartbeats else None,
+            _format_traffic(*measure_handled(facts)) if has_heartbeats else None,
             severities.get("handlers", ""),
-            is_waiting="handlers" in severities and facts.count_parked("RETRY", "HELD") > 0,
+            is_waiting="handlers" in severities and any(parked.count("RETRY", "HELD") for parked in facts.parked),
         ),
     ]
 
@@ -95,6 +95,9 @@ def _running(processes: int) -> str:
     return gettext("{count:,} running", count=processes)
 
 
-def _per_second(rate: float) -> str:
+def _format_traffic(rate: float, in_last_hour: int | None) -> str:
+    """A quiet site learns more from a total than from a rate."""
+    if rate < 1 and in_last_hour is not None:
+        return gettext("{count:,} in the last hour", count=in_last_hour)
     number = f"{rate:.1f}" if 0 < rate < 10 else f"{rate:,.0f}"
     return gettext("{rate} per second", rate=number)

@@ -16,6 +16,7 @@ from markupsafe import Markup, escape
 from pillarbox.core.retention.inbox_pruner import OLD_EVENT_DAYS
 from pillarbox.errors import InvalidEventIdError
 from pillarbox.ops import previews
+from pillarbox.ops.consumer_health import count_last_hour
 from pillarbox.ops.dashboard.http import Response, link
 from pillarbox.ops.dashboard.overview import find_blocker
 from pillarbox.ops.dashboard.redaction import make_printable, mask_json
@@ -24,6 +25,7 @@ from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
 from pillarbox.ops.diagnose.relays import format_ranges, is_unresponsive
 from pillarbox.ops.facts import LATE_SECONDS
 from pillarbox.ops.find import parse_event_id
+from pillarbox.ops.states import EventState
 from pillarbox.support.text.wording import adapt_commands
 
 _CONTENT_TYPES: Final = {
@@ -70,7 +72,7 @@ def _environment(language: str) -> Environment:
         translate=translator.translate,
         duration=translator.duration,
         time=_format_time,
-        number=_format_number,
+        number="{:,.0f}".format,
         mask_json=mask_json,
         adapt_commands=adapt_commands,
         trace_id=_extract_trace_id,
@@ -83,6 +85,8 @@ def _environment(language: str) -> Environment:
         version=hashlib.sha256(b"".join(file.body for _, file in sorted(static_files().items()))).hexdigest()[:8],
         runbook=cache(partial(_render_runbook, translator)),
         find_blocker=find_blocker,
+        count_last_hour=count_last_hour,
+        EventState=EventState,
         is_unresponsive=is_unresponsive,
         LATE_SECONDS=LATE_SECONDS,
         MANUALLY_CLOSED_CAUSES=MANUALLY_CLOSED_CAUSES,
@@ -110,12 +114,6 @@ def _is_event_id(text: str) -> bool:
 def _extract_trace_id(headers: str | None) -> str | None:
     match = _TRACEPARENT.search(headers or "")
     return match[1] if match else None
-
-
-def _format_number(value: float) -> str:
-    if 0 < value < 0.1:
-        return "< 0.1"
-    return f"{value:.1f}" if isinstance(value, float) and 0 < value < 10 else f"{value:,.0f}"
 
 
 def _format_time(timestamp: datetime, exact: bool = False) -> Markup:

@@ -19,6 +19,7 @@ from pillarbox.ops.diagnose import runbooks
 from pillarbox.ops.diagnose.database import count_rewound_minutes, diagnose_database_error
 from pillarbox.ops.failures import reading
 from pillarbox.ops.find import parse_event_id
+from pillarbox.ops.sql.deliveries import add_consumer_states
 from pillarbox.ops.sql.events import EventFilter
 from pillarbox.ops.sql.relay_failures import FailureFilter
 from pillarbox.support.text.i18n import gettext
@@ -56,8 +57,13 @@ def events(sources: Sources, query: Fields) -> Context:
     result = sources.find(criteria, int(query["before"]) if query["before"] else None).result()
     # Without criteria, the screen refreshes itself. It must not scan the parked events each time.
     inboxes = () if query["before"] or criteria == EventFilter() else sources.systems.inboxes
+    deliveries = result.value.deliveries if result.value else ()
+    event_ids = [delivery.event.event_id for delivery in deliveries]
+    lookups = _wait_for_results(sources.consumer_states(event_ids)) if deliveries else {}
     return {
         "result": result,
+        "lookups": lookups,
+        "deliveries": add_consumer_states(deliveries, (row for found in lookups.values() for row in found.value or ())),
         "inboxes": {inbox.name: sources.find_in_inbox(inbox, criteria).result() for inbox in inboxes},
     }
 
@@ -85,7 +91,7 @@ def failures(sources: Sources, query: Fields) -> Context:
 
 
 def waiting(sources: Sources, query: Fields) -> Context:
-    """Load the keys that a failed event blocks ("held"), and the scheduled events that are due next."""
+    """Load the keys that a failed event holds, and the scheduled events that are due next."""
     key = query.get("key")
     list_holds = partial(holds.list_holds, destination=None, limit=25, key=key)
     no_holds = holds.HeldPage([], 0)

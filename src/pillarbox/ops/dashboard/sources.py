@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -20,7 +20,9 @@ from pillarbox.ops.dashboard.options import DashboardOptions
 from pillarbox.ops.failures.reading import ConsumerMatches, search_consumers
 from pillarbox.ops.find import SearchResult, find
 from pillarbox.ops.reconcile import Report, Scope, reconcile
+from pillarbox.ops.sql.deliveries import ConsumerState
 from pillarbox.ops.sql.events import EventFilter
+from pillarbox.ops.sql.parked_health import read_consumer_states
 from pillarbox.ops.status import Status
 from pillarbox.ops.systems import InboxAccess, Systems
 from pillarbox.ops.trace import Trace, trace
@@ -54,6 +56,7 @@ class Sources:
         # Users can start any number of searches and traces. Limit them, so that they cannot use up the connection pool.
         self._searches = QueryCache(max_running=2)
         self._traces = QueryCache(max_running=2)
+        self._lookups = {name: QueryCache(max_running=2) for name in inboxes}  # A frozen inbox delays no other query.
 
     def status(self) -> CachedQuery[Status]:
         return self._panels.get("status", self.monitor.status)
@@ -132,6 +135,13 @@ class Sources:
         search = partial(search_consumers, criteria=criteria, limit=30)
         return self._searches.get((inbox.name, criteria), partial(inbox.transactions.read, search))
 
+    def consumer_states(self, event_ids: Sequence[str]) -> dict[str, CachedQuery[list[ConsumerState]]]:
+        read = partial(read_consumer_states, event_ids=event_ids)
+        return {
+            inbox.name: self._lookups[inbox.name].get(tuple(event_ids), partial(inbox.transactions.read, read))
+            for inbox in self.systems.inboxes
+        }
+
     def trace(self, event_id: str) -> CachedQuery[Trace]:
         return self._traces.get(event_id, partial(trace, self.systems, event_id))
 
@@ -141,10 +151,10 @@ class Sources:
         return self._searches.get(event_id, partial(trace, outbox_only, event_id))
 
     def clear_cache(self) -> None:
-        for cache in (self._panels, self._searches, self._traces):
+        for cache in (self._panels, self._searches, self._traces, *self._lookups.values()):
             cache.clear()
 
     def close(self) -> None:
-        for cache in (self._panels, self._searches, self._traces):
+        for cache in (self._panels, self._searches, self._traces, *self._lookups.values()):
             cache.wait(WAIT_SECONDS)
         self._resources.close()

@@ -260,7 +260,8 @@ def _check_behind(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
         return None
     evidence = [f"the oldest event has waited for at least {age(lag)}"]
     if rate is not None:
-        evidence.append(f"{counted(len(reports), 'instance')}, {rate:,.1f} events/s, {consumer.retried:,} retries")
+        retries = sum(report.retried for report in reports)
+        evidence.append(f"{counted(len(reports), 'instance')}, {rate:,.1f} events/s, {retries:,} retries")
     if consumer.standby:
         evidence.append(f"{counted(consumer.standby, 'instance')} on standby: one process fetches, to keep the order")
     if killed := sum(not beat.report.stopped for beat in consumer.heartbeats) - len(reports):

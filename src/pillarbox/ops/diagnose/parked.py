@@ -43,10 +43,10 @@ def _check_limits(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
     if (share := max(events / report.max_parked, size / report.max_parked_bytes)) < 0.5:
         return
     if share >= 1:
-        title = gettext("Consumer {name!r} has stopped fetching: too many events are parked", name=parked.consumer)
+        title = gettext("Consumer {name!r} has stopped fetching: too many unfinished events", name=parked.consumer)
     else:
-        title = gettext("Consumer {name!r} has used half of its limit of parked events", name=parked.consumer)
-    advice = gettext("Fix the handler, then replay or discard the parked events.")
+        title = gettext("Consumer {name!r} has used half of its limit of unfinished events", name=parked.consumer)
+    advice = gettext("Fix the handler, then replay or discard the failed events.")
     yield Finding(
         "consumer-parked-limit",
         "critical" if share >= 1 else "warning",
@@ -87,7 +87,7 @@ def _check_retries(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
         parked.count("RETRY"),
         name=parked.consumer,
     )
-    advice = gettext("Later events with the same key wait. After you have fixed the cause, you can retry immediately.")
+    advice = gettext("Later events with the same key are held. After you have fixed the cause, you can retry now.")
     severity: Severity = "warning" if seconds > CRITICAL_SECONDS else "notice"
     groups += [group for group in parked.select("HELD") if group.hold == "backoff"]
     yield _build_finding("consumer-retries", severity, title, advice, "RETRY", groups, parked, facts)

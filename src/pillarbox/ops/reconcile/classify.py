@@ -164,10 +164,11 @@ def _check_consumers(
     for parked in _filter_by_system(observations, "parked"):
         if parked.name not in accounted_for:
             accounted_for.add(parked.name)
-            if parked.state == "HELD" and (parked.at or 0.0) > expected.in_flight_after:
+            if parked.state in ("HELD", "PENDING") and (parked.at or 0.0) > expected.in_flight_after:
                 yield BenignReason.IN_FLIGHT
             else:
-                kind = DiscrepancyKind.CONSUMER_DEAD_LETTER if parked.state == "DEAD" else DiscrepancyKind.PARKED
+                is_dead = parked.state == "DEAD"
+                kind = DiscrepancyKind.CONSUMER_DEAD_LETTER if is_dead else DiscrepancyKind.CONSUMER_WAITING
                 yield Discrepancy(kind, parked.event_id, parked.name, parked.detail)
     # An "effect" observation is a consumer's call to another service with an unknown outcome.
     for effect in _filter_by_system(observations, "effect"):
@@ -223,7 +224,7 @@ def _describe(observation: Observation) -> str:
         case "inbox":
             return f"applied by {observation.name}"
         case "parked":
-            return f"parked by {observation.name}"
+            return f"received by {observation.name}"
         case _:
             return f"an effect of {observation.name}"
 

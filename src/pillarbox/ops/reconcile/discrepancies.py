@@ -28,7 +28,7 @@ class DiscrepancyKind(StrEnum):
     GHOST = "ghost"  # The broker or a consumer has an event that is not in any outbox.
     DUPLICATE = "duplicate"
     CONSUMER_DEAD_LETTER = "consumer_dead_letter"
-    PARKED = "parked"  # A consumer will retry the event, or holds it behind an earlier event of its key.
+    CONSUMER_WAITING = "consumer_waiting"  # A consumer has stored the event, and will handle it later.
     BEHIND = "behind"  # A consumer has not reached the event yet.
     NOT_APPLIED = "not_applied"  # A consumer has processed later events, but not this one.
     APPLIED_TWICE = "applied_twice"

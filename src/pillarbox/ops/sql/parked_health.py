@@ -11,7 +11,19 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, Join, Select, Subquery, case, func, select, union_all
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Join,
+    Select,
+    Subquery,
+    case,
+    func,
+    literal_column,
+    null,
+    select,
+    union_all,
+)
 
 from pillarbox.core.inbox import heartbeats
 from pillarbox.core.inbox.parking import STATES
@@ -19,8 +31,10 @@ from pillarbox.db import clock
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import POSTGRES, dialect_of, with_index
 from pillarbox.db.inspection import has_table
+from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_repair
 from pillarbox.ops.consumer_health import ParkedFacts, ParkedGroup, is_running
+from pillarbox.ops.sql.deliveries import ConsumerState
 from pillarbox.ops.sql.inbox import read_latest_applied
 
 PAGE_SIZE: Final = 1_000
@@ -42,7 +56,10 @@ _WITH_HOLD: Final = inbox_parked.join(
 
 
 class ParkedRow(NamedTuple):
-    """One parked event. `due_at` is when the first event of its key runs next, or None if that is a dead letter."""
+    """One parked event. `due_at` is when the first event of its key runs next, or None if that is a dead letter.
+
+    `state` is DEAD, RETRY, HELD or PENDING.
+    """
 
     consumer: str
     event_id: str
@@ -126,15 +143,22 @@ def _read_groups(
     hold_state = case(
         (_hold.due_at.is_(None), "dead"), (_hold.claim != "", "running"), (_hold.due_at <= now, "due"), else_="backoff"
     )
-    joined = select(events, *_hold["source", "due_at"], hold_state.label("hold")).select_from(with_holds).subquery().c
-    names = joined["consumer", "source", "state", "hold"]
+    labels = hold_state.label("hold"), _select_shown_state(events.c.state).label("shown")
+    joined = select(events, *_hold["source", "due_at"], *labels).select_from(with_holds).subquery().c
+    names = joined["consumer", "source", "state", "hold", "shown"]
     totals = func.count(), func.count(joined.key_hash.distinct()), func.sum(joined.size)
     query = select(*names, *totals, func.min(joined.parked_at), func.min(joined.due_at)).group_by(*names)
     rows: Sequence[Any] = connection.execute(query).all()
-    for consumer, source, state, hold, count, keys, size, parked_at, due_at in rows:
+    for consumer, source, state, hold, shown, count, keys, size, parked_at, due_at in rows:
         if consumer is not None and source is not None:  # Otherwise a hold or its events were deleted by hand.
             age, overdue = (max(0.0, (now - aware(time or now)).total_seconds()) for time in (parked_at, due_at))
-            yield consumer, ParkedGroup(source, state, hold, count, keys, int(size), age, overdue)
+            yield consumer, ParkedGroup(source, state, hold, count, keys, int(size), age, overdue, shown == "PENDING")
+
+
+def _select_shown_state(state: ColumnElement[str]) -> ColumnElement[str]:
+    """A consumer also stores events as HELD that wait only for a worker, or are running. Users see them as pending."""
+    is_unhindered = _hold.due_at.is_not(None) & ~_hold.is_retry & _hold.missing_handler.is_(None)
+    return case(((state == "HELD") & is_unhindered, "PENDING"), else_=state)
 
 
 def _add_failures(connection: Connection, parked: ParkedFacts, now: datetime) -> ParkedFacts:
@@ -192,13 +216,31 @@ def find_event(connection: Connection, event_id: str) -> tuple[list[ParkedRow], 
     return _read_rows(connection, _parked.event_id == event_id), actions
 
 
+def read_consumer_states(connection: Connection, event_ids: Sequence[str]) -> list[ConsumerState]:
+    """Return the consumers in which these events are retrying, held, dead letters or discarded.
+
+    Each ID is looked up in two indexes. The database does not need to have an inbox.
+    """
+    if not (event_ids and has_table(connection, inbox_parked.name)):
+        return []
+    repair, rows = inbox_repair.c, list[Any]()
+    parked = select(*_parked["event_id", "consumer"], _select_shown_state(_parked.state), _parked.source)
+    parked = with_index(parked.select_from(_WITH_HOLD), inbox_parked, "pillarbox_inbox_parked_event")
+    discarded = select(*repair["event_id", "consumer"], literal_column("'DISCARDED'"), null())
+    discarded = discarded.where(repair.action.in_(("discard", "erase")))
+    for ids in chunked(sorted({*event_ids}), PAGE_SIZE):
+        query = union_all(parked.where(_parked.event_id.in_(ids)), discarded.where(repair.event_id.in_(ids)))
+        rows += connection.execute(query)
+    return [state for state in map(ConsumerState._make, rows) if state.code != "PENDING"]
+
+
 def read_page(connection: Connection, consumer: str, after: str) -> list[ParkedRow]:
     """Return the consumer's next `PAGE_SIZE` parked events after the event ID `after`."""
     return _read_rows(connection, _parked.consumer == consumer, _parked.event_id > after)
 
 
 def _read_rows(connection: Connection, *conditions: Any) -> list[ParkedRow]:
-    columns = *_parked["consumer", "event_id", "source", "state", "attempts"], _ERROR
+    columns = *_parked["consumer", "event_id", "source"], _select_shown_state(_parked.state), _parked.attempts, _ERROR
     query = select(*columns, _hold.claim, _parked.parked_at, _hold.due_at).select_from(_WITH_HOLD).where(*conditions)
     query = with_index(query, inbox_parked, "pillarbox_inbox_parked_event").order_by(_parked.event_id).limit(PAGE_SIZE)
     rows: Sequence[Any] = connection.execute(query).all()

@@ -22,8 +22,8 @@ RELAY_COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "claimed": ("claimed", "Deliveries passed to the publisher"),
     "sent": ("sent", "Deliveries that the broker confirmed and the relay recorded"),
     "retried": ("retried", "Failed attempts that will be retried"),
-    "held": ("held", "Deliveries parked behind an earlier event with the same key"),
-    "skipped": ("skipped", "Failed deliveries that did not block later events, because on_failure is skip"),
+    "held": ("held", "Deliveries held behind an earlier event with the same key"),
+    "skipped": ("skipped", "Failed deliveries that did not hold later events, because on_failure is skip"),
     "dead": ("dead_letters", "Deliveries that became dead letters"),
     "unknown": ("unconfirmed", "Deliveries that the broker neither confirmed nor rejected"),
     "lost": ("fenced", "Outcomes that were not recorded, because another relay had taken over the partition"),
@@ -53,16 +53,18 @@ RELAY_GAUGES: Final[Mapping[str, str]] = {
     "database_reachable": "0 while the database is unavailable",
     "partitions_owned": "Partitions that this relay owns",
     "partitions_entitled": "This relay's fair share of the partitions",
-    "held_keys": "Keys and destinations that are on hold in this relay's partitions",
+    "held_keys": "Keys and destinations that are held in this relay's partitions",
 }
 """Exported as `pillarbox_relay_<name>`."""
 
 OUTBOX_GAUGES: Final[Mapping[str, str]] = {
-    "deliveries": "Unpublished deliveries, by state",
-    "oldest_seconds": "Age of the oldest delivery that is waiting to be published, or 0 if there is none",
-    "holds": "Keys and destinations that are on hold, by reason",
-    "destination_waiting": "Deliveries that are waiting to be published, by destination",
-    "destination_oldest_seconds": "Age of the oldest waiting delivery, by destination",
+    "events": "Pending, retrying and held events and dead letters of the relay and all consumers, by state",
+    "oldest_waiting_seconds": "Age of the oldest waiting event of the relay and all consumers, or 0 if there is none",
+    "unsent_deliveries": "Deliveries that the relay has not published, by their state in the outbox",
+    "oldest_unsent_seconds": "Age of the oldest delivery that is waiting to be published, or 0 if there is none",
+    "holds": "Keys and destinations that are held in the relay, by reason",
+    "destination_unsent": "Deliveries that are waiting to be published, by destination",
+    "destination_oldest_unsent_seconds": "Age of the oldest of those deliveries, by destination",
     "finding": "Severity of a finding, by cause: 2 is critical, 1 is a warning and 0.5 is a notice",
     "finding_events": "Events affected by the findings, by cause",
     "relays": "Running relays, according to the database",
@@ -75,10 +77,11 @@ OUTBOX_GAUGES: Final[Mapping[str, str]] = {
 
 SUBSCRIPTION_GAUGES: Final[Mapping[str, str]] = {
     "instances": "Running processes of a consumer, according to their heartbeats or else to the broker",
-    "lag_events": "Messages that the consumer has not acknowledged, plus its parked events except dead letters",
+    "lag_events": "The consumer's waiting events: those that are pending, retrying or held",
     "lag_seconds": "How long the oldest of those events has waited at least",
     "ready_events": "The part of the lag that waits only for a worker, and not for a retry or a replay",
-    "parked_events": "Events that wait in the consumer's database for a retry, or behind another event of their key",
+    "retrying_events": "Events that have failed in the consumer, and wait for their next attempt",
+    "held_events": "Events that wait in the consumer behind a failed event of their key",
     "dead_letters": "Dead letters in the consumer's database",
     "handling_seconds": "Duration of the longest handler call in progress, or 0 if there is none",
 }
@@ -94,7 +97,7 @@ CONSUMER_COUNTERS: Final[Mapping[str, str]] = {
     "revoked": "Unfinished messages that the broker revoked and will redeliver",
     "acknowledged": "Messages acknowledged to the broker",
     "retried": "Failed attempts that will be retried",
-    "held": "Events that were parked behind an earlier event of their key",
+    "held": "Events that were held behind an earlier event of their key",
     "database_unavailable": "Times that the consumer waited for an unavailable database",
     "broker_errors": "Failed broker calls",
     "batches_split": "Batches that failed and were processed again one event at a time",
@@ -124,10 +127,11 @@ _SEVERITY_VALUES: Final = {"critical": 2.0, "warning": 1.0, "notice": 0.5}
 
 # The outbox gauges that have a second label in addition to `outbox`.
 SECOND_LABELS: Final = {
-    "deliveries": "state",
+    "events": "state",
+    "unsent_deliveries": "state",
     "holds": "reason",
-    "destination_waiting": "destination",
-    "destination_oldest_seconds": "destination",
+    "destination_unsent": "destination",
+    "destination_oldest_unsent_seconds": "destination",
     "finding": "cause",
     "finding_events": "cause",
 }
@@ -295,8 +299,9 @@ def _subscription_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Me
             "lag_events": consumer.waiting,
             "lag_seconds": consumer.lag,
             "ready_events": consumer.ready,
-            "parked_events": consumer.count_parked("RETRY", "HELD"),
-            "dead_letters": consumer.count_parked("DEAD"),
+            "retrying_events": consumer.counts.retrying,
+            "held_events": consumer.counts.held,
+            "dead_letters": consumer.counts.dead_letters,
             "handling_seconds": consumer.handling_seconds,
         }
         for outbox, reading in readings.items()
@@ -321,17 +326,21 @@ def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]
     if (backlog := reading.backlog) is None:
         return gauges
     gauges |= {"refresh_age_seconds": {"": reading.age}, "refresh_duration_seconds": {"": reading.duration}}
+    gauges["events"] = {state: count for state, count in backlog.total.by_state.items() if count is not None}
+    gauges["oldest_waiting_seconds"] = {"": backlog.total.oldest_age or 0.0}
     if not backlog.has_outbox:
         return gauges
     return {
         **gauges,
-        "destination_waiting": {destination.name: destination.waiting for destination in backlog.destinations},
-        "destination_oldest_seconds": {
+        "destination_unsent": {destination.name: destination.waiting for destination in backlog.destinations},
+        "destination_oldest_unsent_seconds": {
             destination.name: destination.oldest_age for destination in backlog.destinations
         },
-        "deliveries": dict.fromkeys(_DELIVERY_STATES, 0) | dict(backlog.states),
+        "unsent_deliveries": {
+            state.replace("READY", "PENDING"): backlog.states.get(state, 0) for state in _DELIVERY_STATES
+        },
         "holds": dict.fromkeys(_HOLD_REASONS, 0) | dict(backlog.holds),
-        "oldest_seconds": {"": backlog.oldest_age or 0.0},
+        "oldest_unsent_seconds": {"": backlog.oldest_age or 0.0},
         "relays": {"": backlog.relays},
         "between_runs": {"": float(backlog.between_runs)},
         "partitions_unowned": {"": backlog.unowned},

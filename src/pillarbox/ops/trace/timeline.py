@@ -6,28 +6,18 @@ import shlex
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final, Literal
+from typing import Literal
 
 from pillarbox.ops.sql.deliveries import DeliveryState
 from pillarbox.ops.sql.inbox import IN_DOUBT_STATES
 from pillarbox.ops.sql.parked_health import ParkedRow
+from pillarbox.ops.states import STATE_NAMES
 from pillarbox.ops.systems import format_consumer_options
 from pillarbox.ops.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
 from pillarbox.support.text.i18n import gettext
 
 StepOutcome = Literal["good", "bad", "open", "operator"]
 """The step succeeded ("good"), failed ("bad"), is unfinished ("open"), or was an operator's action ("operator")."""
-
-_STATE_LABELS: Final = {
-    "PENDING": gettext("PENDING"),
-    "RETRY": gettext("RETRY"),
-    "SCHEDULED": gettext("SCHEDULED"),
-    "HELD": gettext("HELD"),
-    "DEAD": gettext("DEAD"),
-    "DISCARDED": gettext("DISCARDED"),
-    "CANCELED": gettext("CANCELED"),
-    "ORPHAN": gettext("ORPHAN"),
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +107,9 @@ def _verdict_when_not_in_outbox(facts: TraceFacts, applied_by: str) -> Verdict:
 
 def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
     deliveries = facts.outbox.deliveries if facts.outbox else ()
-    if facts.outbox and facts.outbox.by_debezium and deliveries[0].state == "PENDING":
+    # A consumer can fail an event before its receipt is written. The failure then matters more.
+    deliveries = tuple(delivery for delivery in deliveries if delivery.state != "PENDING" or not delivery.in_consumers)
+    if facts.outbox and facts.outbox.by_debezium and deliveries and deliveries[0].state == "PENDING":
         summary = gettext("Committed. Debezium may have published it already; receipts are written later.")
         yield Verdict("pending", summary, "pillarbox debezium confirm")
     for state in ("ORPHAN", "DEAD", "HELD", "RETRY", "PENDING", "DISCARDED"):
@@ -145,23 +137,32 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
 
 
 def _parked_verdict(parked: ParkedRow, selection: str) -> Verdict:
-    if parked.state == "DEAD":
-        summary = gettext("{consumer} dead-lettered it: {error}", consumer=parked.consumer, error=parked.error)
-        return Verdict("consumer_dead_letter", summary, f"pillarbox failures replay {parked.event_id} {selection}")
-    summary = gettext("Parked by {consumer}: {state}.", consumer=parked.consumer, state=_describe_parked(parked))
-    return Verdict("parked", summary, f"pillarbox failures list {selection}")
+    consumer, state = parked.consumer, _describe_parked(parked)
+    match parked.state:
+        case "DEAD":
+            summary = gettext("Dead letter in {consumer}: {error}", consumer=consumer, error=parked.error)
+            return Verdict("consumer_dead_letter", summary, f"pillarbox failures replay {parked.event_id} {selection}")
+        case "RETRY":
+            summary = gettext("Retrying in {consumer}: {error}", consumer=consumer, error=parked.error or state)
+            return Verdict("consumer_retry", summary, f"pillarbox failures list {selection}")
+        case "HELD":
+            summary = gettext("Held in {consumer}: {state}.", consumer=consumer, state=state)
+            return Verdict("consumer_held", summary, f"pillarbox failures list {selection}")
+        case _:
+            summary = gettext("Pending in {consumer}: {state}.", consumer=consumer, state=state)
+            return Verdict("not_applied", summary, "pillarbox status")
 
 
 def _describe_parked(parked: ParkedRow) -> str:
     if parked.state == "DEAD":
-        return gettext("dead-lettered")
+        return gettext("no longer retried")
     if parked.is_claimed:
         return gettext("the events of its key are running")
     if parked.due_at is None:
-        return gettext("held behind a dead letter")
-    if parked.state == "HELD":
-        return gettext("held until the earlier events of its key are finished")
-    return gettext("attempt {number} is due at {time:%F %T} UTC", number=parked.attempts + 1, time=parked.due_at)
+        return gettext("behind a dead letter")
+    if parked.state == "RETRY":
+        return gettext("attempt {number} is due at {time:%F %T} UTC", number=parked.attempts + 1, time=parked.due_at)
+    return gettext("behind a failed event") if parked.state == "HELD" else gettext("waiting for a worker")
 
 
 def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
@@ -171,15 +172,15 @@ def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
             summary = gettext("Not queued for {to} and has no receipt, so no relay will publish it.", to=destination)
             return Verdict("orphan", summary, f"pillarbox requeue {event_id}")
         case "DEAD":
-            summary = gettext("Dead letter for {to}: {error}", to=destination, error=error)
+            summary = gettext("Dead letter in the relay, for {to}: {error}", to=destination, error=error)
             return Verdict("dead", summary, f"pillarbox failures replay {event_id}")
         case "HELD":
-            summary = gettext("Held for {to}: {error}", to=destination, error=error)
+            summary = gettext("Held in the relay, for {to}: {error}", to=destination, error=error)
             return Verdict(
                 "held", summary, f"pillarbox failures list --destination {shlex.quote(delivery.destination.name)}"
             )
         case "RETRY":
-            summary = gettext("Publishing to {to} will be retried. Last error: {error}", to=destination, error=error)
+            summary = gettext("Retrying in the relay, for {to}: {error}", to=destination, error=error)
             return Verdict("retry", summary, f"pillarbox failures show {event_id}")
         case "DISCARDED":
             return Verdict(
@@ -243,7 +244,7 @@ def _delivery_step(delivery: DeliveryState, outbox_name: str) -> Step:
         position = _format_position(delivery)
         description = gettext("published to {position} (relay {relay})", position=position, relay=delivery.relay)
         return Step(delivery.at, outbox_name, description)
-    state, destination = _STATE_LABELS.get(delivery.state, delivery.state), delivery.destination.name
+    state, destination = STATE_NAMES.get(delivery.state, delivery.state), delivery.destination.name
     if delivery.due_at:
         description = gettext("{state} for {to}, due {time:%F %T}", state=state, to=destination, time=delivery.due_at)
     else:
@@ -276,8 +277,9 @@ def _consumer_steps(consumer: ConsumerRecord) -> Iterator[Step]:
         detail = f"{row.reason} (was: {row.error})" if row.error else row.reason
         yield Step(row.acted_at, consumer.name, description, detail, "operator")
     if parked := consumer.parked:
-        yield Step(parked.parked_at, consumer.name, gettext("parked"), outcome="open")
-        yield Step(None, consumer.name, _describe_parked(parked), parked.error, "bad" if parked.error else "open")
+        yield Step(parked.parked_at, consumer.name, gettext("received"), outcome="open")
+        description = gettext("{state}: {detail}", state=STATE_NAMES[parked.state], detail=_describe_parked(parked))
+        yield Step(None, consumer.name, description, parked.error, "bad" if parked.error else "open")
     elif not consumer.applied_at:
         yield Step(None, consumer.name, gettext("no inbox record"), outcome="open")
     elif not consumer.is_discarded:  # Discarding also writes an inbox record.

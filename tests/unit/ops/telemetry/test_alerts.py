@@ -29,7 +29,7 @@ def test_each_cause_that_needs_an_operator_fires_one_alert(tmp_path: Path) -> No
 
 @pytest.mark.integration  # downloads promtool
 def test_grafana_dashboard_uses_valid_promql_and_existing_metrics(tmp_path: Path) -> None:
-    text = (DEPLOY / "grafana.json").read_text().replace("$__rate_interval", "1m")
+    text = (DEPLOY / "grafana.json").read_text().replace("$__rate_interval", "1m").replace("$__range", "1h")
     assert set(re.findall(r"pillarbox_\w+", text)) <= set(metric_names())
     queries = [target["expr"] for panel in json.loads(text)["panels"] for target in panel["targets"]]
     rules = [{"record": f"query{n}", "expr": query} for n, query in enumerate(queries)]

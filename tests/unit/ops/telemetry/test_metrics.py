@@ -59,15 +59,15 @@ def test_counters_and_gauges_are_labeled_with_the_outbox() -> None:
 def test_backlog_metrics_include_empty_states_and_reasons() -> None:
     backlog = Backlog({"READY": 3, "DEAD": 1}, {"backoff": 2}, 1.5, relays=2, unowned=0)
     samples = values(shop=BacklogReading(backlog, age=0.5, duration=0.01, errors=0))
-    assert samples["pillarbox_outbox_deliveries", "shop", "READY"] == 3
-    assert samples["pillarbox_outbox_deliveries", "shop", "HELD"] == 0
+    assert samples["pillarbox_outbox_unsent_deliveries", "shop", "PENDING"] == 3
+    assert samples["pillarbox_outbox_unsent_deliveries", "shop", "HELD"] == 0
     assert samples["pillarbox_outbox_holds", "shop", "backoff"] == 2
-    assert samples["pillarbox_outbox_oldest_seconds", "shop"] == 1.5
+    assert samples["pillarbox_outbox_oldest_unsent_seconds", "shop"] == 1.5
 
 
 def test_backlog_metrics_are_absent_until_a_query_succeeds() -> None:
     samples = values(shop=BacklogReading(None, age=9, duration=0, errors=3))
-    assert not [key for key in samples if key[0] == "pillarbox_outbox_deliveries"]
+    assert not [key for key in samples if key[0] == "pillarbox_outbox_unsent_deliveries"]
     assert samples["pillarbox_outbox_refresh_errors_total", "shop"] == 3
 
 

@@ -48,10 +48,12 @@ class ExpectedAlert(NamedTuple):
 
 
 BACKLOG_ALERT: Final = ExpectedAlert(
-    "the age of events", "pillarbox_outbox_oldest_seconds", "pillarbox_outbox_oldest_seconds"
+    "the age of events", r"pillarbox_outbox_oldest_(unsent|waiting)_seconds", "pillarbox_outbox_oldest_unsent_seconds"
 )
 DEAD_LETTER_ALERT: Final = ExpectedAlert(
-    "dead letters", r'pillarbox_outbox_\w{1,60}\{[^}]{0,500}["|](DEAD|dead-letters)', "pillarbox_outbox_deliveries"
+    "dead letters",
+    r'pillarbox_outbox_\w{1,60}\{[^}]{0,500}["|](DEAD|dead[-_]letters)',
+    "pillarbox_outbox_unsent_deliveries",
 )
 
 
@@ -67,16 +69,16 @@ def backlog(context: CheckContext) -> Iterator[Evidence]:
             yield warned(f"{finding.title}: {counted(finding.events or 0, 'event')} affected", "pillarbox status")
     elif status.facts.mode == modes.DEBEZIUM:
         yield unknown("only the connector knows which events it has published", "pillarbox debezium check")
-    elif status.oldest_age is None:
-        yield passed("no events are waiting")
+    elif (oldest_age := status.facts.relay_counts.oldest_age) is None:
+        yield passed("no events are waiting to be published")
     else:
-        yield passed(f"the oldest event has waited for {age(status.oldest_age)}")
+        yield passed(f"the oldest unsent event has waited for {age(oldest_age)}")
     yield _check_alert(context, BACKLOG_ALERT)
 
 
 @check(
     title=gettext("Dead letters trigger an alert"),
-    why=gettext("A dead letter stays unpublished, and blocks its key, until an operator replays or discards it."),
+    why=gettext("A dead letter stays unpublished, and holds its key, until an operator replays or discards it."),
 )
 def dead_letters(context: CheckContext) -> Iterator[Evidence]:
     """Report the dead letters that `pillarbox status` finds. With --prometheus, also look for an alert on them."""
@@ -84,7 +86,7 @@ def dead_letters(context: CheckContext) -> Iterator[Evidence]:
     for finding in findings:
         yield warned(finding.title, "pillarbox failures list")
     if not findings:
-        yield passed("there are no dead letters")
+        yield passed("the relay has no dead letters")
     yield _check_alert(context, DEAD_LETTER_ALERT)
 
 

@@ -188,7 +188,7 @@ def fencing(context: CheckContext) -> Iterator[Evidence]:
 
 @check(
     title=gettext("Retries use backoff, jitter and a limit"),
-    why=gettext("Simultaneous retries overload a recovering broker, and endless retries block a key forever."),
+    why=gettext("Simultaneous retries overload a recovering broker, and endless retries hold a key forever."),
 )
 def retry_policy(context: CheckContext) -> Iterator[Evidence]:
     """Check the `relay.retry` settings of this process, which are assumed to be the same as those of the relays."""
