@@ -153,7 +153,7 @@ def test_an_action_leaves_out_a_dead_letter_that_failed_after_the_confirmation(s
 def test_a_canary_that_no_consumer_processes_stops_the_replay(shop: Shop, run: Run) -> None:
     shop.park(parked_event("a-1", "a", "KeyError: 1"), parked_event("b-1", "b", "KeyError: 1"))
     result = run("failures", "replay", "--all", "--yes", "--canary", "--canary-timeout", "0.1")
-    assert (result.code, "is still RETRY" in result.out) == (1, True)
+    assert (result.code, "is still retrying" in result.out) == (1, True)
     assert states(shop) == {"a-1": "RETRY", "b-1": "DEAD"}
 
 

@@ -122,7 +122,7 @@ def test_the_broker_alone_reveals_a_stopped_consumer_with_another_database(pipel
     def read_status_with_age() -> Any:
         status = wait_for_causes(pipeline, "consumer-down", options=options, consumer="stock", lag_events=4, rate=None)
         # RabbitMQ samples a queue's length only every 5 seconds. Until then, the age is unknown.
-        return (status["consumers"][0]["lag_seconds"] or 0) > 1 and status
+        return (status["consumers"][0]["oldest_age_seconds"] or 0) > 1 and status
 
     status = wait_until(read_status_with_age, 60, "the age of the waiting events")
     assert "--inbox URL" in status["not_checked"][0]

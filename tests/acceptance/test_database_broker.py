@@ -55,7 +55,7 @@ def test_an_operator_can_inspect_replay_erase_retire_and_prune(inline: Inline, d
     run("relay", "--until-empty")
     consume(shop, "stock", 3, fail_on=1)
 
-    assert '"lag_events": 3' in run("status", "--json", codes=(0, 1, 7))
+    assert '"pending": 3' in run("status", "--json", codes=(0, 1, 7))
     assert "old on orders: 0 processes, 3 waiting" in run("doctor", "--only", "database-broker", codes=(7,))
     assert "no such order" in run("trace", event_ids[1], "--consumer", "stock=orders", codes=(0, 1, 7))
     dead_letters = ("--consumer", "stock")

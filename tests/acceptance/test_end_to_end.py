@@ -50,7 +50,7 @@ def assert_delivered_end_to_end(cli: Cli, database: str, broker: str, topic: str
         result = consumer.ended()
     assert result.code == 0, result.err
     assert f'"applied": {EVENTS}' in result.out
-    assert cli.run("status", "--json", env=env).json["counts"]["SENT"] == EVENTS
+    assert cli.run("status", "--json", env=env).json["relay"]["counts"]["SENT"] == EVENTS
 
 
 def test_mysql_to_kafka(cli: Cli, mysql_url: str, kafka_url: str, make_topic: MakeTopic) -> None:

@@ -66,7 +66,7 @@ def drain(inline: Inline, shop: Shop) -> int:
 
 def test_holds_appear_in_status_and_in_the_list_with_their_reason(inline: Inline, held: HeldShop) -> None:
     counts = inline.run("status", "--json", env=held.env).json
-    assert (counts["counts"]["HELD"], counts["counts"]["DEAD"], counts["waiting"]) == (2, 1, 2)
+    assert (counts["relay"]["counts"]["HELD"], counts["relay"]["counts"]["DEAD"], counts["waiting"]) == (2, 1, 2)
     assert "blocked by another event of their key or destination" in inline.run("status", env=held.env).out
     listing = inline.run("failures", "list", "--json", env=held.env).json
     (failure,) = listing["failures"]

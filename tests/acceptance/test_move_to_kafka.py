@@ -91,7 +91,7 @@ def test_no_event_is_lost_repeated_or_reordered_by_the_move(
 
     def lag() -> dict[str, int]:
         consumers = inline.run("status", "--json", env=shop.env).json["consumers"]
-        return {consumer["consumer"]: consumer["lag_events"] for consumer in consumers}
+        return {consumer["consumer"]: consumer["waiting"] for consumer in consumers}
 
     def replay(consumer: str) -> None:
         shop.execute(f"DELETE FROM faults WHERE consumer = '{consumer}' AND kind = 'dead'")

@@ -124,7 +124,7 @@ def test_each_command_uses_the_selected_outbox(inline: Inline, tmp_path: Path) -
     assert run("failures", "list", "--key", "k")["failures"] == []
     assert run("relay", "--until-empty")["sent"] == 1
     assert run("prune", "--keep", "0s")["removed"] == 1
-    assert inline.run("status", "--json", "--outbox", "one").json["counts"]["SENT"] == 0
+    assert inline.run("status", "--json", "--outbox", "one").json["relay"]["counts"]["SENT"] == 0
     for missing in (("failures", "release", "k"), ("failures", "discard", "k", "--reason", "none")):
         assert inline.run(*missing, "--outbox", "two").code == 1
 

@@ -1,6 +1,7 @@
 """`pillarbox status` shows how many events are in each state."""
 
 import json
+import re
 
 from pillarbox.db.connections.engines import relay_engine
 from tests.acceptance.processes import Cli, Inline
@@ -9,19 +10,18 @@ from tests.acceptance.shop import Shop
 
 def test_status_shows_counts_by_state_and_the_age_of_the_oldest_event(inline: Inline, shop: Shop) -> None:
     empty = inline.run("status", "--json", env=shop.env).json
-    assert empty["counts"] == {"PENDING": 0, "PROCESSING": 0, "RETRY": 0, "SENT": 0, "DEAD": 0}
+    assert empty["relay"]["counts"] == {"PENDING": 0, "PROCESSING": 0, "RETRY": 0, "SENT": 0, "DEAD": 0}
     assert (empty["waiting"], empty["oldest_age_seconds"]) == (0, None)
 
     shop.add_events(3)
     shop.dead_letter_all()
     shop.add_events(4)
     status = inline.run("status", "--json", env=shop.env).json
-    assert (status["counts"]["PENDING"], status["counts"]["DEAD"], status["waiting"]) == (4, 3, 4)
+    assert (status["relay"]["counts"]["PENDING"], status["relay"]["counts"]["DEAD"], status["waiting"]) == (4, 3, 4)
     assert 0 <= status["oldest_age_seconds"] < 60
 
     table = inline.run("status", env=shop.env)
-    assert "PENDING" in table.out
-    assert "oldest unconfirmed" in table.out
+    assert re.search(r"dead letters +oldest waiting *\n relay +4 +0 +0 +3 ", table.out), table.out
 
 
 def test_status_watch_shows_changes_until_it_is_interrupted(cli: Cli, shop: Shop) -> None:
@@ -38,7 +38,7 @@ def test_status_watch_shows_changes_until_it_is_interrupted(cli: Cli, shop: Shop
 
 def test_status_watch_into_a_pipe_prints_one_table_after_the_other(cli: Cli, shop: Shop) -> None:
     with cli.started("status", "--watch", "0.1", env=shop.env) as process:
-        process.until(lambda: process.out.count("PENDING") >= 3)
+        process.until(lambda: process.out.count("oldest waiting") >= 3)
         process.interrupt()
         assert process.ended().code == 130
 

@@ -38,7 +38,7 @@ def test_a_cancellation_commits_and_rolls_back_with_its_transaction(outbox: SqlO
     assert arrived(broker) == arrived(broker, "audit") == ["kept"]
     assert statuses(outbox) == ["CANCELED", "CANCELED", "SENT", "SENT"]
     status = Monitor(outbox.engine).status()
-    assert (status.waiting, status.facts.orphans) == (0, None)
+    assert (status.facts.total_counts.waiting, status.facts.orphans) == (0, None)
     results = cancel(outbox, kept), cancel(outbox, str(uuid4()))
     assert results == (CancelResult.TOO_LATE, CancelResult.NOT_FOUND)
     assert not any(results)

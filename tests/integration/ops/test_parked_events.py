@@ -22,6 +22,7 @@ from pillarbox.ops.erase import Erasure
 from pillarbox.ops.facts import Finding
 from pillarbox.ops.reconcile import Scope, reconcile
 from pillarbox.ops.sql.inbox import find_received
+from pillarbox.ops.sql.parked_health import read_consumer_states
 from pillarbox.ops.status import Monitor, discard_parked
 from pillarbox.ops.systems import InboxAccess, OutboxAccess, Systems
 from pillarbox.ops.trace import trace
@@ -111,12 +112,30 @@ def test_an_event_behind_a_dead_letter_is_critical_and_counts_as_lag_that_no_wor
     assert stock.severities() == {"consumer-held-keys": "critical", "consumer-dead-letters": "warning"}
     status = Monitor(stock.outbox.engine).status()
     (consumer,), (row,) = status.facts.consumers, build_consumer_rows([], status.facts)
-    assert (consumer.waiting, consumer.ready or 0, row.parked, row.dead_letters) == (1, 0, 1, 1)
+    assert (consumer.waiting, consumer.ready or 0, row.state.counts.held, row.state.counts.dead_letters) == (1, 0, 1, 1)
     assert SECRET in str(status)
     assert SECRET not in str(redact_for(None, DashboardOptions(), {"status": status}))
     stock.act("first", "replay")
     assert stock.severities() == {}
     assert Monitor(stock.outbox.engine).status().facts.consumers[0].ready == 2
+
+
+def test_an_event_is_held_only_behind_a_failed_event(stock: Stock) -> None:
+    stock.park("running", None, key="a", claim="worker")
+    stock.park("next", None, key="a")
+    stock.park("failed", RETRY, key="b")
+    stock.park("behind", None, key="b")
+    stock.run(f"UPDATE pillarbox_inbox_hold SET due_at = {LONG_AGO}")  # The retry is overdue.
+    assert Monitor(stock.outbox.engine).status().facts.total_counts[:4] == (2, 1, 1, 0)
+    states = stock.transactions.read(lambda conn: read_consumer_states(conn, ["running", "next", "failed", "behind"]))
+    assert {state.event_id: state.code for state in states} == {"failed": "RETRY", "behind": "HELD"}
+
+
+def test_the_totals_include_a_consumer_that_has_no_heartbeat(stock: Stock) -> None:
+    stock.park("failed", DEAD)
+    stock.run("DELETE FROM pillarbox_inbox_consumer")
+    backlog = Monitor(stock.outbox.engine).backlog()
+    assert (backlog.total.dead_letters, [consumer.counts.dead_letters for consumer in backlog.consumers]) == (1, [1])
 
 
 def test_an_effect_in_doubt_must_be_resolved_before_its_dead_letter_is_replayed(stock: Stock) -> None:
@@ -181,7 +200,7 @@ def test_half_of_a_limit_warns_and_names_the_unknown_type_and_the_limit_is_criti
 def test_the_overview_graphs_show_handled_and_failed_events(stock: Stock) -> None:
     stock.send_heartbeat(history=[heartbeats.Minute(600, 120, 0), heartbeats.Minute(300, 0, 180)])
     history = build_history(Monitor(stock.outbox.engine).status())
-    assert (history.handled.peak, history.failed.peak, history.failed.now) == (2, 3, 0)
+    assert (history.handled.peak, history.failed.peak, history.failed.value) == (120, 180, 180)
 
 
 def test_trace_and_reconcile_show_parked_events_and_do_not_report_them_as_missing(stock: Stock) -> None:
@@ -196,11 +215,18 @@ def test_trace_and_reconcile_show_parked_events_and_do_not_report_them_as_missin
     stock.park(retried, RETRY)
 
     traces = [trace(stock.systems, event_id) for event_id in ids]
-    assert [found.verdict.name for found in traces] == ["applied", "consumer_dead_letter", "parked", "parked"]
+    assert [found.verdict.name for found in traces] == [
+        "applied",
+        "consumer_dead_letter",
+        "consumer_held",
+        "consumer_retry",
+    ]
     assert "behind a dead letter" in traces[2].verdict.summary
     assert "attempt 2 is due" in traces[3].verdict.summary
     assert stock.transactions.read(lambda connection: find_received(connection, "stock", [*ids, "other"])) == {*ids}
-    wait_until(lambda: reconcile(stock.systems, Scope(grace=0)).found == {"consumer_dead_letter": 1, "parked": 2})
+    wait_until(
+        lambda: reconcile(stock.systems, Scope(grace=0)).found == {"consumer_dead_letter": 1, "consumer_waiting": 2}
+    )
 
     stock.act(dead, "discard")
     discarded = trace(stock.systems, dead)

@@ -121,4 +121,4 @@ def test_the_pipeline_marks_the_stage_that_fails_and_the_stage_where_events_wait
 def test_the_pipeline_does_not_count_parked_events_as_handled(handled: int, is_idle: bool) -> None:
     facts = facts_of([beat(rate=5.0, history=[Minute(30, handled, failed=300)])], group(1))
     handlers = build_pipeline(Status([], {}, frozenset(), facts))[-1]
-    assert (handlers.value == "0 per second") is is_idle
+    assert (handlers.value == "0 in the last hour") is is_idle

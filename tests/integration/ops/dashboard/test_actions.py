@@ -140,13 +140,13 @@ def test_a_consumers_holds_and_dead_letters_have_the_same_actions_as_the_relays(
         dashboard.shop.park(parked_event(f"{key}-1", key, f"KeyError: {key}"), parked_event(f"{key}-2", key))
     dashboard.shop.park(parked_event("e-1", "e", "TimeoutError: later", delay=3_600))
 
-    page = dashboard.open("waiting").assert_text("5 keys wait in consumers", "Held keys of stock")
+    page = dashboard.open("waiting").assert_text("5 keys wait in consumers", "Held keys in stock")
     form = page.go("events?error=Timeout").click("Replay…").assert_text("still being retried")
     page = form.send(reason="up again").go("waiting")
     page = page.click("Release…").assert_text("1 event of 1 key").send(reason="urgent")
     page = page.click("Discard…").assert_text("stock never processes these").send(reason="spam", number="1")
     page = page.go("failures").assert_text("4 failed events, 4 reasons", 'File "shop.py"')
-    form = page.click("Discard…").assert_text("Nothing waits behind them")
+    form = page.click("Discard…").assert_text("No event is held behind them")
     form = form.send(reason="obsolete", number="1").click("Discard…")
     form.assert_text("1 event of 1 key will be processed without them").send(reason="obsolete", number="1")
 

@@ -65,7 +65,7 @@ def test_the_commands_need_only_the_inbox(service: DashboardHarness, inline: Inl
 
 @on_servers
 def test_the_dashboard_shows_and_audits_with_only_the_inbox(service: DashboardHarness) -> None:
-    overview = service.open().assert_text("has 1 dead letter", "Handled per second")
+    overview = service.open().assert_text("has 1 dead letter", "Dead letters 1")
     assert "Relays" not in overview.text
     for screen in (*SCREENS, f"event?id={EVENT_ID}"):
         page = overview.go(screen)

@@ -76,12 +76,14 @@ def count_pages(engine: Engine, read: Callable[[], object]) -> int:
 @pytest.mark.parametrize("keys", [EVENTS, *(pytest.param(keys, marks=pytest.mark.long) for keys in (10, 5_000))])
 def test_status_a_scrape_and_the_dashboard_read_few_pages(dashboard: DashboardHarness, keys: int) -> None:
     park_events(dashboard.engine, keys)
+    dashboard.add(*"abc" * 10)
+    dashboard.relay().run(until_empty=True)
     facts = Monitor(dashboard.engine).status().facts
-    assert (facts.count_parked(), facts.count_parked("DEAD")) == (EVENTS, keys // 2)
+    assert (facts.total_counts.waiting, facts.total_counts.dead_letters) == (EVENTS - keys // 2, keys // 2)
     readers = {
         "status": Monitor(dashboard.engine).status,
         "scrape": partial(collect_backlog, Config(database=dashboard.shop.database)),
-        **{screen: partial(dashboard.open, screen) for screen in ("now", "failures", "waiting")},
+        **{screen: partial(dashboard.open, screen) for screen in ("now", "events", "failures", "waiting")},
     }
     pages = {name: count_pages(dashboard.engine, read) for name, read in readers.items()}
     print(pages)

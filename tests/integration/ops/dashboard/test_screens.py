@@ -168,7 +168,8 @@ def test_demo_shows_its_incidents_on_the_dashboard_and_cleans_up(cli: Cli) -> No
         until(lambda: "invoice.issued" in overview_page.go("failures").text, "the dead letters")
         overview_page.go("failures").click("Replay…").send()
         until(
-            lambda: "Relay dead letters 0" in (text := overview_page.go("now").text) and "held" not in text, "the cure"
+            lambda: "Held 0 Dead letters 0" in (text := overview_page.go("now").text) and "some keys held" not in text,
+            "the cure",
         )
         demo.interrupt()
         assert demo.ended(60).assert_stderr().code == 130
