@@ -14,6 +14,7 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
 from pillarbox.ops.diagnose import runbooks
 from pillarbox.ops.doctor.runner import CHECKS
+from pillarbox.ops.states import STATE_NAMES
 from pillarbox.ops.telemetry.metrics import metric_names
 from pillarbox.support.config import FLAGS, environment_variable, setting_keys
 from tests.docs.test_cli_help import COMMANDS
@@ -73,8 +74,8 @@ def test_every_table_column_and_state_is_described() -> None:
     described = sections("tables")
     for name, table in {**outbox_metadata.tables, **inbox_metadata.tables, **archive_metadata.tables}.items():
         assert re.findall(r"^\| `(\w+)` \|", described[name], re.MULTILINE) == table.columns.keys()
-    states = {"PENDING", "PROCESSING", "RETRY", "SCHEDULED", "HELD", "SENT", "DEAD", "DISCARDED", "CANCELED", "ORPHAN"}
-    assert set(re.findall(r"^\| `(\w+)` \|", described["States"], re.MULTILINE)) == states
+    page = (ROOT / "docs/operations/troubleshooting.md").read_text()
+    assert not [code for code, name in STATE_NAMES.items() if not re.search(rf"\| \[?{name}\S* \| `{code}`", page)]
 
 
 def test_every_doctor_check_is_described() -> None:

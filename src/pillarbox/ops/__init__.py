@@ -1,4 +1,4 @@
-"""Inspect and repair an outbox: its status, detected problems, dead letters, blocked keys, tracing and reconciliation.
+"""Inspect and repair an outbox: its status, detected problems, dead letters, held keys, tracing and reconciliation.
 
 The CLI, the dashboard and the metrics all use this package, so they always report the same facts.
 """

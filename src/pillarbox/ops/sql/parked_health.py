@@ -229,8 +229,8 @@ def read_consumer_states(connection: Connection, event_ids: Sequence[str]) -> li
     discarded = select(*repair["event_id", "consumer"], literal_column("'DISCARDED'"), null())
     discarded = discarded.where(repair.action.in_(("discard", "erase")))
     for ids in chunked(sorted({*event_ids}), PAGE_SIZE):
-        query = union_all(parked.where(_parked.event_id.in_(ids)), discarded.where(repair.event_id.in_(ids)))
-        rows += connection.execute(query)
+        lookups = parked.where(_parked.event_id.in_(ids)), discarded.where(repair.event_id.in_(ids))
+        rows += connection.execute(union_all(*lookups))
     return [state for state in map(ConsumerState._make, rows) if state.code != "PENDING"]
 
 

@@ -140,8 +140,8 @@ def test_a_consumers_holds_and_dead_letters_have_the_same_actions_as_the_relays(
         dashboard.shop.park(parked_event(f"{key}-1", key, f"KeyError: {key}"), parked_event(f"{key}-2", key))
     dashboard.shop.park(parked_event("e-1", "e", "TimeoutError: later", delay=3_600))
 
-    page = dashboard.open("waiting").assert_text("5 keys wait in consumers", "Held keys in stock")
-    form = page.go("events?error=Timeout").click("Replay…").assert_text("still being retried")
+    page = dashboard.open("waiting").assert_text("4 events are held", "Held keys in stock")
+    form = page.go("events?error=Timeout").click("Replay…").assert_text("still retrying")
     page = form.send(reason="up again").go("waiting")
     page = page.click("Release…").assert_text("1 event of 1 key").send(reason="urgent")
     page = page.click("Discard…").assert_text("stock never processes these").send(reason="spam", number="1")
