@@ -143,7 +143,7 @@ def _parked_verdict(parked: ParkedRow, selection: str) -> Verdict:
             summary = gettext("Dead letter in {consumer}: {error}", consumer=consumer, error=parked.error)
             return Verdict("consumer_dead_letter", summary, f"pillarbox failures replay {parked.event_id} {selection}")
         case "RETRY":
-            summary = gettext("Retrying in {consumer}: {error}", consumer=consumer, error=parked.error or state)
+            summary = gettext("Retrying in {consumer}: {state}.", consumer=consumer, state=state)
             return Verdict("consumer_retry", summary, f"pillarbox failures list {selection}")
         case "HELD":
             summary = gettext("Held in {consumer}: {state}.", consumer=consumer, state=state)

@@ -108,10 +108,10 @@ def test_graphs_mark_the_start_of_the_problem() -> None:
         Status([finding], {}, frozenset(), Facts(now, backlog=Backlog({}, {}, 600.0, 0, 0), stats=minutes))
     )
 
-    assert (hour.minutes, hour.rate.peak, hour.rate.now) == (60, 10, 0)
-    assert (hour.dead.peak, hour.dead.now) == (6, 0)
-    assert hour.oldest.peak == hour.oldest.now == 600
-    assert re.search(rf" {hour.problem_x:.1f},0\.0( \S+,100\.0)+$", hour.rate.points)
+    assert (hour.minutes, hour.sent.peak, hour.sent.value) == (60, 600, 49 * 600)
+    assert (hour.dead.peak, hour.dead.value) == (6, 6)
+    assert hour.oldest.peak == hour.oldest.value == 600
+    assert re.search(rf" {hour.problem_x:.1f},0\.0( \S+,100\.0)+$", hour.sent.points)
 
 
 def test_findings_are_translated_but_their_evidence_is_not(dashboard: DashboardHarness) -> None:
