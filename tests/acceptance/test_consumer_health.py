@@ -68,7 +68,7 @@ def test_a_stopped_consumer_is_reported_with_its_lag_until_it_is_retired(pipelin
     with pipeline.consuming():
         pipeline.wait_for_inbox_records(3)
         status = wait_for_causes(
-            pipeline, consumer="stock", source=pipeline.source, instances=1, members=1, lag_events=0
+            pipeline, consumer="stock", source=pipeline.source, instances=1, members=1, waiting=0
         )
         assert status["checked"][-2:] == ["the lag of stock", "the handlers of stock"]
     with create_engine(pipeline.shop.database, poolclass=NullPool).connect() as connection:
@@ -76,7 +76,7 @@ def test_a_stopped_consumer_is_reported_with_its_lag_until_it_is_retired(pipelin
     (event_id, *_) = pipeline.order(5)
     pipeline.relay()
 
-    wait_for_causes(pipeline, "consumer-down", instances=0, members=0, lag_events=5)
+    wait_for_causes(pipeline, "consumer-down", instances=0, members=0, waiting=5)
     result = pipeline.run("status")
     assert result.code == 1
     assert "CRITICAL  Consumer 'stock'" in result.out
@@ -89,7 +89,7 @@ def test_a_stopped_consumer_is_reported_with_its_lag_until_it_is_retired(pipelin
     assert wait_for_causes(pipeline)["consumers"] == []
     if pipeline.shop.broker.startswith("database"):  # one broker is enough to show that it can return
         with pipeline.consuming():
-            wait_for_causes(pipeline, consumer="stock", instances=1, lag_events=0)
+            wait_for_causes(pipeline, consumer="stock", instances=1, waiting=0)
 
 
 @pytest.mark.parametrize("pipeline", [KAFKA, RABBITMQ], indirect=True)
@@ -120,7 +120,7 @@ def test_the_broker_alone_reveals_a_stopped_consumer_with_another_database(pipel
     pipeline.relay()
 
     def read_status_with_age() -> Any:
-        status = wait_for_causes(pipeline, "consumer-down", options=options, consumer="stock", lag_events=4, rate=None)
+        status = wait_for_causes(pipeline, "consumer-down", options=options, consumer="stock", waiting=4, rate=None)
         # RabbitMQ samples a queue's length only every 5 seconds. Until then, the age is unknown.
         return (status["consumers"][0]["oldest_age_seconds"] or 0) > 1 and status
 
@@ -196,7 +196,7 @@ def test_a_consumer_that_fails_everything_is_critical_and_retiring_it_discards_i
         raise LookupError("no such article")
 
     with consumer.start(60):
-        status = wait_for_causes(pipeline, "consumer-failing", parked=6, lag_events=6)
+        status = wait_for_causes(pipeline, "consumer-failing", pending=0, waiting=6)
         assert "no such article" in str(status["findings"])
         assert pipeline.run("status").code == 1
     with pipeline.engine.connect() as connection:

@@ -67,7 +67,7 @@ def drain(inline: Inline, shop: Shop) -> int:
 def test_holds_appear_in_status_and_in_the_list_with_their_reason(inline: Inline, held: HeldShop) -> None:
     counts = inline.run("status", "--json", env=held.env).json
     assert (counts["relay"]["counts"]["HELD"], counts["relay"]["counts"]["DEAD"], counts["waiting"]) == (2, 1, 2)
-    assert "blocked by another event of their key or destination" in inline.run("status", env=held.env).out
+    assert "total 0 0 2 1" in " ".join(inline.run("status", env=held.env).out.split())
     listing = inline.run("failures", "list", "--json", env=held.env).json
     (failure,) = listing["failures"]
     expected = {"key": "7", "destination": "orders", "state": "DEAD", "event_id": held.ids[0], "held": 2}
@@ -109,12 +109,12 @@ def test_discard_keeps_the_head_for_auditing_and_unblocks_later_events(
     assert held.states() == ["DISCARDED", "SENT", "SENT"]
     audit = held.shop.rows("SELECT action, acted_by, reason, attempts, error FROM pillarbox_repair")
     assert audit == [("discard", "anna", "order was cancelled", 3, "unroutable: [no] such exchange")]
-    assert "will never be published" in inline.run("status", env=held.env).out
+    assert "1 discarded" in inline.run("status", env=held.env).out
     assert inline.run("failures", "replay", held.ids[0], env=held.env).code == 1
     shown = inline.run("failures", "show", held.ids[0], "--json", env=held.env).json
     assert [letter["state"] for letter in shown["failures"]] == ["DISCARDED"]
     assert shown["repairs"][0]["acted_by"] == "anna"
-    assert "DISCARDED" in inline.run("failures", "show", held.ids[0], env=held.env).out
+    assert "discarded" in inline.run("failures", "show", held.ids[0], env=held.env).out
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ def test_event_is_traced_to_its_consumer_and_each_suggested_command_advances_it(
     expect_verdict("not_applied")
     pipeline.poison = event_id
     with pipeline.consuming():
-        wait_until(lambda: "dead-lettered" in pipeline.run(*trace).out, 60)
+        wait_until(lambda: "Dead letter in" in pipeline.run(*trace).out, 60)
         report = pipeline.run("reconcile", "--grace", "0", "--out", "found.jsonl", "--json").json
         assert report["found"] == {"consumer_dead_letter": 1}
         assert pipeline.run("requeue", "--unapplied", "--file", "found.jsonl", "--json").json["matched"] == 0
