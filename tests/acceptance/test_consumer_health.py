@@ -67,9 +67,7 @@ def test_a_stopped_consumer_is_reported_with_its_lag_until_it_is_retired(pipelin
     pipeline.relay()
     with pipeline.consuming():
         pipeline.wait_for_inbox_records(3)
-        status = wait_for_causes(
-            pipeline, consumer="stock", source=pipeline.source, instances=1, members=1, waiting=0
-        )
+        status = wait_for_causes(pipeline, consumer="stock", source=pipeline.source, instances=1, members=1, waiting=0)
         assert status["checked"][-2:] == ["the lag of stock", "the handlers of stock"]
     with create_engine(pipeline.shop.database, poolclass=NullPool).connect() as connection:
         assert [(beat.report.stopped, beat.report.problem) for beat in heartbeats.read(connection)] == [(True, "")]

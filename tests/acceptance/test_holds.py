@@ -73,7 +73,7 @@ def test_holds_appear_in_status_and_in_the_list_with_their_reason(inline: Inline
     expected = {"key": "7", "destination": "orders", "state": "DEAD", "event_id": held.ids[0], "held": 2}
     assert failure.items() >= expected.items()
     table = inline.run("failures", "list", env=held.env).out
-    assert all(part in table for part in (held.ids[0], "orders", "DEAD", "[no] such exchange"))
+    assert all(part in table for part in (held.ids[0], "orders", "dead letter", "[no] such exchange"))
 
 
 def test_a_replayed_head_is_sent_first_and_the_others_follow_in_order(inline: Inline, held: HeldShop) -> None:
