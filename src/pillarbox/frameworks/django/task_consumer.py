@@ -19,6 +19,7 @@ from django.utils.module_loading import module_has_submodule
 
 from pillarbox.core.consumer import Broker, ConsumerSettings, FailurePolicy, Received
 from pillarbox.core.consumer.handling.handlers import UnknownTaskError
+from pillarbox.core.consumer.parking.failure_handling import choose_error_action
 from pillarbox.errors import (
     DeserializationError,
     InvalidConsumerError,
@@ -141,6 +142,8 @@ class TaskConsumer(Consumer):
         try:
             return_value = task.call(*context, *result.args, **result.kwargs)
         except Exception as error:
+            if self._will_retry(error, event.attempt):
+                raise  # The task has not finished. Django logs and mails an error for each failed `task_finished`.
             failure = TaskError(
                 exception_class_path=f"{type(error).__module__}.{type(error).__qualname__}",
                 traceback=traceback.format_exc(),
@@ -155,6 +158,10 @@ class TaskConsumer(Consumer):
             transaction.on_commit(send_finished, conf.resolve_alias(self.using))
         else:
             send_finished()
+
+    def _will_retry(self, error: Exception, attempt: int) -> bool:
+        policy = self._runtime.failures
+        return choose_error_action(error, policy.on_error) == "retry" and not policy.retry.exhausted(attempt)
 
     def _is_signed(self, call: TaskCall) -> bool:
         try:

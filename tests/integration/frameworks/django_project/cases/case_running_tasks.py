@@ -14,7 +14,7 @@ from pillarbox import FailurePolicy, RetryPolicy
 from pillarbox.frameworks.django import TaskConsumer, clear_tables
 
 from .case_adding import column
-from .case_task_backend import reserve, reserved, send_email, task
+from .case_task_backend import reserve, reserved, send_email, signals, task
 
 actions = {}
 
@@ -71,6 +71,11 @@ class RunningTasks(TransactionTestCase):
 
         assert self.run_task(fail, attempts=3).dead == 1
         assert reserved() == [1, 2, 3]
+
+    def test_django_logs_only_the_last_failed_attempt_as_an_error(self):
+        with self.assertLogs(signals.logger) as logs:
+            assert self.run_task(lambda _: 1 / 0, attempts=3).dead == 1
+        assert [record.levelname for record in logs.records] == ["INFO", "INFO", "INFO", "ERROR"]
 
     def test_the_writes_of_an_atomic_task_take_effect_once(self):
         def fail_twice(context):

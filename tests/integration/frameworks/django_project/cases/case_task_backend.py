@@ -12,7 +12,7 @@ from django.test import TestCase, override_settings
 from django.utils import timezone
 from shop.models import Reservation
 
-from pillarbox import Event, PillarboxError
+from pillarbox import Event, FailurePolicy, PillarboxError
 from pillarbox.frameworks.django import TaskBackend, TaskConsumer, captured_events, outbox
 
 _PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
@@ -118,7 +118,7 @@ class TaskBackendCases(TestCase):
         def record(task_result, **_):
             seen.append(task_result)
 
-        seen, self.consumer = [], TaskConsumer(atomic=True)
+        seen, self.consumer = [], TaskConsumer(atomic=True, failures=FailurePolicy(on_error={KeyError: "dead_letter"}))
         for signal in (signals.task_enqueued, signals.task_started, signals.task_finished):
             signal.connect(record)
             self.addCleanup(signal.disconnect, record)
