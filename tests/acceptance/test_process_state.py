@@ -126,6 +126,12 @@ def test_a_record_is_printed_once_whether_or_not_djangos_console_handler_prints_
     assert sum(line.endswith("reserved") for line in run_with_logging(tmp_path, setup)) == 1
 
 
+def test_dict_config_does_not_disable_the_loggers_that_the_command_created_before_it(tmp_path: Path) -> None:
+    lines = run_with_logging(tmp_path, "import logging.config; logging.config.dictConfig({'version': 1})")
+
+    assert any("pillarbox.consumer: consumer stock stopped" in line for line in lines)
+
+
 def test_an_application_without_handlers_keeps_its_levels(tmp_path: Path) -> None:
     setup = "logging.root.setLevel('INFO'); [logging.getLogger(n).setLevel('ERROR') for n in ('pillarbox', 'alembic')]"
 

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from typing import Final
 
 from pillarbox.errors import ObjectImportError, PillarboxError
-from pillarbox.support.text.logs import without_command_handler
+from pillarbox.support.text.logs import allow_logging_setup
 
 _IMPORT_PATH: Final = re.compile(r"[^\W\d][\w.]*:[^\W\d][\w.]*")
 
@@ -46,7 +46,7 @@ def import_object(path: str) -> object:
 
 def _import_module(name: str) -> object:
     try:
-        with nullcontext() if name in sys.modules else without_command_handler():
+        with nullcontext() if name in sys.modules else allow_logging_setup():
             return importlib.import_module(name)
     except PillarboxError:
         raise

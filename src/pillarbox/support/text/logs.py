@@ -32,8 +32,12 @@ def get_logger(name: str) -> logging.Logger:
 
 
 @contextmanager
-def without_command_handler() -> Iterator[None]:
-    """Remove a command's log handler during the block. ``logging.basicConfig`` does nothing if a handler exists."""
+def allow_logging_setup() -> Iterator[None]:
+    """Let an application module configure logging during the block, as if no command had started before it.
+
+    ``logging.basicConfig`` does nothing if the command's handler exists. By default, ``dictConfig`` and ``fileConfig``
+    disable the loggers that the command has already created, which would hide even a handler's exceptions.
+    """
     handlers = [handler for handler in logging.root.handlers if handler.name == COMMAND_HANDLER_NAME]
     for handler in handlers:
         logging.root.removeHandler(handler)
@@ -42,6 +46,9 @@ def without_command_handler() -> Iterator[None]:
     finally:
         for handler in handlers:
             logging.root.addHandler(handler)
+        for name, logger in list(logging.root.manager.loggerDict.items()):
+            if name.partition(".")[0] == "pillarbox" and isinstance(logger, logging.Logger):
+                logger.disabled = False
 
 
 def sanitize(record: logging.LogRecord) -> bool:
