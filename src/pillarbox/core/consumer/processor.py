@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from pillarbox.core.consumer.context import ConsumerContext
-from pillarbox.core.consumer.error_reporting import DatabaseOutage, format_reason
+from pillarbox.core.consumer.error_reporting import DatabaseOutage
 from pillarbox.core.consumer.handling.handlers import (
     DecodedEvent,
     Unhandled,
@@ -45,9 +45,6 @@ from pillarbox.core.consumer.parking.failure_handling import FailureHandler
 from pillarbox.core.consumer.parking.poison_detection import PoisonDetector
 from pillarbox.core.inbox.parking import hash_event_id, hash_key
 from pillarbox.support import faultpoints
-from pillarbox.support.text.logs import get_logger
-
-_log = get_logger("pillarbox.consumer")
 
 DecodedJob = tuple[Job, DecodedEvent]
 
@@ -142,8 +139,7 @@ class Processor:
                 *((job, NotAttempted()) for job, _ in others),
             ]
         if isinstance(results, Failed | DatabaseFailure):
-            template = "consumer %s: a batch of %d events failed, retrying each event separately: %s"
-            _log.warning(template, self._context.name, len(decoded), format_reason(results.error))
+            self._failures.log_failed_batch([job for job, _ in decoded], results.error)
             self._stats.increment("batches_split")
             return self._apply_separately(decoded, inbox)
         if len(results) == len(decoded) and all(isinstance(result, Applied) for result in results.values()):

@@ -140,6 +140,24 @@ def test_each_distinct_exception_is_logged_once_as_an_error_however_many_events_
     assert "inbox_transaction.py" not in caplog.text  # The traceback starts at the handler.
 
 
+def test_failed_batches_are_logged_once_with_a_traceback(
+    harness: ConsumerHarness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.support.text.logs.LOG_REPEAT_INTERVAL", FOREVER)
+    consumer = harness.consumer(batch=2, workers=1)
+
+    @consumer.on_batch("thing.happened")
+    def handle(events: list[Received[Thing]], session: Session) -> None:
+        (_,) = events
+
+    harness.send(*(harness.message(key=str(number)) for number in range(20)))
+    with consumer.start() as running:
+        running.wait_until(lambda: consumer.stats.applied == 20, WAIT)
+    assert consumer.stats.batches_split > 1
+    assert sum("a batch of 2 events failed" in message for message in caplog.messages) == 1
+    assert "(_,) = events" in caplog.text
+
+
 def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: pytest.LogCaptureFixture) -> None:
     consumer = harness.recording_consumer(on_unknown_type="dead_letter", unknown_type_wait=0)
     harness.send(*[harness.message(event_type="something.else") for _ in range(5)])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import threading
 import traceback
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from math import ceil
 from types import MappingProxyType
@@ -132,6 +132,14 @@ class FailureHandler:
         self._stats.increment("database_unavailable")
         return Park(self._wait_without_attempt(job, reason))
 
+    def log_failed_batch(self, jobs: Sequence[Job], error: BaseException) -> None:
+        """Only warn, because an event that also fails alone is then logged as an error."""
+        if self._should_log(jobs[0], ("batch", type(error))):
+            template = "consumer %s: a batch of %d events failed, retrying each event separately (logged once a minute)"
+            _log.warning(
+                template, self._name, len(jobs), exc_info=(type(error), error, skip_to_handler(error.__traceback__))
+            )
+
     def _drop_or_raise(self, job: Job, action: str, error: PillarboxError) -> bool:
         if action == "raise":
             raise error
@@ -167,7 +175,7 @@ class FailureHandler:
             delay=max(remaining, requested), min_delay=max(EARLY_TRY_PAUSE_SECONDS, ceil(requested))
         )
 
-    def _should_log(self, job: Job, kind: type[Exception] | int) -> bool:
+    def _should_log(self, job: Job, kind: object) -> bool:
         """Allow one line per minute for similar failures. Otherwise an outage or a broken producer floods the log."""
         with self._log_lock:
             return self._log_limiter.allow((job.incoming.source, kind), self._monotonic()) is not None
