@@ -84,7 +84,7 @@ class RedisSource:
         self._client = RedisClient(url, timeout)
         self._waiter = RedisClient(url, timeout)  # It has an XREAD in progress across polls, until `_wait_ends_at`.
         self._wait_ends_at: float | None = None
-        self._wait_outage = OutageTracker(_log, f"consumer {consumer} polls while it", "Redis", time.monotonic)
+        self._wait_outage = OutageTracker(_log, f"consumer {consumer} (polling meanwhile)", "Redis", time.monotonic)
         self._wait_again_at = 0.0
         self._fetch_at = 0.0  # Until then, the script would return nothing new unless the XREAD ends.
         self._consumer = consumer

@@ -62,7 +62,7 @@ class Listener:
         self._subscriptions: set[Subscription] = set()
         self._replace_at = 0.0
         self._stopping = threading.Event()
-        self._outage = OutageTracker(_log, "the process polls while it", "its wake-up connection", time.monotonic)
+        self._outage = OutageTracker(_log, "the process (polling meanwhile)", "its wake-up connection", time.monotonic)
         if self.is_supported:
             create_thread(target=self._run, name="pillarbox-listener", daemon=True).start()
 

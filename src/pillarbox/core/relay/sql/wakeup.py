@@ -79,7 +79,7 @@ class CommitWatcher:
         self._relay_count = 1
         self._requested = threading.Event()
         self._stopping = threading.Event()
-        self._outage = OutageTracker(log, "the relay polls while it", "its wake-up connection", time.monotonic)
+        self._outage = OutageTracker(log, "the relay (polling meanwhile)", "its wake-up connection", time.monotonic)
         self._thread = create_thread(target=self._run, name="pillarbox-watcher", daemon=True)
 
     def request_wakeup(self, relay_count: int) -> None:
