@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass
 import pytest
 
 from tests.paths import ROOT
-from tests.tiers import LAB_INTERNALS, MODEL_CHECKS
+from tests.tiers import GUIDES, LAB_INTERNALS, MODEL_CHECKS
 
 RESULTS = ROOT / ".long"  # not in .cache, which a build of the documentation empties
 
@@ -64,6 +64,7 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "consumer": Part(["integration/core/consumer/"]),
     "long-handler": Part(["integration/core/consumer/test_very_long_handler.py"], workers=1),
     "frameworks": Part(["integration/frameworks/", "integration/test_other_versions.py"]),
+    "guides": Part(GUIDES),
     "django-6": NoxPart("django"),
     "postgres-18": VersionPart("postgres=18"),
     "mysql-8.0": VersionPart("mysql=8.0"),

@@ -32,6 +32,8 @@ DIALECT_PATHS = [
     for path in ("core/inbox", "core/outbox", "core/relay", "core/retention", "db", "effects", "ops")
 ]
 """The tests of code whose SQL differs between databases."""
+MONITORING_PATHS = [Path(__file__).parent / "integration/ops" / path for path in ("dashboard", "doctor", "telemetry")]
+"""Exceptions to ``DIALECT_PATHS``. These tools keep no guarantee, and their tests are slow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,5 +137,5 @@ def _find_strategy(item: pytest.Item) -> str:
         return ""
     if item.function.__module__.startswith("pillarbox_lab.conformance"):
         return ""
-    has_dialects = is_within(item.path, DIALECT_PATHS)
+    has_dialects = is_within(item.path, DIALECT_PATHS) and not is_within(item.path, MONITORING_PATHS)
     return "each_case_on_mysql_and_postgres" if has_dialects else "each_case"

@@ -38,10 +38,24 @@ LAB_INTERNALS = [
 ]
 """CI still runs the demo, and the lab's whole matrix on SQLite."""
 MODEL_CHECKS = ["unit/core/inbox/test_parking_model.py", "unit/core/relay/test_model.py"]
-LONG_PATHS = [
-    TESTS / path for path in (*LAB_INTERNALS, *MODEL_CHECKS, "integration/lab", "test_bench.py", "test_services.py")
+TOOLS = [*LAB_INTERNALS, "integration/lab/", "test_bench.py", "test_services.py"]
+GUIDES = [
+    "docs/test_consumer_guides.py",
+    "docs/test_redis_guide.py",
+    "docs/test_setup_guides.py",
+    "docs/test_sqs_guide.py",
+    "docs/test_two_services_guide.py",
+    "docs/test_webhook_guide.py",
 ]
-"""These test the project's own tools and the design of its protocols, and not the code of the package."""
+"""These follow a guide with real processes. CI still runs the quick starts and the examples on each page."""
+MANY_PROCESSES = [
+    "acceptance/test_dead_letter_hints.py",
+    "acceptance/test_incidents.py",
+    "acceptance/test_process_state.py",
+]
+"""These need seconds for each test, mostly to start Python."""
+LONG_PATHS = [TESTS / path for path in (*TOOLS, *MODEL_CHECKS, *GUIDES, *MANY_PROCESSES)]
+"""Never add a file that is the only test of a guarantee."""
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

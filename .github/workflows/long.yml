@@ -26,6 +26,7 @@ jobs:
           - consumer
           - long-handler
           - frameworks
+          - guides
           - django-6
           - postgres-18
           - mysql-8.0

@@ -103,7 +103,7 @@ jobs:
 
   integration:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 45
     # The test servers need Debian 12, and root to install its packages.
     container:
       image: python:3.11-bookworm

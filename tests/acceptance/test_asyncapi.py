@@ -108,6 +108,7 @@ def test_the_official_parser_accepts_the_document(cli: Cli, url: str) -> None:
     assert json.loads(output) == {"operations": len(result.json["operations"]), "problems": []}, output
 
 
+@pytest.mark.long
 def test_a_django_project_is_described(tmp_path: Path) -> None:
     output = Project(tmp_path, "sqlite:///shop.db").manage("pillarbox", "asyncapi", "--json")
     document = json.loads(output.splitlines()[0])  # The other lines are from stderr.

@@ -43,6 +43,7 @@ def test_demo_shows_ghosts_and_losses_for_the_naive_strategies_but_not_for_the_o
     assert outbox["kills"] == {"shop": 2, "relay": 2, "stock": 2}
 
 
+@pytest.mark.long
 @pytest.mark.timeout(150)
 def test_output_ends_with_the_result_and_the_next_steps() -> None:
     result = demo("--only", "outbox", "--orders", "20", "--kills", "0")
@@ -59,8 +60,8 @@ def test_unknown_broker_is_rejected_without_a_traceback() -> None:
     assert "Traceback" not in result.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-@pytest.mark.matrix("once")
 def test_interrupted_demo_leaves_no_processes_or_files(tmp_path: Path, signal_number: signal.Signals) -> None:
     with running_demo(tmp_path) as (process, children):
         process.send_signal(signal_number)
@@ -71,6 +72,7 @@ def test_interrupted_demo_leaves_no_processes_or_files(tmp_path: Path, signal_nu
         assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.long
 def test_child_processes_exit_when_the_demo_is_killed(tmp_path: Path) -> None:
     with running_demo(tmp_path) as (process, children):
         process.kill()

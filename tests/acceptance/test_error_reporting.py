@@ -85,6 +85,7 @@ def test_broker_url_without_a_valid_address_is_rejected(inline: Inline, shop: Sh
     inline.run("relay", env=shop.env | {"PILLARBOX_BROKER": url}).assert_stderr("error [PB-002]", "fix: ")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("url", "module", "install_command"),
     [
@@ -100,6 +101,7 @@ def test_missing_database_driver_error_shows_the_install_command(
     result.assert_stderr("error [PB-003]", install_command)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("url", "module", "install_command"),
     [
@@ -151,6 +153,7 @@ def test_wrong_broker_password_stops_a_relay_that_runs_until_empty(cli: Cli, sho
     assert "s3cret" not in result.err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "code", "error"),
     [

@@ -9,34 +9,19 @@ from typing import Any
 
 import pytest
 
-from tests.acceptance.incidents import (
-    INCIDENTS,
-    Deployment,
-    Incident,
-    consumer_dead_letter,
-    rows_deleted_by_hand,
-    until,
-)
+from tests.acceptance.incidents import INCIDENTS, Deployment, Incident, until
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, get
 from tests.prometheus import assert_alerts_fire
 from tests.state_query import DELIVERIES
 
-QUICK = {(consumer_dead_letter, "postgres"), (rows_deleted_by_hand, "mysql")}
 WITHOUT_CONSUMER = ("consumer-down", "destination-unconsumed")  # most of these deployments run no consumer
 
 
 @pytest.mark.services
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    ("cause_incident", "database"),
-    [
-        pytest.param(cause_incident, database, marks=() if (cause_incident, database) in QUICK else pytest.mark.long)
-        for cause_incident in INCIDENTS
-        for database in ("postgres", "mysql")
-    ],
-)
-@pytest.mark.matrix("once")
+@pytest.mark.parametrize("database", ["postgres", "mysql"])
+@pytest.mark.parametrize("cause_incident", INCIDENTS)
 def test_incident_is_diagnosed_alerted_and_resolved(
     cause_incident: Callable[[Deployment], Incident],
     database: str,

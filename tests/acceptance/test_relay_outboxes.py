@@ -43,6 +43,7 @@ def by_outbox(relay: Started, metric: str) -> dict[str, float]:
     return {name: float(value) for name, value in samples}
 
 
+@pytest.mark.long
 def test_two_outboxes_have_separate_metrics_and_a_combined_report(cli: Cli, tmp_path: Path) -> None:
     one, two = sqlite_shop(tmp_path, "one"), sqlite_shop(tmp_path, "two")
     with cli.started(*configure_relay(cli, one=one, two=two), "--json") as relay:
@@ -73,6 +74,7 @@ def test_unavailable_database_does_not_affect_other_outboxes_and_recovers(cli: C
         relay.until(lambda: get(relay, "/ready")[0] == 200)
 
 
+@pytest.mark.long
 def test_unavailable_broker_does_not_affect_other_outboxes(cli: Cli, tmp_path: Path) -> None:
     one = sqlite_shop(tmp_path, "one")
     two = Shop(sqlite_shop(tmp_path, "two").database, "amqp://127.0.0.1:1")
@@ -95,6 +97,7 @@ class Failing(MemoryPublisher):
 """
 
 
+@pytest.mark.long
 def test_relay_restarts_after_an_error_that_would_end_a_process_with_one_outbox(cli: Cli, tmp_path: Path) -> None:
     (cli.folder / "failing.py").write_text(FAILING_PUBLISHER)
     one = sqlite_shop(tmp_path, "one")
@@ -122,6 +125,7 @@ def broker():
 """
 
 
+@pytest.mark.long
 def test_relay_is_built_once_the_function_that_creates_its_broker_succeeds(cli: Cli, tmp_path: Path) -> None:
     (cli.folder / "factory.py").write_text(UNAVAILABLE_FACTORY)
     two = Shop(sqlite_shop(tmp_path, "two").database, "factory:broker")
@@ -133,6 +137,7 @@ def test_relay_is_built_once_the_function_that_creates_its_broker_succeeds(cli: 
         relay.until(lambda: sent(two) == 3)
 
 
+@pytest.mark.long
 def test_relay_that_cannot_be_built_does_not_affect_other_outboxes(cli: Cli, tmp_path: Path) -> None:
     one = sqlite_shop(tmp_path, "one")
     two = Shop(sqlite_shop(tmp_path, "two").database, "missing_module:publisher")
@@ -145,6 +150,7 @@ def test_relay_that_cannot_be_built_does_not_affect_other_outboxes(cli: Cli, tmp
         assert relay.ended().code == 3
 
 
+@pytest.mark.long
 def test_each_postgres_schema_can_have_its_own_outbox(cli: Cli, tmp_path: Path, postgres_url: str) -> None:
     shops = {}
     for name in ("tenant_a", "tenant_b"):
@@ -162,6 +168,7 @@ def test_each_postgres_schema_can_have_its_own_outbox(cli: Cli, tmp_path: Path, 
         relay.until(lambda: (sent(shops["tenant_a"]), sent(shops["tenant_b"])) == (10, 20))
 
 
+@pytest.mark.long
 def test_each_mysql_database_can_have_its_own_outbox(
     cli: Cli, tmp_path: Path, mysql_url: str, mariadb_url: str
 ) -> None:
@@ -185,6 +192,7 @@ def test_each_outbox_has_its_own_relay_and_metrics(cli: Cli, tmp_path: Path) -> 
         relay.until(lambda: (sent(one), sent(two)) == (10, 10))
 
 
+@pytest.mark.long
 def test_until_empty_reports_the_totals_of_all_outboxes(cli: Cli, tmp_path: Path) -> None:
     one, two = sqlite_shop(tmp_path, "one"), sqlite_shop(tmp_path, "two")
     one.add_events(3)
@@ -194,6 +202,7 @@ def test_until_empty_reports_the_totals_of_all_outboxes(cli: Cli, tmp_path: Path
     assert (result.code, result.json["sent"], result.json["remaining"]) == (0, 7, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("table", "message"),
     [
@@ -212,6 +221,7 @@ def test_invalid_outboxes_section_is_rejected_at_startup(cli: Cli, table: str, m
     result.assert_stderr(message)
 
 
+@pytest.mark.long
 def test_outboxes_can_be_named_in_the_environment_and_are_shown_masked(cli: Cli) -> None:
     env = {
         "PILLARBOX_OUTBOXES__SHOP__DATABASE": "mysql://app:s3cret@db/shop",

@@ -58,6 +58,7 @@ def test_version_1_is_converted(pillarbox_outbox):
 """
 
 
+@pytest.mark.long
 def test_the_pytest_examples_pass(tmp_path: Path) -> None:
     for guide in ("testing", "fault-injection", "schema-changes"):
         write_files(guide, tmp_path)

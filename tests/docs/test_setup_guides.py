@@ -81,7 +81,6 @@ def create_project(folder: Path, url: str, monkeypatch: pytest.MonkeyPatch) -> P
     return migration
 
 
-@pytest.mark.long
 def test_the_generated_migration_passes_mypy_pyright_and_ty(
     sqlite_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,7 +109,6 @@ with db.engine.connect() as connection:
 """
 
 
-@pytest.mark.long
 def test_a_project_with_several_modules_handles_every_event_on_lambda(
     postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,7 +141,7 @@ print(sentry_sdk.VERSION[0], report["level"], exception["type"], exception["stac
 """
 
 
-@pytest.mark.parametrize("version", [pytest.param(2, marks=pytest.mark.long), 3])
+@pytest.mark.parametrize("version", [2, 3])
 def test_sentry_gets_one_report_while_a_handler_keeps_failing(
     version: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

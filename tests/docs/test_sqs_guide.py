@@ -11,7 +11,6 @@ from tests.docs.quickstart import Reader
 from tests.sqs_server import aws_client
 
 
-@pytest.mark.long
 def test_event_reaches_the_handler(sqs_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", str(parse_aws_url(sqs_url).endpoint))
     example = (GUIDES / "sqs.md").read_text(encoding="utf-8").partition("\n## ")[0]

@@ -14,14 +14,13 @@ from pillarbox import Consumer, Pillarbox
 SAMPLE = Path(__file__).with_name("typing_mistakes.py")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "command",
     [
         pytest.param([sys.executable, "-m", "mypy"], id="mypy"),
-        pytest.param(
-            [sys.executable, "-m", "pyright", "--pythonpath", sys.executable], id="pyright", marks=pytest.mark.long
-        ),
+        pytest.param([sys.executable, "-m", "pyright", "--pythonpath", sys.executable], id="pyright"),
     ],
 )
 def test_a_type_checker_reports_exactly_the_planted_mistakes(command: list[str]) -> None:

@@ -151,6 +151,7 @@ def test_interrupted_run_keeps_finished_cells_and_cleans_up(
     assert [path for path in (tmp_path / "state").rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.long
 def test_unplanned_crash_of_the_application_gives_an_error_instead_of_verdicts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Process, "fail", lambda process, _reached: process.kill())
     (cell,) = run_lab(LabOptions(windows=("W1",), strategies=("S1",), rounds=1)).cells

@@ -37,7 +37,7 @@ def test_the_guides_include_the_example_files(file: str) -> None:
 
 
 @pytest.mark.parametrize("example", ["fastapi", "litestar"])
-@pytest.mark.matrix("once")
+@pytest.mark.long
 def test_an_example_passes_its_own_test_without_publishing(example: str, tmp_path: Path) -> None:
     (tmp_path / "test_shop.py").write_text((ROOT / "examples" / example / "test_shop.py").read_text())
     subprocess.run(python("pytest -q"), check=True, timeout=100, **process_options(example, tmp_path))
@@ -49,12 +49,12 @@ def test_an_example_passes_its_own_test_without_publishing(example: str, tmp_pat
     ("example", "driver", "server", "workers"),
     [
         ("fastapi", "psycopg", "gunicorn --preload -k uvicorn.workers.UvicornWorker --bind fd://", 4),
-        pytest.param("fastapi", "psycopg", "uvicorn --timeout-worker-healthcheck 60 --fd ", 4, marks=pytest.mark.long),
+        ("fastapi", "psycopg", "uvicorn --timeout-worker-healthcheck 60 --fd ", 4),
         ("litestar", "asyncpg", "uvicorn --fd ", 1),
     ],
     ids=["gunicorn-preload", "uvicorn-workers", "litestar"],
 )
-@pytest.mark.matrix("once")
+@pytest.mark.long
 def test_each_worker_runs_a_relay_and_releases_its_leases_at_shutdown(
     example: str, driver: str, server: str, workers: int, postgres_url: str, rabbitmq_url: str, tmp_path: Path
 ) -> None:

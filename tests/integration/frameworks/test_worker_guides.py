@@ -22,7 +22,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize("framework", ["celery", "faststream"])
-@pytest.mark.matrix("once")
+@pytest.mark.long
 def test_the_test_in_a_guide_passes_on_its_example(framework, postgres_url, tmp_path):
     shutil.copy(ROOT / "examples" / framework / "shop.py", tmp_path)
     write_files(framework, tmp_path)
@@ -31,9 +31,8 @@ def test_the_test_in_a_guide_passes_on_its_example(framework, postgres_url, tmp_
         assert run.wait(90) == 0
 
 
-@pytest.mark.parametrize(
-    "framework", ["dramatiq", *(pytest.param(name, marks=pytest.mark.long) for name in ("celery", "faststream"))]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("framework", ["celery", "dramatiq", "faststream"])
 def test_an_example_bills_its_order(framework, postgres_url, rabbitmq4_url, tmp_path):
     shutil.copy(ROOT / "examples" / framework / "shop.py", tmp_path)
     serve, order = COMMANDS[framework]
