@@ -191,13 +191,15 @@ class Job(msgspec.Struct, eq=False):
     problem: str = ""
     succeeded_handlers: set[str] = set()
 
+    # These two run several times for each message, and `type` is faster than a failing `isinstance`.
+
     @property
     def claim(self) -> Claim | None:
-        return self.ownership.claim if isinstance(self.ownership, Claimed) else None
+        return self.ownership.claim if type(self.ownership) is Claimed else None
 
     @property
     def parked(self) -> ParkedEvent | None:
-        return self.ownership.parked if isinstance(self.ownership, Claimed) else None
+        return self.ownership.parked if type(self.ownership) is Claimed else None
 
     @property
     def in_progress(self) -> bool:

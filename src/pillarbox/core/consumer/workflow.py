@@ -105,6 +105,8 @@ class Workflow:
                 self._continue_after_claim(job, outcome, now)
 
             # 3. A worker inserts the inbox record, runs the handlers and commits (``processor.py``).
+            case Finished() if job.claim is None:  # The usual case goes directly to step 5.
+                self._scheduler.finish(job)
             case NotAttempted() | WaitForDatabase():
                 self._scheduler.requeue(job)
             case Postpone(seconds, problem):

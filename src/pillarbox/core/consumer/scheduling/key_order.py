@@ -21,6 +21,7 @@ from operator import attrgetter
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.jobs import (
+    Checked,
     Claimed,
     InParkingWorker,
     Job,
@@ -249,11 +250,11 @@ class Scheduler:
             return
         queue.scheduled = True
         head = queue.jobs[0]
-        assert isinstance(head.state, Queued)
-        if isinstance(head.state, Postponed):
-            heappush(self._delayed, (head.state.due, head.sequence, queue))
-        else:
+        if isinstance(head.state, (Waiting, Checked)):
             self.ready[head.state.step].append(queue)
+        else:
+            assert isinstance(head.state, Postponed)
+            heappush(self._delayed, (head.state.due, head.sequence, queue))
 
     def _remove(self, job: Job) -> None:
         job.queue.jobs.remove(job)
