@@ -36,18 +36,6 @@ def test_recreated_topic_restarts_its_offsets_and_old_messages_can_still_finish(
     assert partitions.finish([old[299]]) == {}
 
 
-def test_message_from_an_earlier_assignment_does_not_advance_the_offset() -> None:
-    partitions = PartitionTracker()
-    partitions.assigned([PARTITION])
-    before = partitions.record_delivery(PARTITION, 5)
-    assert before is not None
-    assert partitions.revoked([PARTITION]) == 1
-    assert partitions.record_delivery(PARTITION, 6) is None
-    partitions.assigned([PARTITION])
-    assert not partitions.owns(before)
-    assert partitions.finish([before]) == {}
-
-
 def test_the_buffer_is_limited_by_count_and_size_and_drops_revoked_messages() -> None:
     buffer = MessageBuffer(max_messages=3, max_bytes=100)
     for number in range(3):

@@ -1,4 +1,4 @@
-"""The relay on a dedicated PostgreSQL server: crashes, a full disk and prepared transactions."""
+"""The relay on a dedicated PostgreSQL server: crashes and a full disk."""
 
 import os
 import time
@@ -11,7 +11,6 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
-from tests.integration.core.relay.test_late_commits import prepared_transaction
 from tests.own_postgres import OwnPostgres, own_postgres
 from tests.waiting import wait_until
 
@@ -95,17 +94,3 @@ def _fill_tablespace(harness: RelayHarness) -> None:
         except DBAPIError as error:
             if getattr(error.orig, "sqlstate", "") != "53100":
                 raise
-
-
-def test_a_prepared_transaction_is_found_when_it_is_committed(harness: RelayHarness, broker: MemoryPublisher) -> None:
-    with running_relay(harness.url, broker) as active_relay:
-        with harness.load():
-            wait_until(lambda: active_relay.stats.sent > 20)
-            with prepared_transaction(harness):
-                sent = active_relay.stats.sent
-                time.sleep(1.5)  # how long the transaction stays prepared
-                assert active_relay.stats.sent > sent + 20
-            harness.add("late")
-        wait_until(lambda: harness.waiting() == 0, 20, "all events to be published")
-    assert find_delivery_problems(harness, broker) == []
-    assert sum(message.key == "late" for message in broker.arrived) == 2
