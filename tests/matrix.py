@@ -10,6 +10,7 @@ The ``matrix`` marker says which of these combinations CI needs::
 
 A test that needs a server and has no marker runs each case once. In ``DIALECT_PATHS``, it also runs at least once on
 both MySQL and PostgreSQL. Every other version, driver and broker of these tests runs at least once in each file.
+In ``TOOL_PATHS``, each case runs only once.
 The conformance suites of ``pillarbox_lab`` run on every server, unless they have the marker.
 """
 
@@ -32,8 +33,17 @@ DIALECT_PATHS = [
     for path in ("core/inbox", "core/outbox", "core/relay", "core/retention", "db", "effects", "ops")
 ]
 """The tests of code whose SQL differs between databases."""
-MONITORING_PATHS = [Path(__file__).parent / "integration/ops" / path for path in ("dashboard", "doctor", "telemetry")]
-"""Exceptions to ``DIALECT_PATHS``. These tools keep no guarantee, and their tests are slow."""
+TOOL_PATHS = [
+    Path(__file__).parent / path
+    for path in (
+        "acceptance",
+        "integration/frameworks",
+        "integration/ops/dashboard",
+        "integration/ops/doctor",
+        "integration/ops/telemetry",
+    )
+]
+"""The slow tests of code that is built on the core. The core's own tests cover the versions, drivers and brokers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,11 +126,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if strategy := _find_strategy(item):
             test, _, parameter_id = item.nodeid.partition("[")
             files[item.path][f"{test} {strategy}"][parameter_id.removesuffix("]")] = item
-    for tests in files.values():
+    for path, tests in files.items():
         first_runs = {test: next(iter(runs.values())) for test, runs in tests.items()}
+        unmarked = {test for test, item in first_runs.items() if not item.get_closest_marker("matrix")}
         selected = select_in_file(
             {test: (_find_strategy(first_runs[test]), list(runs)) for test, runs in tests.items()},
-            unmarked={test for test, item in first_runs.items() if not item.get_closest_marker("matrix")},
+            unmarked=() if is_within(path, TOOL_PATHS) else unmarked,
         )
         for test, runs in tests.items():
             for parameter_id in runs.keys() - selected[test]:
@@ -137,5 +148,5 @@ def _find_strategy(item: pytest.Item) -> str:
         return ""
     if item.function.__module__.startswith("pillarbox_lab.conformance"):
         return ""
-    has_dialects = is_within(item.path, DIALECT_PATHS) and not is_within(item.path, MONITORING_PATHS)
+    has_dialects = is_within(item.path, DIALECT_PATHS) and not is_within(item.path, TOOL_PATHS)
     return "each_case_on_mysql_and_postgres" if has_dialects else "each_case"

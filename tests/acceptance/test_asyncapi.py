@@ -69,6 +69,7 @@ def test_the_document_lists_destinations_and_says_what_is_missing(cli: Cli) -> N
     assert "contract.unrouted.v1" in messages
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("broker", "options"),
     [("rabbitmq", ""), pytest.param("kafka", "?cloudevents.source=/shop", marks=pytest.mark.long)],

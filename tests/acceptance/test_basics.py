@@ -133,6 +133,7 @@ def test_full_disk_is_reported_without_a_traceback(tmp_path: Path, command: str)
     assert b"Traceback" not in result.stderr
 
 
+@pytest.mark.long
 def test_ascii_terminal_gets_escaped_text_and_valid_json(tmp_path: Path) -> None:
     ascii_only = {"PYTHONIOENCODING": "ascii", "PILLARBOX_DATABASE": "mysql://zoë@h/lädchen"}
     assert run_in_shell("--help", tmp_path, ascii_only).returncode == 0

@@ -58,6 +58,7 @@ def test_handler_that_exceeds_the_shutdown_timeout_is_rolled_back_with_exit_code
     assert shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_event") == [(0,)]
 
 
+@pytest.mark.long
 def test_thread_started_by_a_handler_does_not_keep_the_process_alive(cli: Cli, shop: Shop) -> None:
     write_consumer_module(cli, shop)
     text = (cli.folder / "stock.py").read_text(encoding="utf-8")
@@ -82,6 +83,7 @@ def test_invalid_database_url_is_reported_without_a_traceback(cli: Cli) -> None:
     result.assert_stderr("[PB-002]")
 
 
+@pytest.mark.long
 def test_a_consumer_that_is_started_before_its_tables_waits_for_them(cli: Cli, shop: Shop) -> None:
     inbox = "sqlite:///stock.db"
     write_consumer_module(cli, Shop(inbox, shop.broker))

@@ -254,6 +254,7 @@ def test_each_key_stays_in_order_while_one_process_is_killed_and_another_is_froz
     assert sorted(handled, key=itemgetter(0)) == sorted(added, key=itemgetter(0))
 
 
+@pytest.mark.long
 def test_the_example_in_the_guide_handles_its_event(cli: Cli, tmp_path: Path) -> None:
     write_files("database-broker", tmp_path)
     run_python(tmp_path, "shop.py")

@@ -81,6 +81,7 @@ def test_run_without_consumers_is_refused(inline: Inline, shop: Shop) -> None:
     assert inline.run("run", env=shop.env).assert_stderr("no consumer to run", "--app").code == 3
 
 
+@pytest.mark.long
 def test_a_service_with_only_an_inbox_runs_without_a_relay(cli: Cli, shop: Shop) -> None:
     broker = f"database+sqlite:///{cli.folder / 'broker.db'}"
     install_broker(broker)

@@ -88,6 +88,7 @@ def test_consume_waits_for_the_messages_of_a_broker(cli: Cli, pipeline: Pipeline
     assert result.json["applied"] == 20
 
 
+@pytest.mark.long
 def test_status_reports_missing_processes_only_when_a_run_is_overdue(cli: Cli, inline: Inline, shop: Shop) -> None:
     def find_problems_after(minutes: int) -> dict[str, str]:
         then = f"{datetime.now(UTC) - timedelta(minutes=minutes):%F %T.%f}"

@@ -52,6 +52,7 @@ def test_in_test_mode_a_relay_runs_only_when_requested(
     assert pillarbox.relay is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "runs"),
     [

@@ -110,8 +110,8 @@ def test_the_cases_pass_under_djangos_runner(
     assert "Ran 0 tests" not in project.manage("test", "cases", f"--pattern={pattern}", "--keepdb")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres"], indirect=True)
-@pytest.mark.matrix("each_case")
 def test_test_databases_are_created_cloned_for_parallel_runs_and_dropped(database_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, database_url)
     del project.settings["DATABASES"]["default"]["TEST"]  # on SQLite: in memory
@@ -299,6 +299,7 @@ call_command("migrate", "pillarbox", "0001")
     assert [count(postgres_url, f"events.pillarbox_{part}revision") for part in ("", "inbox_")] == [1, 1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("arguments", [("pillarbox", "--help"), ("help", "pillarbox")], ids=" ".join)
 def test_help_lists_the_commands(sqlite_url: str, tmp_path: Path, arguments: tuple[str, ...]) -> None:
     output = Project(tmp_path, sqlite_url).manage(*arguments)

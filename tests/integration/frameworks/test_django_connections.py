@@ -205,6 +205,7 @@ assert len(cache_clients) <= 10
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("database_name", "options"), [("postgres", {"pool": True}), ("mysql", {})], indirect=["database_name"]
 )

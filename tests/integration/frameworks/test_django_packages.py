@@ -3,6 +3,8 @@
 import textwrap
 from pathlib import Path
 
+import pytest
+
 from tests.integration.frameworks.serving import count
 from tests.integration.frameworks.test_django import Project, database
 
@@ -102,6 +104,7 @@ def test_a_broken_consumers_module_stops_only_consumers_that_may_need_it(sqlite_
     assert output.count("refused: [PB-051] chat.consumers cannot be imported") == 2
 
 
+@pytest.mark.long
 def test_workers_never_wait_for_a_pooled_connection_that_is_idle(postgres_url: str, tmp_path: Path) -> None:
     consumers = """
         import threading

@@ -45,6 +45,7 @@ def test_an_example_bills_its_order(framework, postgres_url, rabbitmq4_url, tmp_
             wait_until(lambda: connection.scalars(text("SELECT * FROM bills")).all() == [7], 60)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("framework", ["celery", "dramatiq"])
 def test_a_relay_sends_through_the_publisher_in_a_guide(framework, postgres_url, rabbitmq4_url, tmp_path):
     shutil.copy(ROOT / "examples" / framework / "shop.py", tmp_path)

@@ -247,6 +247,7 @@ with stock.start() as running:
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("database_name", "until_empty"), [("postgres", False), ("mysql", True)], indirect=["database_name"]
 )
