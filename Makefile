@@ -11,7 +11,7 @@ help:  ## List the targets
 demo: $(VENV)/.run  ## Compare three ways to publish events while processes are killed (needs no server)
 	@$(VENV)/bin/pillarbox demo $(ARGS)
 
-test: $(VENV)/.test  ## Run the tests that need no server and no root (under 2 minutes on two cores)
+test: $(VENV)/.test  ## Run the tests that need no server and no root (about 2 minutes on two cores)
 	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m pytest $(QUICK_TESTS) $(ARGS)
 
 test-matrix: $(VENV)/.dev  ## Run `make test` on each Python version, and with the lowest dependencies; ARGS="-s lowest" picks one
