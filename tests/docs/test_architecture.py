@@ -1,0 +1,29 @@
+"""`ARCHITECTURE.md` names only files, functions and tests that exist."""
+
+import re
+
+import pytest
+
+from tests.paths import ROOT
+
+PACKAGE = ROOT / "src" / "pillarbox"
+PAGE = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
+READING_LIST = PAGE.split("\n## ")[1]
+GUARANTEES = {section.partition("\n")[0]: section for section in READING_LIST.split("\n### ")[1:]}
+
+
+def test_every_named_file_exists() -> None:
+    paths = set(re.findall(r"`(\w+/[\w/]+\.(?:py|md))(?:::\w+)?`", PAGE))
+    assert paths
+    assert [path for path in sorted(paths) if not (PACKAGE / path).exists() and not (ROOT / path).exists()] == []
+
+
+@pytest.mark.parametrize("guarantee", GUARANTEES)
+def test_each_guarantee_names_functions_and_tests_that_exist(guarantee: str) -> None:
+    functions = re.findall(r"^\| `([\w/]+\.py)`[^|]* \| `(\w+)` \|", GUARANTEES[guarantee], re.MULTILINE)
+    tests = re.findall(r"`([\w/]+\.py)::(\w+)`", GUARANTEES[guarantee])
+    assert functions
+    assert tests
+    for folder, names in ((PACKAGE, functions), (ROOT, tests)):
+        for path, name in names:
+            assert re.search(rf"\b(def|class) {name}\b", (folder / path).read_text(encoding="utf-8")), f"{path}: {name}"
