@@ -70,6 +70,18 @@ def test_every_skipped_example_states_a_reason() -> None:
             )
 
 
+def test_copied_examples_equal_the_files_that_the_tests_run() -> None:
+    """The pages contain copies, because a reader of the Markdown would not see an included file."""
+    copies = [
+        (directive.removeprefix("no-run: copied from "), code)
+        for page in PAGES
+        for directive, code in blocks(page)
+        if directive.startswith("no-run: copied from ")
+    ]
+    assert copies
+    assert [path for path, code in copies if code != (ROOT / path).read_text()] == []
+
+
 def test_links_between_pages_point_to_existing_files() -> None:
     for page in [
         *PAGES,

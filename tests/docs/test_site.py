@@ -25,8 +25,7 @@ def test_the_examples_fit_the_page_without_scrolling() -> None:
     too_wide = []
     for page in (*PAGES.values(), *ROOT.glob("README*.md")):
         for code in re.findall(r"^ *```\w*\n(.*?)^ *```$", page.read_text(encoding="utf-8"), re.M | re.S):
-            included = re.fullmatch(r'--8<-- "(.+)"\n', code)
-            for line in ((ROOT / included[1]).read_text(encoding="utf-8") if included else code).splitlines():
+            for line in code.splitlines():
                 if sum(1 + (east_asian_width(character) in "WF") for character in line) > 88:
                     too_wide.append(f"{page.relative_to(ROOT)}: {line}")
     assert too_wide == []

@@ -247,7 +247,7 @@ def confirm(context: CommandContext, question: str, usage_error: str) -> None:
     Without a terminal, or with `--json`, nobody can answer. A usage error with the text `usage_error` is then raised.
     """
     if context.json or not sys.stdin.isatty():
-        raise typer.BadParameter(usage_error)
+        raise typer.BadParameter(f"{usage_error} (without a terminal, or with --json, Pillarbox cannot ask)")
     if not typer.confirm(question, err=True):
         raise typer.Exit(ExitCode.FAILED)
 
