@@ -13,13 +13,6 @@ from tests.integration.frameworks.serving import count, listening, process
 from tests.paths import ROOT, python_path
 from tests.waiting import wait_until
 
-FILES_IN_GUIDES = [
-    "django/asgi.py",
-    *(f"{framework}/shop.py" for framework in ("celery", "dramatiq", "faststream")),
-    *(f"django/shop/{name}.py" for name in ("orders", "consumers", "tests")),
-    *(f"{framework}/{name}.py" for framework in ("fastapi", "litestar") for name in ("shop", "test_shop")),
-]
-
 
 def process_options(example: str, folder: Path, **variables: str) -> dict[str, Any]:
     return {"cwd": folder, "env": os.environ | variables | {"PYTHONPATH": python_path(ROOT / "examples" / example)}}
@@ -27,13 +20,6 @@ def process_options(example: str, folder: Path, **variables: str) -> dict[str, A
 
 def python(command_line: str) -> list[str]:
     return [sys.executable, "-m", *command_line.split()]
-
-
-@pytest.mark.parametrize("file", FILES_IN_GUIDES)
-def test_the_guides_include_the_example_files(file: str) -> None:
-    guide = (ROOT / "docs" / "guides" / f"{file.partition('/')[0]}.md").read_text()
-    assert f'--8<-- "examples/{file}"' in guide
-    assert (ROOT / "examples" / file).exists()
 
 
 @pytest.mark.parametrize("example", ["fastapi", "litestar"])

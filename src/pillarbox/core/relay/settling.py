@@ -19,7 +19,11 @@ from pillarbox.support.text.logs import LogRateLimiter, get_logger
 
 log = get_logger("pillarbox.relay")
 
-_LOG_LEVELS: Final = {"HELD": logging.DEBUG, "RETRY": logging.INFO, "DEAD": logging.ERROR}
+_LOG_LEVELS_AND_WORDS: Final = {
+    "HELD": (logging.DEBUG, "held"),
+    "RETRY": (logging.INFO, "retrying"),
+    "DEAD": (logging.ERROR, "dead letter"),
+}
 _RETRY_DELAY: Final = 0.2  # Seconds between attempts to settle while the database is unavailable.
 _TIMEOUT_LEASES: Final = 4  # For how many lease durations the attempts continue. This outlasts a database restart.
 
@@ -162,7 +166,8 @@ class Settler:
 
     def _log_parked(self, row: Parked, message: Message | None) -> None:
         """Log a parked row. ``message`` is None if the row was parked without being published."""
-        level, suffix = _LOG_LEVELS[row.state], ""
+        level, state = _LOG_LEVELS_AND_WORDS[row.state]
+        suffix = ""
         if row.state == "RETRY":  # Limit these lines: a missing exchange, for example, fails every event the same way.
             destination = row.key.destination_no if message is None else message.destination
             suppressed_count = self._log_limiter.allow((destination, row.error), self._monotonic())
@@ -172,7 +177,7 @@ class Settler:
             event = f"event row {row.key.id}, destination {row.key.destination_no}"
         else:
             event = f"event {message.event_id} (row {row.key.id}, key {message.key!r}) for {message.destination!r}"
-        log.log(level, "%s: %s, %s%s", event, row.state, row.error, suffix)
+        log.log(level, "%s: %s, %s%s", event, state, row.error, suffix)
 
 
 def _cap_below_remaining(row_id: int, remaining_id: int | None) -> int:

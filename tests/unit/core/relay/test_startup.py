@@ -67,5 +67,5 @@ def test_missing_exchange_is_logged_once_and_not_for_each_event(caplog: pytest.L
     publisher = MemoryPublisher(lambda rejected: Rejected(f"no exchange {rejected.destination!r}"))
     with running(relay := make_relay(outbox, publisher)):
         wait_until(lambda: relay.stats.retried >= 21)
-    lines = [record.getMessage() for record in caplog.records if ": RETRY, " in record.getMessage()]
+    lines = [record.getMessage() for record in caplog.records if ": retrying, " in record.getMessage()]
     assert sorted(line.split(" for ")[1].split(":")[0] for line in lines) == ["'orders'", "'payments'"]
