@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from sqlalchemy import Connection, Engine, text
 
 from pillarbox.core.outbox.sql import insert
-from pillarbox.core.relay.sql.leases import Claim, acquire
+from pillarbox.core.relay.sql.leases import AcquireRequest, acquire
 from pillarbox.core.relay.sql.statements import LeaseTerms
 from pillarbox.core.relay.sql.store import SqlStore, statements_for
 from pillarbox.core.relay.store import Delivery, DeliveryKey, OrderingKey
@@ -191,7 +191,7 @@ class SqlOutbox:
     @contextmanager
     def claiming(self, relay_id: str, numbers: Sequence[int]) -> Iterator[list[int]]:
         with self.engine.begin() as connection:
-            claim = Claim.for_partitions(numbers, LeaseTerms(relay_id, 60.0))
+            claim = AcquireRequest.for_partitions(numbers, LeaseTerms(relay_id, 60.0))
             claimed = acquire(connection, statements_for(connection), claim, set(), skip_locked=True)
             yield [partition.lease.partition_no for partition in claimed]
 

@@ -7,8 +7,8 @@
 
 Three rules together apply each event once and in order:
 
-* A message is acknowledged only after its inbox record or its parked row is committed. After a crash, the broker
-  delivers the others again, and the inbox record identifies those that were applied as duplicates.
+* A message is acknowledged only after its inbox record or its parked row is committed, unless the application has
+  chosen to drop it. After a crash, the broker delivers the others again, and the inbox identifies the duplicates.
 * A job stays in progress until then, so no later job of its key starts (``scheduling/key_order.py``).
 * A hold has at most one claim in this process. A claim exists here only from when the database has stored it until the
   database has stored its release, and only the parking worker adds claims.
@@ -105,7 +105,7 @@ class Workflow:
                 self._continue_after_claim(job, outcome, now)
 
             # 3. A worker inserts the inbox record, runs the handlers and commits (``processor.py``).
-            case Finished() if job.claim is None:  # The usual case goes directly to step 5.
+            case Finished() if job.claim is None:  # The usual case. `finish` has the polling thread acknowledge it.
                 self._scheduler.finish(job)
             case NotAttempted() | WaitForDatabase():
                 self._scheduler.requeue(job)

@@ -8,9 +8,9 @@ MySQL       INSERT, and catch the duplicate key error    one INSERT; on a duplic
 SQLite      INSERT, and catch the duplicate key error    INSERT … ON CONFLICT DO NOTHING RETURNING
 ==========  ===========================================  =========================================================
 
-Nothing is read before the insert. On MySQL, ``SELECT … FOR UPDATE`` of a missing key gives two sessions the same gap
-lock, and their inserts then deadlock. The row count of an upsert cannot detect a duplicate either: SQLAlchemy enables
-MySQL's CLIENT_FOUND_ROWS flag, so an existing row is counted too.
+No separate query checks for the record first. On MySQL, ``SELECT … FOR UPDATE`` of a missing key gives two sessions the
+same gap lock, and their inserts then deadlock. The row count of an upsert cannot detect a duplicate either: SQLAlchemy
+enables MySQL's CLIENT_FOUND_ROWS flag, so an existing row is counted too.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def insert_records(connection: Connection, consumer: str, event_ids: Iterable[st
     return _INSERTERS[dialect_of(connection)].insert_many(connection, consumer, ids)
 
 
-def insert_records_nowait(
+def insert_records_with_lock_timeout(
     connection: Connection,
     consumer: str,
     event_ids: Sequence[str],

@@ -13,8 +13,8 @@ Three rules deliver every event at least once, and in the order of its key:
 
 A relay can be paused at any line, for longer than its lease. Its successor then acquires the partition, which increases
 the partition's fencing token (``sql/leases.py``). When the paused relay continues, its reads return nothing for that
-partition, and its writes have no effect there, because they require the old token (``sql/settling.py``). It can still
-publish the batches that it had already read. That causes duplicates, which the consumer's inbox discards.
+partition, and its writes have no effect there, because their token no longer matches (``sql/settling.py``). It can
+still publish the batches that it had already read. That causes duplicates, which the consumer's inbox discards.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ class RelayLoop:
     def _leases_are_valid(self) -> bool:
         """Return True if the latest renewal of the leases is recent and happened after the last database error.
 
-        A lease can end right after this check, so each read and write checks it again in the database.
+        Another relay can take over right after this check, so each read and write checks the owner in the database.
         """
         if self._renewal_needed_since is not None:
             if not self._heartbeat.has_renewed_since(self._renewal_needed_since):

@@ -19,7 +19,7 @@ from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.core.consumer.handling import inbox_connection
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.inbox.deduplication_sql import insert_record, insert_records_nowait
+from pillarbox.core.inbox.deduplication_sql import insert_record, insert_records_with_lock_timeout
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, InvalidConsumerError, TablesMissingError
@@ -485,7 +485,9 @@ def test_the_server_ends_the_transaction_of_a_frozen_consumer(direct: Engine, mo
     consumer, message = harness.recording_consumer(), harness.message()
     frozen, idle = InboxConnection(direct), InboxConnection(direct)
     assert idle.write(lambda connection: insert_record(connection, consumer.name, "before"))
-    insert_records_nowait(frozen.begin().connection(), consumer.name, [message.event_id], frozen.idle_timeout)
+    insert_records_with_lock_timeout(
+        frozen.begin().connection(), consumer.name, [message.event_id], frozen.idle_timeout
+    )
     harness.send(message)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied == 1, WAIT)

@@ -19,11 +19,11 @@ def partition_rows(outbox: SqlOutbox) -> None:
         leases.add_missing_partitions(connection)
 
 
-def claim(*numbers: int) -> leases.Claim:
-    return leases.Claim.for_partitions(numbers, LeaseTerms("a", 600.0))
+def claim(*numbers: int) -> leases.AcquireRequest:
+    return leases.AcquireRequest.for_partitions(numbers, LeaseTerms("a", 600.0))
 
 
-def acquire(outbox: SqlOutbox, claim: leases.Claim, timed_out: set[int]) -> list[Partition]:
+def acquire(outbox: SqlOutbox, claim: leases.AcquireRequest, timed_out: set[int]) -> list[Partition]:
     with outbox.engine.begin() as connection:
         return leases.acquire(connection, statements_for(connection), claim, timed_out, skip_locked=False)
 

@@ -19,7 +19,12 @@ from pillarbox.core.consumer.handling.handler_calls import run_isolated
 from pillarbox.core.consumer.handling.handlers import DecodedEvent
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.jobs import Succeeded
-from pillarbox.core.inbox.deduplication_sql import delete_record, insert_records, insert_records_nowait, record_exists
+from pillarbox.core.inbox.deduplication_sql import (
+    delete_record,
+    insert_records,
+    insert_records_with_lock_timeout,
+    record_exists,
+)
 from pillarbox.core.inbox.parking import find_holds
 from pillarbox.db.dialects import MYSQL
 from pillarbox.db.errors import ErrorKind, classify_error
@@ -34,7 +39,7 @@ class Applied(NamedTuple):
 
 
 class Duplicate(NamedTuple):
-    """The event was already in the inbox, so no handler ran."""
+    """The event was already in the inbox or already parked, so no handler ran."""
 
 
 class Failed(NamedTuple):
@@ -143,7 +148,7 @@ def _insert_records(
 
     If ``holds`` is None, the INSERT itself checks for holds, so that the usual case needs only one statement.
     """
-    insert = partial(insert_records_nowait, session.connection(), consumer, idle_timeout=inbox.idle_timeout)
+    insert = partial(insert_records_with_lock_timeout, session.connection(), consumer, idle_timeout=inbox.idle_timeout)
     if holds is None:
         hashes = [key_hash for event in events for key_hash in event.hold_hashes]
         if new_ids := insert([event.event_id for event in events], unless_held=hashes):
@@ -164,7 +169,7 @@ def _separate_new_events(
     skipped: dict[int, Result] = {}
     for index, event in enumerate(events):
         if holds and not holds.isdisjoint(event.hold_hashes):
-            # If the first hash has a hold, this very event is parked, and does not hold its key.
+            # The first hash is that of the event ID. A hold on it means that a copy of this event is already parked.
             skipped[index] = Duplicate() if event.hold_hashes[0] in holds else Held()
         elif event.event_id in new_ids:
             new_ids.discard(event.event_id)

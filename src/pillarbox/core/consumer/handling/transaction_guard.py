@@ -1,4 +1,4 @@
-"""A handler cannot end the transaction in which its writes commit together with the inbox record."""
+"""Protects the transaction in which a handler's writes commit together with the inbox record."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ def read_members(connection: Connection) -> Members:
 # Acquiring
 
 
-class Claim(NamedTuple):
+class AcquireRequest(NamedTuple):
     """A request for partitions.
 
     `nonces` maps each partition number to the nonce of its new lease, which is chosen in advance. If a commit succeeds
@@ -93,7 +93,7 @@ class Claim(NamedTuple):
     terms: LeaseTerms
 
     @classmethod
-    def for_partitions(cls, partition_nos: Sequence[int], terms: LeaseTerms) -> Claim:
+    def for_partitions(cls, partition_nos: Sequence[int], terms: LeaseTerms) -> AcquireRequest:
         return cls({number: secrets.randbits(_NONCE_BITS) for number in sorted(set(partition_nos))}, terms)
 
 
@@ -109,24 +109,24 @@ class _PartitionRow(NamedTuple):
 
 
 def acquire(
-    connection: Connection, statements: Statements, claim: Claim, timed_out: set[int], *, skip_locked: bool
+    connection: Connection, statements: Statements, request: AcquireRequest, timed_out: set[int], *, skip_locked: bool
 ) -> list[Partition]:
-    """Acquire the free partitions of a claim, in ascending order, in the caller's transaction.
+    """Acquire the free partitions of a request, in ascending order, in the caller's transaction.
 
     Args:
         connection: A connection with an open transaction.
         statements: The SQL for this database.
-        claim: The partitions to acquire.
+        request: The partitions to acquire.
         timed_out: The partitions whose row lock timed out in earlier calls. This function updates the set.
         skip_locked: Whether the server supports ``FOR UPDATE SKIP LOCKED``. Without it, the rows are read without a
             lock, and only the condition of the UPDATE decides which relay gets a partition.
     """
     max_event_id = connection.scalar(text("SELECT MAX(id) FROM pillarbox_event")) or 0
-    rows = _without_unrelated_crashes(connection, _select_acquirable(connection, claim, skip_locked=skip_locked))
+    rows = _without_unrelated_crashes(connection, _select_acquirable(connection, request, skip_locked=skip_locked))
     if skip_locked or not statements.dialect.has_row_locks:
-        results = [_acquire_row(connection, claim, row, max_event_id) for row in rows]
+        results = [_acquire_row(connection, request, row, max_event_id) for row in rows]
     else:
-        results = _acquire_with_lock_timeout(connection, statements, claim, rows, max_event_id, timed_out)
+        results = _acquire_with_lock_timeout(connection, statements, request, rows, max_event_id, timed_out)
     acquired = [partition for partition in results if partition is not None]
     holds: dict[int, list[Hold]] = {partition.lease.partition_no: [] for partition in acquired}
     for hold in load_holds(connection, list(holds)):
@@ -134,15 +134,15 @@ def acquire(
     return [partition._replace(holds=holds[partition.lease.partition_no]) for partition in acquired]
 
 
-def _select_acquirable(connection: Connection, claim: Claim, *, skip_locked: bool) -> list[_PartitionRow]:
+def _select_acquirable(connection: Connection, request: AcquireRequest, *, skip_locked: bool) -> list[_PartitionRow]:
     """Select the free partitions, and those that an earlier attempt may have acquired already."""
     dialect = dialect_of(connection)
     sql = (
         f"SELECT {', '.join(_PartitionRow._fields)} FROM pillarbox_partition"
-        f" WHERE partition_no IN ({sql_list(claim.nonces)}) AND ({_is_free_sql(connection)} OR owner = :owner)"
+        f" WHERE partition_no IN ({sql_list(request.nonces)}) AND ({_is_free_sql(connection)} OR owner = :owner)"
         f" ORDER BY partition_no{dialect.for_update(skip_locked=True) if skip_locked else ''}"
     )
-    return [_PartitionRow(*row) for row in connection.execute(text(sql), {"owner": claim.terms.owner})]
+    return [_PartitionRow(*row) for row in connection.execute(text(sql), {"owner": request.terms.owner})]
 
 
 def _without_unrelated_crashes(connection: Connection, rows: list[_PartitionRow]) -> list[_PartitionRow]:
@@ -166,7 +166,7 @@ def _without_unrelated_crashes(connection: Connection, rows: list[_PartitionRow]
 def _acquire_with_lock_timeout(
     connection: Connection,
     statements: Statements,
-    claim: Claim,
+    request: AcquireRequest,
     rows: Sequence[_PartitionRow],
     max_event_id: int,
     timed_out: set[int],
@@ -184,7 +184,7 @@ def _acquire_with_lock_timeout(
     with statements.short_lock_timeout(connection):
         for row in [row for row in rows if row.partition_no not in timed_out]:
             try:
-                results.append(_acquire_row(connection, claim, row, max_event_id))
+                results.append(_acquire_row(connection, request, row, max_event_id))
             except OperationalError as error:
                 if not statements.is_lock_timeout(error):
                     raise
@@ -195,11 +195,13 @@ def _acquire_with_lock_timeout(
     return results
 
 
-def _acquire_row(connection: Connection, claim: Claim, row: _PartitionRow, max_event_id: int) -> Partition | None:
+def _acquire_row(
+    connection: Connection, request: AcquireRequest, row: _PartitionRow, max_event_id: int
+) -> Partition | None:
     """Acquire one partition with a compare-and-set. Return None if another relay was faster."""
     partition_no, owner, token, nonce, low_watermark, in_flight_max_id, recovery_max_id, crashes = row
     old_lease = Lease(partition_no, token, nonce)
-    if owner == claim.terms.owner and nonce == claim.nonces[partition_no]:  # An earlier attempt succeeded.
+    if owner == request.terms.owner and nonce == request.nonces[partition_no]:  # An earlier attempt succeeded.
         return Partition(old_lease, low_watermark, recovery_max_id, crashes, ())
     if owner and in_flight_max_id:  # The previous owner crashed with events in flight.
         crashes, recovery_max_id = crashes + 1, max(recovery_max_id, min(in_flight_max_id, max_event_id))
@@ -209,22 +211,22 @@ def _acquire_row(connection: Connection, claim: Claim, row: _PartitionRow, max_e
     sql = (
         "UPDATE pillarbox_partition SET owner = :new_owner, token = token + 1, nonce = :new_nonce,"
         " lease_ms = :lease_ms,"
-        f" leased_until = {dialect.now_plus(f'{claim.terms.seconds:f}')}, low_watermark = :low_watermark,"
+        f" leased_until = {dialect.now_plus(f'{request.terms.seconds:f}')}, low_watermark = :low_watermark,"
         " in_flight_max_id = 0, recovery_max_id = :recovery_max_id, crashes = :crashes"
         f" WHERE {_HAS_LEASE} AND {_is_free_sql(connection)}"
     )
     parameters = {
         **_lease_parameters(old_lease, owner),
-        "new_owner": claim.terms.owner,
-        "new_nonce": claim.nonces[partition_no],
-        "lease_ms": claim.terms.milliseconds,
+        "new_owner": request.terms.owner,
+        "new_nonce": request.nonces[partition_no],
+        "lease_ms": request.terms.milliseconds,
         "low_watermark": low_watermark,
         "recovery_max_id": recovery_max_id,
         "crashes": min(crashes, _MAX_STORED_CRASHES),
     }
     if not connection.execute(text(sql), parameters).rowcount:
         return None
-    new_lease = Lease(partition_no, token + 1, claim.nonces[partition_no])
+    new_lease = Lease(partition_no, token + 1, request.nonces[partition_no])
     return Partition(new_lease, low_watermark, recovery_max_id, crashes, ())
 
 

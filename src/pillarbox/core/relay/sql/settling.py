@@ -1,10 +1,12 @@
-"""Settling a batch: writing its outcomes in one transaction, for each partition whose lease is still valid.
+"""Settling a batch: writing its outcomes in one transaction, for each partition that this relay still owns.
+
+A relay owns a partition until another relay acquires it, even if the lease has expired.
 
 The transaction first calls `Statements.write_progress`, which updates and locks a partition's row only if the row still
 has this relay's fencing token. Nothing is written for a partition that fails this check, so a relay that was paused
 cannot overwrite its successor. `Statements.settle_all_sent` makes the same check inside its single statement.
 
-The fast path assumes that every lease is valid, every row exists and no delivery has a receipt yet. If a row count or a
+The fast path assumes that no partition is lost, every row exists and no delivery has a receipt yet. If a row count or a
 constraint shows otherwise, the transaction is rolled back. The slow path then checks each row.
 
 Tables are locked in this order: partitions, holds, ready and parked rows, receipts.

@@ -189,12 +189,12 @@ class SqlStore:
         """Acquire free partitions. While Debezium publishes the outbox, raise PublisherMismatchError (PB-103)."""
         if not partition_nos:
             return []
-        claim = lease_sql.Claim.for_partitions(partition_nos, self._terms)
+        request = lease_sql.AcquireRequest.for_partitions(partition_nos, self._terms)
         capabilities, _ = self._inspect_server()
 
-        def run_claim(connection: Connection) -> list[Partition]:
+        def acquire_partitions(connection: Connection) -> list[Partition]:
             partitions = lease_sql.acquire(
-                connection, self._statements, claim, self._timed_out_partitions, skip_locked=capabilities.skip_locked
+                connection, self._statements, request, self._timed_out_partitions, skip_locked=capabilities.skip_locked
             )
             if connection.scalar(select(outbox_meta.c.mode)) == modes.DEBEZIUM:
                 raise PublisherMismatchError(
@@ -202,7 +202,7 @@ class SqlStore:
                 )
             return partitions
 
-        acquired = self.database.write(run_claim)
+        acquired = self.database.write(acquire_partitions)
         self._warn_if_locked(set(partition_nos) - {partition.lease.partition_no for partition in acquired})
         return acquired
 
