@@ -30,7 +30,7 @@ def test_every_declared_check_is_run() -> None:
 def test_only_the_problems_and_a_total_are_printed_by_default(inline: Inline, sqlite_url: str) -> None:
     shop = Shop.create(sqlite_url, "database")
     broken = inline.run("doctor", env=shop.env).out
-    assert re.search(r"FAIL .*\n +found  No relay is running\n +fix  pillarbox relay\n +why  \w", broken)
+    assert re.search(r"FAIL .*\n +found  No relay is running\n +fix  Run `pillarbox run`.*\n +why  \w", broken)
     assert not re.search(r"^ *(pass|built in|unknown|skipped|ok)  ", broken, re.MULTILINE)
 
     inline.run("relay", "--until-empty", "--interval", "3600", env=shop.env)
@@ -44,7 +44,7 @@ def test_all_prints_every_check_and_the_failures_last(inline: Inline, shop: Shop
     assert result.code == 1
     # Checks that are skipped for the same reason share a line.
     assert all(f" {check.name}: " in result.out or f" {check.name}, " in result.out for check in CHECKS)
-    assert re.search(r"FAIL .*\n +found  No relay is running\n +fix  pillarbox relay\n +why  \w", result.out)
+    assert re.search(r"FAIL .*\n +found  No relay is running\n +fix  Run `pillarbox run`.*\n +why  \w", result.out)
     assert result.out.rindex("unknown  ") < result.out.index("FAIL")
 
 

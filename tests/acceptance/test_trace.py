@@ -40,7 +40,7 @@ def test_event_is_traced_to_its_consumer_and_each_suggested_command_advances_it(
         assert pipeline.run(*command).code == 0
         pipeline.wait_for_inbox_records(1)
     result = pipeline.run(*trace)
-    assert (result.code, result.out.splitlines()[0]) == (0, "Published, and applied by stock.")
+    assert (result.code, result.out.splitlines()[0]) == (0, "Published, and handled by stock.")
     at_broker = "cannot search this kind of broker" if pipeline.shop.broker.startswith("amqp") else "read back at"
     positions = [
         result.out.index(step) for step in ("committed", "requeued for", "replayed for", "published to", at_broker)

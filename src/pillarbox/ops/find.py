@@ -137,7 +137,7 @@ def find_everywhere(
                 raise
         read = partial(read_consumer_states, event_ids=[delivery.event.event_id for delivery in result.deliveries])
         states = [state for database in (outbox, *inboxes) for state in database.read(read)]
-        result = replace(result, deliveries=add_consumer_states(result.deliveries, states))
+        result = replace(result, deliveries=add_consumer_states(result.deliveries, states, complete=True))
     return replace(result, failures=failed, more_failures=not all(match.complete for match in matches))
 
 

@@ -19,6 +19,7 @@ STATE_NAMES: Final = {
     "PENDING": gettext("pending"),
     "SCHEDULED": gettext("scheduled"),
     "CANCELED": gettext("canceled"),
+    "UNCHECKED": gettext("sent, consumers not checked"),
     "SENT": gettext("sent"),
 }
 """The word for each code that the tables and the JSON output use. The states that need attention most come first."""

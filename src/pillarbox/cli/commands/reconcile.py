@@ -62,7 +62,7 @@ _DISCREPANCIES: Final = {
         "pillarbox requeue --unapplied --file {file}",
     ),
     "applied_twice": (
-        "a consumer has processed the event more than once",
+        "a consumer has handled the event more than once",
         "undo the duplicate, and check that the handler uses the inbox",
     ),
     "in_doubt": ("the outcome of an external effect is unknown", "pillarbox effects list"),
@@ -92,9 +92,7 @@ def reconcile(
     ] = None,
     applied: Annotated[
         list[str] | None,
-        option(
-            "--applied NAME=SQL", "A query that returns an event's ID once for each time consumer NAME processed it."
-        ),
+        option("--applied NAME=SQL", "A query that returns an event's ID once for each time consumer NAME handled it."),
     ] = None,
     topic: Annotated[list[str] | None, option("--topic NAME", "Also read this topic. Repeatable.")] = None,
     grace: Annotated[

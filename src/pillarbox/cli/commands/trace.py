@@ -128,8 +128,9 @@ def _render_searches(searches: Mapping[str, SearchResult]) -> list[Table | str]:
             parts.append(f"{name}:")
         if search.deliveries:
             parts.append(delivery_table(search.deliveries))
-        if search.failures:
-            parts += ["Failed in consumers:", failure_table(search.failures)]
+        shown = {(row.event.event_id, state.consumer) for row in search.deliveries for state in row.in_consumers}
+        if others := [failure for failure in search.failures if (failure.event_id, failure.consumer) not in shown]:
+            parts += ["Failed in consumers:", failure_table(others)]
         if search.more_failures:
             parts.append(adapt_commands("Older failures match too. See `pillarbox failures list`."))
         if not (search.deliveries or search.failures or search.error):
@@ -157,7 +158,7 @@ def trace(
     """Follow one event through outbox, broker and consumers.
 
     The output shows where the event is, its timeline, and the command to run next. The exit code is 0 if the event
-    was applied or is scheduled, 7 if it was published but no consumer is known to have applied it, and otherwise 1.
+    was handled or is scheduled, 7 if it was published but no consumer is known to have handled it, and otherwise 1.
     """
     from pillarbox.ops.trace import trace as trace_event
     from pillarbox.ops.wiring.systems import open_systems
@@ -213,7 +214,8 @@ def delivery_table(deliveries: Sequence[DeliveryState], title: str | None = None
     for delivery in deliveries:
         event, states = delivery.event, ", ".join(state.label for state in delivery.shown_states)
         names = event.event_type, event.key, delivery.destination.name
-        rows.append((event.event_id, event.recorded_at, *names, states, delivery.error))
+        errors = "; ".join(filter(None, (delivery.error, *delivery.consumer_errors)))
+        rows.append((event.event_id, event.recorded_at, *names, states, errors or None))
     return table(columns, rows, title=title)
 
 

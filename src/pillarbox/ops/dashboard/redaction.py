@@ -23,6 +23,7 @@ from pillarbox.ops.facts import Finding
 from pillarbox.ops.failures.reading import ConsumerMatches, FailedEvent, FailureGroup
 from pillarbox.ops.previews import ConsumerReasons, FailurePreview
 from pillarbox.ops.sql import parked_health
+from pillarbox.ops.sql.deliveries import ConsumerState, DeliveryState
 from pillarbox.ops.sql.events import EventContent
 from pillarbox.ops.sql.holds import HeldKey
 from pillarbox.ops.sql.inbox import EffectRow
@@ -133,7 +134,9 @@ def _redact(value: Any) -> Any:
             return replace(_redact_children(value), tracebacks={})
         case parked_health.ParkedRow() | parked_health.ActionRow():
             return value._replace(error=_hide_message(value.error))
-        case EffectRow():
+        case DeliveryState():
+            return value._replace(consumer_errors=())
+        case EffectRow() | ConsumerState():
             return value._replace(error=value.error and _hide_message(value.error))
         case EffectDetails():
             return value._replace(error=value.error and _hide_message(value.error), answer=None, refusal=None)

@@ -60,10 +60,12 @@ def events(sources: Sources, query: Fields) -> Context:
     deliveries = result.value.deliveries if result.value else ()
     event_ids = [delivery.event.event_id for delivery in deliveries]
     lookups = _wait_for_results(sources.consumer_states(event_ids)) if deliveries else {}
+    states = [row for found in lookups.values() for row in found.value or ()]
+    complete = all(found.value is not None for found in lookups.values())
     return {
         "result": result,
         "lookups": lookups,
-        "deliveries": add_consumer_states(deliveries, (row for found in lookups.values() for row in found.value or ())),
+        "deliveries": add_consumer_states(deliveries, states, complete=complete),
         "inboxes": {inbox.name: sources.find_in_inbox(inbox, criteria).result() for inbox in inboxes},
     }
 

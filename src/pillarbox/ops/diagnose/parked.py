@@ -89,8 +89,10 @@ def _check_retries(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
     )
     advice = gettext("Later events with the same key are held. After you have fixed the cause, you can retry now.")
     severity: Severity = "warning" if seconds > CRITICAL_SECONDS else "notice"
-    groups += [group for group in parked.select("HELD") if group.hold == "backoff"]
-    yield _build_finding("consumer-retries", severity, title, advice, "RETRY", groups, parked, facts)
+    if held := [group for group in parked.select("HELD") if group.hold == "backoff"]:
+        count = sum(group.events for group in held)
+        title = ngettext("{title}, and {n:,} more is held", "{title}, and {n:,} more are held", count, title=title)
+    yield _build_finding("consumer-retries", severity, title, advice, "RETRY", groups + held, parked, facts)
 
 
 def _check_dead_letters(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:

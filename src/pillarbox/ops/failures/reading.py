@@ -209,7 +209,6 @@ class FailureGroup:
     reason_id: str
     error: str
     event_id: str
-    first_at: datetime
     last_at: datetime
     count: int = 0
     dead: int = 0
@@ -253,10 +252,10 @@ class Grouper:
             if len(self._groups) >= _MAX_GROUPS:
                 self.complete = False
                 return
-            group = self._groups[key] = FailureGroup(*key, failure.error, failure.event_id, at, at)
+            group = self._groups[key] = FailureGroup(*key, failure.error, failure.event_id, at)
         group.count += 1
         group.dead += failure.state == "DEAD"
-        group.first_at, group.last_at = min(at, group.first_at), max(at, group.last_at)
+        group.last_at = max(at, group.last_at)
         if len(group.examples) < EXAMPLES_PER_GROUP:
             group.examples.append(failure)
 

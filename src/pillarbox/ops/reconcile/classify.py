@@ -188,10 +188,10 @@ def _classify_unapplied(
         return BenignReason.IN_FLIGHT
     if sent_at < consumer.watermarks.get((receipt.name, receipt.partition), 0.0):
         return _build_discrepancy(
-            DiscrepancyKind.NOT_APPLIED, receipt, name, f"the consumer has applied later events of {receipt.name}"
+            DiscrepancyKind.NOT_APPLIED, receipt, name, f"the consumer has handled later events of {receipt.name}"
         )
     return _build_discrepancy(
-        DiscrepancyKind.BEHIND, receipt, name, f"the consumer has applied no later events of {receipt.name}"
+        DiscrepancyKind.BEHIND, receipt, name, f"the consumer has handled no later events of {receipt.name}"
     )
 
 
@@ -222,7 +222,7 @@ def _describe(observation: Observation) -> str:
         case "business":
             return "a business row"
         case "inbox":
-            return f"applied by {observation.name}"
+            return f"handled by {observation.name}"
         case "parked":
             return f"received by {observation.name}"
         case _:

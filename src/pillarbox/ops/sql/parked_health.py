@@ -224,9 +224,9 @@ def read_consumer_states(connection: Connection, event_ids: Sequence[str]) -> li
     if not (event_ids and has_table(connection, inbox_parked.name)):
         return []
     repair, rows = inbox_repair.c, list[Any]()
-    parked = select(*_parked["event_id", "consumer"], _select_shown_state(_parked.state), _parked.source)
+    parked = select(*_parked["event_id", "consumer"], _select_shown_state(_parked.state), _parked.source, _ERROR)
     parked = with_index(parked.select_from(_WITH_HOLD), inbox_parked, "pillarbox_inbox_parked_event")
-    discarded = select(*repair["event_id", "consumer"], literal_column("'DISCARDED'"), null())
+    discarded = select(*repair["event_id", "consumer"], literal_column("'DISCARDED'"), null(), null())
     discarded = discarded.where(repair.action.in_(("discard", "erase")))
     for ids in chunked(sorted({*event_ids}), PAGE_SIZE):
         lookups = parked.where(_parked.event_id.in_(ids)), discarded.where(repair.event_id.in_(ids))

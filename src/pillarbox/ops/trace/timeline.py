@@ -77,27 +77,27 @@ def build_verdict(facts: TraceFacts) -> Verdict:
     if late_consumers := ", ".join(
         consumer.name for consumer in facts.consumers if consumer.expected and not consumer.applied_at
     ):
-        summary = gettext("Published, but not yet applied by {consumers}.", consumers=late_consumers)
+        summary = gettext("Published, but not yet handled by {consumers}.", consumers=late_consumers)
         return Verdict("not_applied", summary, _reconcile_command(facts.outbox))
     if applied_by:
-        return Verdict("applied", gettext("Published, and applied by {consumers}.", consumers=applied_by), ok=True)
-    summary = gettext("The broker confirmed it. No consumer is known to have applied it.")
+        return Verdict("applied", gettext("Published, and handled by {consumers}.", consumers=applied_by), ok=True)
+    summary = gettext("The broker confirmed it. No consumer is known to have handled it.")
     return Verdict("sent", summary, "pillarbox status", unverified=True)
 
 
 def _verdict_when_not_in_outbox(facts: TraceFacts, applied_by: str) -> Verdict:
     if not facts.has_outbox and applied_by:
-        return Verdict("applied", gettext("Applied by {consumers}.", consumers=applied_by), ok=True)
+        return Verdict("applied", gettext("Handled by {consumers}.", consumers=applied_by), ok=True)
     if not facts.has_outbox:
         return Verdict("not_found", gettext("Not found. No consumer has received it, or its inbox record was pruned."))
     if facts.archived_at and applied_by:
-        summary = gettext("Pruned and archived; applied by {consumers}.", consumers=applied_by)
+        summary = gettext("Pruned and archived; handled by {consumers}.", consumers=applied_by)
         return Verdict("archived", summary, ok=True)
     if facts.archived_at:
         return Verdict("archived", gettext("Pruned and archived."), unverified=True)
     if applied_by:
         summary = gettext(
-            "Applied by {consumers}, but not in the outbox."
+            "Handled by {consumers}, but not in the outbox."
             " It was pruned, belongs to another outbox, or was lost in a restore.",
             consumers=applied_by,
         )
@@ -283,7 +283,7 @@ def _consumer_steps(consumer: ConsumerRecord) -> Iterator[Step]:
     elif not consumer.applied_at:
         yield Step(None, consumer.name, gettext("no inbox record"), outcome="open")
     elif not consumer.is_discarded:  # Discarding also writes an inbox record.
-        yield Step(consumer.applied_at, consumer.name, gettext("applied"))
+        yield Step(consumer.applied_at, consumer.name, gettext("handled"))
 
 
 def _format_position(delivery: DeliveryState) -> str:

@@ -106,7 +106,7 @@ def test_consumer_dead_letters_are_replayed_or_discarded_and_effects_are_resolve
         )
         form = dashboard.open("failures").assert_text("no such article").click("Replay…")
         dashboard.fixed = True
-        form.send(first="1").assert_text("the consumer applied it", "Replay 1 event to stock?")
+        form.send(first="1").assert_text("the consumer handled it", "Replay 1 event to stock?")
     form.go("failures").click("Discard…").send(number="1").go("failures").assert_text("No failed events")
 
     dashboard.add_effect_in_doubt(ids[0])

@@ -209,7 +209,7 @@ def test_event_can_be_found_with_the_keyboard_and_copied(new_page: Any, dashboar
             for key in (*keys, "Enter"):
                 page.keyboard.press(key)
     page.get_by_text("Copy as text").click()
-    assert "applied by stock" in page.evaluate("navigator.clipboard.readText()")
+    assert "handled by stock" in page.evaluate("navigator.clipboard.readText()")
     utc = datetime.fromisoformat(page.get_attribute(".rows time", "datetime"))
     assert f"{utc + timedelta(hours=5.5):%T} {utc:%R} UTC" in page.inner_text(".rows time")
 
@@ -258,7 +258,7 @@ def test_incident_is_shown_and_resolved_in_the_dashboard(
 def resolve_incident(page: Any, deployment: Deployment, cause: str) -> None:
     """Resolve the incident by following the links in its finding."""
     if cause == "no-relay":
-        assert page.inner_text(".command code") == "pillarbox relay"
+        assert page.inner_text(".command code") == "pillarbox run"
         deployment.start_relay()
     elif cause == "database-rewound":
         follow(page, "ghosts")

@@ -116,7 +116,9 @@ def test_every_view_shows_the_same_states(
     any_state = r"(?<![a-z])(sent|(?:retrying|held|dead letter) in (?:the relay|stock|mail))\b"
 
     # The lists of events, which show the newest first.
-    found = inline.run("find", "--type", "order.created", env=env).out.partition("Failed in consumers")[0]
+    found = inline.run("find", "--type", "order.created", env=env).out
+    assert "Failed in consumers" not in found
+    assert ("KeyError" in found) == any("stock" in state for state in incident.states), found
     assert re.findall(any_state, found)[::-1] == incident.states, found
     events = dashboard.open("events")
     assert re.findall(any_state, events.text)[::-1] == incident.states, events.text
@@ -131,6 +133,7 @@ def test_every_view_shows_the_same_states(
     oldest = "60 minutes" if retrying or held else "-"
     status = inline.run("status", env=env).out
     assert re.search(rf"total +0 +{retrying} +{held} +{dead} +{oldest}", re.sub(r"60\.\d", "60", status)), status
+    assert ("is retrying 1 event, and 1 more is held" in status) == bool(retrying), status
     data = inline.run("status", "--json", env=env).json
     assert (data["retrying"], data["held"], data["dead_letters"]) == (retrying, held, dead)
     assert (data["waiting"], (data["oldest_age_seconds"] or 0) // HOUR) == (retrying + held, bool(retrying or held))
@@ -150,10 +153,21 @@ def test_every_view_shows_the_same_states(
     assert_only_these_alerts_fire("\n".join(lines), incident.alerts, tmp_path)
 
 
+def test_an_event_is_not_shown_as_sent_while_an_inbox_does_not_respond(dashboard: DashboardHarness) -> None:
+    fail_in_stock(dashboard, NO_RETRY, "bad", "bad")
+    with dashboard.engine.begin() as connection:
+        event_id = connection.exec_driver_sql("SELECT event_id FROM pillarbox_inbox_parked").scalar()
+        connection.exec_driver_sql("ALTER TABLE pillarbox_inbox_parked RENAME COLUMN source TO unreadable")
+    for path in ("events", f"event?id={event_id}"):
+        text = dashboard.open(path).text
+        assert re.findall(r"(?<![a-z])sent\b(, consumers not checked)?", text) == [", consumers not checked"] * 2, text
+
+
 def test_an_event_that_a_consumer_has_discarded_is_not_shown_as_sent(
     dashboard: DashboardHarness, inline: Inline
 ) -> None:
     fail_in_stock(dashboard, NO_RETRY, "bad")
+    dashboard.open("failures").assert_text("last failure")
     assert inline.run("failures", "discard", "--all", "--yes", "--reason", "test", env=dashboard.shop.env).code == 0
     (event,) = inline.run("find", "--json", env=dashboard.shop.env).json["events"]
     assert (event["state"], event["relay_state"]) == ("DISCARDED", "SENT")

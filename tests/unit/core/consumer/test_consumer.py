@@ -138,6 +138,7 @@ def test_each_distinct_exception_is_logged_once_as_an_error_however_many_events_
     assert errors == ["KeyError('name')", "KeyError('customer')"]
     assert sum("failed (attempt" in message for message in caplog.messages) == 2  # one for each class
     assert "inbox_transaction.py" not in caplog.text  # The traceback starts at the handler.
+    assert re.search(r"event (\S+) .*handlers: \S*handle\b.*`pillarbox failures show \1`", caplog.text)
 
 
 def test_failed_batches_are_logged_once_with_a_traceback(

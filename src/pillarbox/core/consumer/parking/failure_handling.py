@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import shlex
 import threading
 import traceback
 from collections.abc import Mapping, Sequence
@@ -81,6 +82,7 @@ class FailureHandler:
     def __init__(self, context: ConsumerContext, outage: DatabaseOutage) -> None:
         self._name = context.name
         self._policy = context.failures
+        self._handlers = context.handlers
         self._stats = context.stats
         self._monotonic = context.clock.monotonic
         self._outage = outage
@@ -155,7 +157,8 @@ class FailureHandler:
             failure = self._after_early_try(job, error, job.parked.seconds_early)
         else:
             failure = decide_after_failure(error, job.attempts + 1, self._policy, retry=retry)
-        fingerprint = compute_fingerprint(to_plain(job.incoming.headers).get(TYPE), error)
+        event_type = to_plain(job.incoming.headers).get(TYPE)
+        fingerprint = compute_fingerprint(event_type, error)
         # Without a fingerprint, the event's success causes no search for similar events, which could not find any.
         longest_similar_delay = self._policy.retry.delay(failure.attempts * EARLY_TRY_ATTEMPT_RATIO, 1.0)
         if failure.delay is not None and longest_similar_delay > SHORT_DELAY_SECONDS:
@@ -163,8 +166,17 @@ class FailureHandler:
         # Only the parking worker can tell a failed attempt from an outage, so it logs the consequence.
         if self._should_log(job, fingerprint):
             log = _log.warning if isinstance(error, RetryLaterError | EffectPendingError) else _log.error
-            template = "consumer %s: handling %s raised an exception (logged once a minute)"
-            log(template, self._name, job.incoming, exc_info=(type(error), error, skip_to_handler(error.__traceback__)))
+            # The traceback of an error at flush or commit has no frame of the handler.
+            names = ", ".join(handler.name for handler in self._handlers.for_type(event_type or "")) or "none"
+            log(
+                "consumer %s: handling %s raised an exception"
+                " (handlers: %s; logged once a minute; see `pillarbox failures show %s`)",
+                self._name,
+                job.incoming,
+                names,
+                shlex.quote(job.event_id),
+                exc_info=(type(error), error, skip_to_handler(error.__traceback__)),
+            )
         return Park(failure, self._wait_without_attempt(job, failure.error) if may_be_outage else None)
 
     def _after_early_try(self, job: Job, error: Exception, seconds_early: float) -> Failure:

@@ -132,7 +132,7 @@ def _check_missing_relays(status: Status) -> Evidence | None:
     """Rate the absence of relays. Return None if a relay is running."""
     for finding in list_findings(status, "no-relay"):
         if not finding.subject:  # A finding with a subject is about the outboxes in other schemas.
-            return failed(finding.title, "pillarbox relay")
+            return failed(finding.title, "Run `pillarbox run`, or `pillarbox relay` to run no consumers.")
     if status.facts.active_relays():
         return None
     if status.facts.only_consumes():
