@@ -167,9 +167,9 @@ def test_demo_shows_its_incidents_on_the_dashboard_and_cleans_up(cli: Cli) -> No
             until(lambda words=words: words in overview_page.go("now").text, words)
         until(lambda: "invoice.issued" in overview_page.go("failures").text, "the dead letters")
         overview_page.go("failures").click("Replay…").send()
-        until(
-            lambda: "Held 0 Dead letters 0" in (text := overview_page.go("now").text) and "some keys held" not in text,
-            "the cure",
+        until(  # The four dead letters of the consumers remain.
+            lambda: "Held 0 Dead letters 4" in (text := overview_page.go("now").text) and "some keys held" not in text,
+            "the replay of the relay's six dead letters",
         )
         demo.interrupt()
         assert demo.ended(60).assert_stderr().code == 130
