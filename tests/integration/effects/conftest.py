@@ -1,0 +1,1 @@
+from tests.integration.shop_fixtures import engine, shops  # noqa: F401
