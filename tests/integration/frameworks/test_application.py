@@ -78,7 +78,7 @@ def test_no_relay_runs_under_plain_unittest(command: list[str], runs: bool, sqli
 
 
 def test_pytest_enables_test_mode_before_it_loads_a_conftest(tmp_path: Path) -> None:
-    (tmp_path / "conftest.py").write_text("from pillarbox import test_mode\nassert test_mode.enabled\n")
+    (tmp_path / "conftest.py").write_text("from pillarbox.support import test_mode\nassert test_mode.enabled\n")
     (tmp_path / "test_it.py").write_text("def test_it(): pass\n")
     subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, check=True, timeout=60)
 
