@@ -35,7 +35,7 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class VersionPart:
-    """The tests that use a server, on another version of it. Of the long tests, only ``SERVER_SETUPS`` run."""
+    """The tests that use a server, on another version of it. Of the long tests, only ``VERSION_SPECIFIC`` run."""
 
     server: str
 
@@ -47,9 +47,17 @@ class NoxPart:
     session: str
 
 
-SERVER_SETUPS = [
-    f"tests/integration/{name}.py" for name in ("ops/debezium/test_prerequisites", "core/relay/test_clusters")
+VERSION_SPECIFIC = [
+    "tests/conformance/test_consumer_plans.py",
+    "tests/integration/core/relay/sql/test_plans.py",
+    "tests/integration/core/relay/test_clusters.py",
+    "tests/integration/core/retention/test_plans.py",
+    "tests/integration/db/test_logins.py",
+    "tests/integration/ops/dashboard/test_operator_role.py",
+    "tests/integration/ops/debezium/test_prerequisites.py",
+    "tests/integration/ops/doctor/test_database_checks.py",
 ]
+"""Long tests of query plans, privileges and server set-ups, which differ between the versions of a database."""
 
 LAB_MATRIX = "integration/lab/test_real_servers.py::test_full_matrix"
 PARTS: dict[str, Part | VersionPart | NoxPart] = {
@@ -130,7 +138,7 @@ def run_part(name: str) -> bool:
         return subprocess.call([sys.executable, "-m", "nox", "--session", part.session], cwd=ROOT) == 0
     if isinstance(part, VersionPart):
         options = [f"--server={part.server}", "-n", "4", "--dist", "worksteal"]
-        return {run_pytest(*options), run_pytest(*options, "-m", "long", *SERVER_SETUPS)} == {pytest.ExitCode.OK}
+        return {run_pytest(*options), run_pytest(*options, "-m", "long", *VERSION_SPECIFIC)} == {pytest.ExitCode.OK}
     selection = [
         "--reduce-matrix",
         f"--part={name}",

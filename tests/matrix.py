@@ -144,7 +144,9 @@ def _find_strategy(item: pytest.Item) -> str:
         return ""
     if marker := item.get_closest_marker("matrix"):
         return str(marker.args[0])
-    if not item.get_closest_marker("services") or not isinstance(item, pytest.Function):
+    if not isinstance(item, pytest.Function) or not item.get_closest_marker("integration"):
+        return ""
+    if not item.get_closest_marker("services") and "database_name" not in item.fixturenames:  # SQLite takes turns too
         return ""
     if item.function.__module__.startswith("pillarbox_lab.conformance"):
         return ""

@@ -30,13 +30,13 @@ QUICK_PATHS = [
 LAB_INTERNALS = [
     "unit/lab/",
     "acceptance/test_lab.py",
-    "acceptance/lab/test_mistakes.py",
+    "acceptance/lab/",
     "conformance/test_lab_broker_sandboxes.py",
     "conformance/test_lab_database_sandboxes.py",
     "conformance/test_naive_publishers.py",
     "crash/test_lab_killed.py",
 ]
-"""CI still runs the demo, and the lab's whole matrix on SQLite."""
+"""CI still runs the demo."""
 MODEL_CHECKS = ["unit/core/inbox/test_parking_model.py", "unit/core/relay/test_model.py"]
 TOOLS = [*LAB_INTERNALS, "integration/lab/", "test_bench.py", "test_services.py"]
 GUIDES = [

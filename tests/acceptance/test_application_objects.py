@@ -48,6 +48,7 @@ def test_database_can_be_an_engine_a_url_a_string_or_a_factory(
     assert inline.run("status", "--database", f"{application}:{attribute}", "--json").json["waiting"] == 3
 
 
+@pytest.mark.long
 def test_relay_uses_the_engine_and_publisher_of_the_application(
     shop: Shop, cli: Cli, application: str, tmp_path: Path
 ) -> None:

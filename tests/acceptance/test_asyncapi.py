@@ -53,6 +53,7 @@ def find_matches(document: Any, channel: str, headers: dict[str, str], payload: 
     ]
 
 
+@pytest.mark.long
 def test_the_document_lists_destinations_and_says_what_is_missing(cli: Cli) -> None:
     result = describe_shop(cli, UNREACHABLE | {"BROKER": "amqp://shop:hidden@rabbit.invalid"})
     result.assert_stderr("'contract.unrouted' has no route", "'x' has no payload schema")

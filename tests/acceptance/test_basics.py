@@ -117,6 +117,7 @@ def test_log_lines_can_be_json(inline: Inline) -> None:
     assert line["message"].startswith("Unknown environment variable `PILLARBOX_NONSENSE`")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("redirected", [">&-", "2>&-", ">&- 2>&-"])
 def test_closed_output_stream_is_not_an_error(tmp_path: Path, redirected: str) -> None:
     result = run_in_shell(f"config show {redirected}", tmp_path)

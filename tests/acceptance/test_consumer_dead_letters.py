@@ -54,6 +54,7 @@ def count_held(run: Run) -> dict[str, int]:
     return {row["event_id"]: row["held"] for row in run("failures", "list", "--json").json["failures"]}
 
 
+@pytest.mark.long
 @on_servers
 def test_dead_letters_are_listed_filtered_grouped_and_shown(shop: Shop, run: Run) -> None:
     shop.park(
@@ -81,6 +82,7 @@ def test_dead_letters_are_listed_filtered_grouped_and_shown(shop: Shop, run: Run
     assert count_held(run) == {"A-1": 1, "b-1": 0, "c-1": 0, "d-1": 0}
 
 
+@pytest.mark.long
 @on_servers
 def test_pages_contain_each_dead_letter_once(shop: Shop, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pillarbox.ops.sql.consumer_failures.PAGE_SIZE", 3)
@@ -199,6 +201,7 @@ def test_a_consumer_may_have_its_own_database_without_an_outbox(run: Run, inline
     misspelled.assert_stderr("Its consumers are: stock.")
 
 
+@pytest.mark.long
 @on_servers
 def test_without_options_the_commands_cover_the_relay_and_all_consumers(shop: Shop, inline: Inline) -> None:
     run = partial(inline.run, env=shop.env)

@@ -61,6 +61,7 @@ def consuming(pipeline: Pipeline, database: str, *, source: str = "", blocked: b
             released.set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pipeline", PAIRS, indirect=True)
 def test_a_stopped_consumer_is_reported_with_its_lag_until_it_is_retired(pipeline: Pipeline) -> None:
     pipeline.order(3)
@@ -90,8 +91,8 @@ def test_a_stopped_consumer_is_reported_with_its_lag_until_it_is_retired(pipelin
             wait_for_causes(pipeline, consumer="stock", instances=1, waiting=0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pipeline", [KAFKA, RABBITMQ], indirect=True)
-@pytest.mark.matrix("once")
 def test_a_stuck_handler_and_a_second_environment_are_named(pipeline: Pipeline, sqlite_url: str) -> None:
     (event_id,) = pipeline.order(1)
     pipeline.relay()
@@ -105,6 +106,7 @@ def test_a_stuck_handler_and_a_second_environment_are_named(pipeline: Pipeline, 
             assert sqlite_url in str(status["findings"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "pipeline", [KAFKA, pytest.param(RABBITMQ.values[0], marks=[*RABBITMQ.marks, pytest.mark.long])], indirect=True
 )

@@ -40,7 +40,7 @@ def consume(shop: Shop, name: str, count: int, *, fail_on: int | None = None) ->
         running.wait_until(lambda: running.stats.applied + running.stats.dead == count, 60)
 
 
-@pytest.mark.matrix("once")
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["postgres", "mysql", "mariadb", "sqlite"], indirect=True)
 def test_an_operator_can_inspect_replay_erase_retire_and_prune(inline: Inline, database_url: str) -> None:
     shop = Shop.create(database_url, "database", "shop_")
@@ -163,6 +163,7 @@ def test_a_running_relay_reports_a_recreated_broker(shop: Shop, tmp_path: Path) 
     assert "has lost at least 1 message" in str(change)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("as_publisher", [False, True])
 def test_erase_retire_and_prune_find_a_broker_that_is_given_as_an_import_path(
     inline: Inline, sqlite_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, as_publisher: bool
@@ -183,6 +184,7 @@ def test_erase_retire_and_prune_find_a_broker_that_is_given_as_an_import_path(
     assert "2 broker messages" in inline.run("prune", "--keep", "0", env=env).out
 
 
+@pytest.mark.long
 def test_init_and_the_relays_pruning_cover_a_separate_database(cli: Cli, inline: Inline, postgres_url: str) -> None:
     shop = Shop.create(f"sqlite:///{cli.folder / 'shop.db'}", f"database+{postgres_url}")
     assert "In the broker's database" in inline.run("init", env=shop.env).out

@@ -157,6 +157,7 @@ def test_replayed_dead_letters_are_published_by_the_next_relay_on_each_server(
     assert (drained.code, drained.json["sent"], drained.json["remaining"]) == (0, 300, 0), drained.err
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not hasattr(os, "openpty"), reason="pseudo-terminals: POSIX only")
 @pytest.mark.parametrize(("answer", "code", "remaining"), [(b"n\n", 1, 12), (b"y\n", 0, 0)])
 def test_replay_on_a_terminal_asks_for_confirmation_and_shows_progress(

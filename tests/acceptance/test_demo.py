@@ -53,6 +53,7 @@ def test_output_ends_with_the_result_and_the_next_steps() -> None:
     assert result.returncode == 0
 
 
+@pytest.mark.long
 def test_unknown_broker_is_rejected_without_a_traceback() -> None:
     result = demo("--broker", "carrier-pigeon://loft")
     assert result.returncode != 0

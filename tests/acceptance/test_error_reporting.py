@@ -189,6 +189,7 @@ def test_missing_tables_are_reported(cli: Cli, sqlite_url: str) -> None:
     result.assert_stderr("error [PB-006]", "pillarbox_meta", "pillarbox init")
 
 
+@pytest.mark.long
 def test_a_relay_that_is_started_before_its_tables_and_their_migration_waits_for_them(cli: Cli, shop: Shop) -> None:
     shop.execute("UPDATE pillarbox_meta SET schema_version = 99")
     missing = shop.env | {"PILLARBOX_DATABASE": "sqlite:///later.db"}

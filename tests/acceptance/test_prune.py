@@ -145,6 +145,7 @@ def test_only_one_pruner_runs_at_a_time_and_a_killed_one_releases_the_lock(shop:
     assert cli.run("prune", "--json", env=shop.env).json["removed"] == remaining - 1
 
 
+@pytest.mark.long
 def test_sigterm_stops_pruning_after_the_current_batch(shop: Shop, cli: Cli) -> None:
     sent_long_ago(shop, 400)
     with cli.started("prune", "--batch", "10", "--rate", "5/s", "--json", env=shop.env) as pruner:

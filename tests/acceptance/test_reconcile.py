@@ -67,6 +67,7 @@ def test_inconsistencies_are_found_among_a_million_events_in_bounded_memory_afte
     assert int(used.split()[0]) < 300
 
 
+@pytest.mark.long
 def test_run_that_is_interrupted_after_every_batch_gives_the_same_result(
     pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,6 +136,7 @@ def test_consumer_is_behind_only_for_its_own_event_types_and_after_the_grace_per
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pipeline", [KAFKA], indirect=True)
 def test_messages_removed_by_broker_retention_are_not_reported_as_lost(
     pipeline: Pipeline, kafka_admin: AdminClient

@@ -166,6 +166,7 @@ def test_after_a_restore_a_rewind_keeps_waiting_messages_behind_the_lost_ones(de
     assert deployment.applied_by_key() == by_key(added)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("deployment", BROKERS, indirect=True)
 def test_a_period_is_processed_again_in_order(deployment: Deployment) -> None:
     good = deployment.add(1)

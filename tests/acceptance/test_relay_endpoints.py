@@ -51,6 +51,7 @@ def test_relay_becomes_ready_counts_published_events_and_stops_cleanly(cli: Cli,
     assert (result.code, result.json["sent"]) == (0, 20)
 
 
+@pytest.mark.long
 def test_broker_outage_fails_the_readiness_probe_but_not_the_health_probe(cli: Cli, shop: Shop) -> None:
     shop.add_events(3)
     with cli.started("relay", *HTTP_ON_ANY_PORT, "--broker", "amqp://127.0.0.1:1", env=shop.env) as relay:
@@ -62,6 +63,7 @@ def test_broker_outage_fails_the_readiness_probe_but_not_the_health_probe(cli: C
         assert metric(relay, "pillarbox_outbox_oldest_unsent_seconds") > 0
 
 
+@pytest.mark.long
 def test_frozen_relay_does_not_respond_until_it_is_resumed(cli: Cli, shop: Shop) -> None:
     with cli.started("relay", *HTTP_ON_ANY_PORT, env=shop.env) as relay:
         listen_address = address(relay)
@@ -72,6 +74,7 @@ def test_frozen_relay_does_not_respond_until_it_is_resumed(cli: Cli, shop: Shop)
         relay.until(lambda: get(relay, "/health")[0] == 200)
 
 
+@pytest.mark.long
 def test_used_port_stops_the_relay_at_startup(cli: Cli, shop: Shop) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         result = cli.run("relay", "--http", f"127.0.0.1:{taken.getsockname()[1]}", "--json", env=shop.env)
@@ -79,8 +82,8 @@ def test_used_port_stops_the_relay_at_startup(cli: Cli, shop: Shop) -> None:
     assert json.loads(result.err.splitlines()[-1])["code"] == "PB-080"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("value", ["nonsense", "127.0.0.1:99999", "127.0.0.1:-1", "::1:80"])
-@pytest.mark.matrix("once")
 def test_invalid_listen_address_is_rejected(cli: Cli, shop: Shop, value: str) -> None:
     result = cli.run("relay", "--http", value, env=shop.env)
     assert result.code == 3

@@ -19,6 +19,7 @@ def sent(shop: Shop) -> int:
     return int(shop.rows("SELECT COUNT(*) FROM pillarbox_receipt")[0][0])
 
 
+@pytest.mark.long
 def test_relay_prunes_events_and_counts_them(cli: Cli, shop: Shop) -> None:
     pruning = {
         "PILLARBOX_RETENTION__KEEP": "0.05",

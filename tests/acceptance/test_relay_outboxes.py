@@ -182,6 +182,7 @@ def test_each_mysql_database_can_have_its_own_outbox(
         relay.until(lambda: all(sent(shop) == 10 for shop in shops.values()))
 
 
+@pytest.mark.long
 def test_each_outbox_has_its_own_relay_and_metrics(cli: Cli, tmp_path: Path) -> None:
     one, two = sqlite_shop(tmp_path, "one"), sqlite_shop(tmp_path, "two")
     with cli.started(*configure_relay(cli, one=one, two=two)) as relay:

@@ -66,6 +66,7 @@ def test_relay_waits_for_an_unavailable_broker_without_counting_attempts(cli: Cl
     assert shop.rows("SELECT COUNT(*), MAX(attempts), MAX(isolated_attempts) FROM pillarbox_ready") == [(3, 0, 0)]
 
 
+@pytest.mark.long
 def test_until_empty_times_out_if_the_broker_stays_unavailable(cli: Cli, shop: Shop) -> None:
     shop.add_events(3)
     result = cli.run(
@@ -75,6 +76,7 @@ def test_until_empty_times_out_if_the_broker_stays_unavailable(cli: Cli, shop: S
     assert result.json["remaining"] == 3
 
 
+@pytest.mark.long
 def test_until_empty_exits_with_1_if_an_event_became_a_dead_letter(cli: Cli, shop: Shop, rabbitmq_url: str) -> None:
     shop.add_events(2, to="no.such.exchange")
     result = cli.run("relay", "--until-empty", "--json", env=shop.env | {"PILLARBOX_BROKER": rabbitmq_url})

@@ -3,6 +3,8 @@
 import json
 import re
 
+import pytest
+
 from pillarbox.db.connections.engines import relay_engine
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
@@ -24,6 +26,7 @@ def test_status_shows_counts_by_state_and_the_age_of_the_oldest_event(inline: In
     assert re.search(r"dead letters +oldest waiting *\n relay +4 +0 +0 +3 ", table.out), table.out
 
 
+@pytest.mark.long
 def test_status_watch_shows_changes_until_it_is_interrupted(cli: Cli, shop: Shop) -> None:
     with cli.started("status", "--watch", "0.1", "--json", env=shop.env) as process:
         process.until(lambda: '"PENDING": 0' in process.out)
@@ -36,6 +39,7 @@ def test_status_watch_shows_changes_until_it_is_interrupted(cli: Cli, shop: Shop
     assert all(json.loads(line) for line in result.out.splitlines())
 
 
+@pytest.mark.long
 def test_status_watch_into_a_pipe_prints_one_table_after_the_other(cli: Cli, shop: Shop) -> None:
     with cli.started("status", "--watch", "0.1", env=shop.env) as process:
         process.until(lambda: process.out.count("oldest waiting") >= 3)

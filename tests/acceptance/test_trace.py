@@ -13,6 +13,7 @@ from tests.acceptance.shop import Shop
 from tests.waiting import wait_until
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pipeline", PAIRS, indirect=True)
 def test_event_is_traced_to_its_consumer_and_each_suggested_command_advances_it(pipeline: Pipeline) -> None:
     (event_id,) = pipeline.order(1)

@@ -45,6 +45,7 @@ def test_run_handles_the_events_that_handlers_add_but_not_scheduled_ones(cli: Cl
     assert [consumer["applied"] for consumer in result.json["consumers"]] == [5, 5]
 
 
+@pytest.mark.long
 def test_a_parked_event_is_left_until_it_is_due(cli: Cli, shop: Shop) -> None:
     shop.add_events(3)
     assert cli.run("run", "stock", "--until-empty", env=ENV | {"FAULT": "1 / 0"}).code == 0
@@ -54,6 +55,7 @@ def test_a_parked_event_is_left_until_it_is_due(cli: Cli, shop: Shop) -> None:
     assert cli.run("consume", "stock", "--until-empty", "--json", env=ENV).json["applied"] == 3
 
 
+@pytest.mark.long
 def test_run_ends_although_the_retries_of_failing_events_are_always_due(cli: Cli, shop: Shop) -> None:
     (cli.folder / "shop.py").write_text(APP.replace("3600", "0.001"))
     shop.add_events(3)
@@ -73,6 +75,7 @@ def test_an_unavailable_broker_does_not_look_empty(cli: Cli, shop: Shop) -> None
     assert cli.run("consume", "stock", "--until-empty", "--timeout", "2", env=env).assert_stderr("Not empty").code == 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pipeline", PAIRS[1:], indirect=True)
 def test_consume_waits_for_the_messages_of_a_broker(cli: Cli, pipeline: Pipeline) -> None:
     (cli.folder / "stock.py").write_text(

@@ -68,6 +68,7 @@ def reads_at_most(connection: Connection, limit: int, *, writes: bool = True) ->
         connection.rollback()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key_hash", [LONG_KEY, 5_000, EVENTS + 1])
 def test_parking_does_not_scan(connection: Connection, key_hash: int) -> None:
     with reads_at_most(connection, 50):

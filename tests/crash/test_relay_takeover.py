@@ -35,6 +35,7 @@ def relay(harness: RelayHarness, name: str, lease: float = FOREVER) -> AbstractC
     return harness.relay(name, f"database+sqlite:///{harness.folder / 'log.db'}", lease=lease, timeout=20.0)
 
 
+@pytest.mark.long
 def test_takeover_does_not_wait_for_the_lease_after_a_kill_a_restart_or_a_clean_stop(harness: RelayHarness) -> None:
     with relay(harness, "a") as a, relay(harness, "b") as b, harness.load(0.05):
         wait_until(lambda: harness.owned_by("a") == harness.owned_by("b") == HALF and harness.sent() > 20, 60)

@@ -23,6 +23,7 @@ SERVERS = {
 }
 
 
+@pytest.mark.matrix("each_case")
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 @pytest.mark.parametrize("server", ["gunicorn", pytest.param("uvicorn", marks=pytest.mark.long)])
 def test_standbys_take_over_from_killed_workers(server: str, database_url: str, tmp_path: Path) -> None:

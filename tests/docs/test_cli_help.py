@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 import typer.main
-from typer.testing import CliRunner
 
 from pillarbox import RelaySettings
 from pillarbox.cli.app import make_app
@@ -30,11 +29,12 @@ def test_every_command_and_option_has_a_help_text(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", COMMANDS_AND_GROUPS)
-def test_help_texts_are_printed_unchanged(name: str) -> None:
+def test_help_texts_are_printed_unchanged(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     """Brackets are not interpreted as markup and no text is truncated. Only the line breaks may differ."""
     command = COMMANDS_AND_GROUPS[name]
     summaries = [subcommand.help.split("\n\n")[0] for subcommand in getattr(command, "commands", {}).values()]
-    output = CliRunner().invoke(make_app(), [*name.split()[1:], "--help"]).output
+    COMMANDS_AND_GROUPS["pillarbox"].main([*name.split()[1:], "--help"], standalone_mode=False)
+    output = capsys.readouterr().out
     for text in (command.help, *summaries, *(parameter.help for parameter in command.params)):
         assert "".join(text.split()) in "".join(output.split())
 

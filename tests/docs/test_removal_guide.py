@@ -11,6 +11,7 @@ from tests.docs.test_documentation import blocks
 from tests.docs.test_guides import run_python
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mariadb"], indirect=True)
 def test_the_script_drops_only_the_tables_of_pillarbox(
     database_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -63,6 +63,7 @@ IDLE_APPLICATION = """
 """
 
 
+@pytest.mark.long
 def test_unavailable_broker_does_not_block_the_gevent_loop(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(APPLICATION)],

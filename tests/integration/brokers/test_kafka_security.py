@@ -60,6 +60,7 @@ def test_PB_005_mutual_tls_requires_a_trusted_client_certificate(broker: KafkaBr
     publish_one(broker, with_certificate(url, broker.authority.ca.parent))
 
 
+@pytest.mark.long
 def test_certificates_renewed_on_disk_are_used_without_a_restart(
     broker: KafkaBroker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -86,6 +87,7 @@ def test_certificates_renewed_on_disk_are_used_without_a_restart(
             pass  # Unacknowledged messages are redelivered.
 
 
+@pytest.mark.long
 def test_password_file_is_reloaded_when_it_changes(broker: KafkaBroker, tmp_path: Path) -> None:
     destination, file = Topic(broker.topic(unique("t"))), tmp_path / "password"
     broker.allow_alice(destination.name)
@@ -118,6 +120,7 @@ def test_PB_008_correct_password_is_accepted_and_a_wrong_one_fails_before_the_de
     assert "s3cret" not in str(caught.value)
 
 
+@pytest.mark.long
 def test_relay_and_consumer_use_the_oauth_callback(broker: KafkaBroker, tmp_path: Path) -> None:
     token_requests: list[str] = []
 

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.services
 BODY = b'{"sku":"4711","text":"the same again and again"}' * 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
 def test_compression_shrinks_the_log_and_preserves_the_payloads(proxied_kafka: KafkaBroker, codec: str) -> None:
     sizes = []

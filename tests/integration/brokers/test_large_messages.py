@@ -32,7 +32,7 @@ publisher.close()
 """
 
 
-@pytest.mark.matrix("once")
+@pytest.mark.long
 def test_publishing_300_mib_uses_less_than_100_mib(
     request: pytest.FixtureRequest, broker_name: str, broker_url: str
 ) -> None:

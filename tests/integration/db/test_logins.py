@@ -83,6 +83,7 @@ def add_event(writer: Engine) -> None:
         Outbox(bind=writer).add(connection, Event({"n": 1}, type="order.created"), to="orders")
 
 
+@pytest.mark.long
 @pytest.mark.services
 @pytest.mark.parametrize("make", [with_listener, with_connecting_listener, with_creator, with_async_password_callback])
 def test_a_relay_gets_a_new_token_for_each_connection(postgres: Server, make: Callable[[Server], Any]) -> None:
@@ -100,6 +101,7 @@ def test_a_relay_gets_a_new_token_for_each_connection(postgres: Server, make: Ca
     writer.dispose()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["listener", "creator", "async", "connect_args"])
 def test_a_relay_uses_the_credentials_of_a_mysql_application_engine(
     mysql_url: str, method: str, tmp_path: Path

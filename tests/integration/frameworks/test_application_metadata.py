@@ -61,6 +61,7 @@ def test_a_create_all_that_fails_leaves_no_table_without_its_keys(
         metadata.create_all(engine)
 
 
+@pytest.mark.long
 def test_autogenerate_emits_one_install_and_then_nothing_until_the_revision_changes(
     database_url: str, metadata: MetaData, prefix: str
 ) -> None:

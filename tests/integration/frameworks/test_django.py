@@ -135,6 +135,7 @@ def test_manage_py_test_starts_no_relay(parallel: str, tmp_path: Path) -> None:
     assert "Ran 2 tests" in project.manage("test", "--pythonpath", str(tmp_path), "test_no_relay", parallel)
 
 
+@pytest.mark.long
 def test_the_fixture_works_with_pytest_django_and_without_migrations(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
         "from shop.consumers import stock\n"
@@ -194,6 +195,7 @@ def test_the_consumer_readiness_probe_uses_djangos_credentials(postgres_url: str
         )
 
 
+@pytest.mark.long
 def test_an_asgi_worker_starts_and_stops_a_relay(postgres_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, postgres_url, RUN_RELAY=True)
     project.migrate()
@@ -224,6 +226,7 @@ def test_runserver_reports_no_crash_after_its_reloader_has_killed_the_previous_s
     assert "crash" not in log.read_text()
 
 
+@pytest.mark.long
 def test_a_commit_notifies_the_relays(postgres_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, postgres_url)
     project.migrate()

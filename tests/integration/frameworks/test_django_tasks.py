@@ -79,6 +79,7 @@ with TaskConsumer().start():
 """
 
 
+@pytest.mark.long
 def test_slow_tasks_hold_neither_locks_nor_connections_of_the_pool(postgres_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, postgres_url)
     project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}

@@ -9,6 +9,8 @@ from operator import getitem
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 FILE = """
 [relay]
 batch = 1
@@ -39,6 +41,7 @@ EXPECTED = {
 }
 
 
+@pytest.mark.long
 def test_all_entry_points_apply_the_same_settings_in_the_same_order(tmp_path: Path) -> None:
     (tmp_path / "pillarbox.toml").write_text(FILE)
     (tmp_path / "other.toml").write_text('retention.keep_dead = "2d"')

@@ -142,6 +142,7 @@ def test_the_command_shares_the_audit_log_and_a_stale_dead_letter_is_left_out(sh
     assert (letter.replays, history) == (2, [("replay", "bob", "again"), ("replay", "ann", "fixed")])
 
 
+@pytest.mark.long
 def test_many_dead_letters_are_filtered_paged_and_replayed(shop: Shop, database_url: str) -> None:
     event_ids = shop.add(*map(str, range(600)))
     shop.reject_all()

@@ -138,6 +138,7 @@ def test_replay_of_a_key_that_is_not_held_becomes_due_immediately(outbox: SqlOut
     assert move_due(outbox) == 1
 
 
+@pytest.mark.long
 def test_large_replay_sets_each_hold_to_drain(outbox: SqlOutbox) -> None:
     keys = [f"key-{n}" for n in range(700)]
     dead_letter_rows(outbox, outbox.add([event(key=key) for key in keys]))

@@ -71,6 +71,7 @@ def exporter(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Exp
     exporter.engine.dispose()
 
 
+@pytest.mark.long
 def test_a_long_handler_is_neither_stuck_nor_lag_and_does_not_hide_a_stuck_transaction(exporter: Exporter) -> None:
     exporter.add("export")
     assert exporter.read_findings(after_seconds=2 * GRACE_SECONDS) == []

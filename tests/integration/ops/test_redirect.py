@@ -45,6 +45,7 @@ def test_status_suggests_the_name_and_the_events_arrive_in_order_before_newer_on
     assert (entry.action, entry.subject, entry.by, entry.count) == ("redirect", "ordres → orders", "ann", 5)
 
 
+@pytest.mark.long
 def test_a_running_relay_publishes_the_redirected_events(outbox: SqlOutbox) -> None:
     broker = MemoryPublisher(reject_misspelled)
     for user in range(4):

@@ -79,6 +79,7 @@ def with_session(event: Received[Thing], session: Session) -> None:
     pass
 
 
+@pytest.mark.long
 @with_both_kinds_of_workers
 def test_three_consumers_with_both_kinds_of_handlers_open_six_connections_in_a_burst(
     request: pytest.FixtureRequest, database_url: str, is_async: bool, monkeypatch: pytest.MonkeyPatch

@@ -44,6 +44,7 @@ except InvalidConsumerError as error:
 """
 
 
+@pytest.mark.long
 @on_both_databases
 def test_handlers_time_out_and_a_kafka_consumer_refuses_to_start(database_url: str) -> None:
     command = [sys.executable, "-c", APPLICATION, database_url]

@@ -176,6 +176,7 @@ def test_unacknowledged_messages_of_a_killed_member_are_redelivered_to_another(g
         assert len(positions(received)) == 9
 
 
+@pytest.mark.long
 def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "pillarbox.brokers.kafka")
     group.send(2)
@@ -319,6 +320,7 @@ def test_an_offset_that_was_committed_after_its_topic_was_recreated_is_ignored(
     assert new[0].origin.endswith("/0")
 
 
+@pytest.mark.long
 def test_prefetching_is_limited_by_count_and_by_size(group: Group) -> None:
     for option in ({"prefetch": 0}, {"prefetch_bytes": 0}):
         with pytest.raises(InvalidConsumerError, match="prefetch"):

@@ -82,6 +82,7 @@ def test_replicas_on_a_declared_queue_need_no_lease(rabbit: Rabbit, engine: Engi
     assert (first.stats.applied, second.stats.applied) == (20, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("broker", ["rabbit", "nats"])
 def test_a_standby_process_is_ready_and_is_shown(broker: str, engine: Engine, request: pytest.FixtureRequest) -> None:
     harness = ConsumerHarness(request.getfixturevalue(broker), engine)
@@ -94,6 +95,7 @@ def test_a_standby_process_is_ready_and_is_shown(broker: str, engine: Engine, re
         assert "consumer-shared" not in run_command(harness, "status")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("broker", ["rabbit", "nats"])
 def test_competing_processes_share_a_key_and_say_so(
     broker: str, engine: Engine, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture

@@ -97,6 +97,7 @@ def test_handler_exceeding_the_shutdown_timeout_in_a_system_call_is_abandoned_an
         assert connection.scalar(text("SELECT count(*) FROM pillarbox_inbox_event")) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "then", ["while True: time.sleep(0.01)", f"time.sleep({FOREVER})"], ids=["loop", "system call"]
 )
@@ -152,6 +153,7 @@ def test_sigterm_is_not_lost_after_a_handler_timeout(harness: ConsumerHarness) -
     assert run_handler(harness, body, "handler_timeout=0.2").startswith("HandlerInterrupted\n")
 
 
+@pytest.mark.long
 def test_a_process_that_a_handler_forks_can_be_terminated_immediately(harness: ConsumerHarness) -> None:
     body = """
         for _ in range(5):

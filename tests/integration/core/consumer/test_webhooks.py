@@ -164,6 +164,7 @@ def test_a_shutdown_interrupts_a_request_that_hangs(sqlite_url: str, server: Web
     engine.dispose()
 
 
+@pytest.mark.long
 def test_django_sends_webhooks_outside_a_transaction(sqlite_url: str, server: WebhookServer, tmp_path: Path) -> None:
     script = f"""
 from contextlib import nullcontext

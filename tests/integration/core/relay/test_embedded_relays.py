@@ -155,6 +155,7 @@ def test_a_standby_takes_over_behind_a_pooler(harness: RelayHarness, start: Star
         second.stop()
 
 
+@pytest.mark.long
 def test_only_an_embedded_relay_publishes_a_backlog_in_small_batches_with_pauses(
     harness: RelayHarness, broker: MemoryPublisher, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -97,8 +97,8 @@ def actions(connection: Connection) -> Iterator[tuple[str, Action, int]]:
     yield "lock dead letters", lambda c: find_prunable_dead(c, dead, scope, lock=True), 12 * BATCH + FIXED_LOOKUPS
 
 
+@pytest.mark.long
 @on_mysql
-@pytest.mark.matrix("each_case")
 def test_no_statement_examines_more_rows_than_its_batch_on_mysql(large_outbox: SqlOutbox) -> None:
     """The rows are counted by the server's Handler_read counters."""
     examined: dict[str, tuple[int, int]] = {}

@@ -353,6 +353,7 @@ def handle(event: Received[dict]): ...
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("commands", [["run"], ["relay", "consume"]], ids=" ".join)
 def test_until_empty_prunes_events_messages_and_records(sqlite: Engine, tmp_path: Path, commands: list[str]) -> None:
     def run(command: str) -> None:

@@ -55,6 +55,7 @@ def test_discard_applies_to_one_reason_and_requires_typing_the_count(dashboard: 
     assert dashboard.states() == {"DISCARDED": 2, "DEAD": 1}
 
 
+@pytest.mark.long
 @on_servers
 def test_discard_and_release_show_their_consequences_and_a_stale_form_does_nothing(
     dashboard: DashboardHarness, inline: Inline
@@ -131,6 +132,7 @@ def test_cancel_says_when_a_relay_was_faster(dashboard: DashboardHarness) -> Non
     assert dashboard.states() == {"CANCELED": 1, "SENT": 1}
 
 
+@pytest.mark.long
 @on_servers
 def test_a_consumers_holds_and_dead_letters_have_the_same_actions_as_the_relays(
     dashboard: DashboardHarness, monkeypatch: pytest.MonkeyPatch

@@ -6,6 +6,7 @@ from pillarbox.ops.debezium.switching import use_connector
 from tests.integration.ops.dashboard.harness import SCREENS, DashboardHarness
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dashboard", ["postgres", "mysql"], indirect=True)
 def test_dashboard_does_not_report_an_unchecked_connector_as_healthy(dashboard: DashboardHarness) -> None:
     with dashboard.engine.begin() as connection:

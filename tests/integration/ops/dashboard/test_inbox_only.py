@@ -42,6 +42,7 @@ def service(request: pytest.FixtureRequest, dashboard: DashboardHarness, inline:
         yield service
 
 
+@pytest.mark.long
 @on_servers
 def test_the_commands_need_only_the_inbox(service: DashboardHarness, inline: Inline) -> None:
     run = partial(inline.run, env=service.shop.env)

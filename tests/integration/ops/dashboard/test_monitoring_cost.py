@@ -71,6 +71,7 @@ def count_pages(engine: Engine, read: Callable[[], object]) -> int:
     return sum(plan[f"{kind} Blocks"] for plan in plans for kind in ("Shared Hit", "Shared Read", "Temp Read"))
 
 
+@pytest.mark.long
 @pytest.mark.services
 @pytest.mark.parametrize("dashboard", ["postgres"], indirect=True)
 @pytest.mark.parametrize("keys", [EVENTS, *(pytest.param(keys, marks=pytest.mark.long) for keys in (10, 5_000))])

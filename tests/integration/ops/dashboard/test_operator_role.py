@@ -14,6 +14,7 @@ from tests.integration.ops.dashboard.harness import SCREENS, DashboardHarness
 from tests.integration.ops.doctor.harness import DoctorHarness
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("dashboard")  # It makes pages wait for their queries.
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 def test_an_operator_can_use_the_dashboard_and_repair_events(

@@ -144,6 +144,7 @@ def test_changes_to_prefixed_mysql_tables_are_detected_and_fixed(database_url: s
     doctor.engine.dispose()
 
 
+@pytest.mark.long
 @on("sqlite", "postgres", pytest.param("mysql", marks=pytest.mark.long), *OTHERS)
 def test_operational_problems_are_detected(doctor: DoctorHarness) -> None:
     doctor.settings["retention"] = RetentionConfig(by_relay=True)
@@ -204,6 +205,7 @@ def test_dead_letter_in_a_separate_inbox_is_reported_without_its_error(doctor: D
     assert "s3cret" not in repr(result)
 
 
+@pytest.mark.long
 @on("sqlite", "postgres", "mysql")
 def test_pruning_is_unknown_until_there_is_evidence_of_a_pruner(doctor: DoctorHarness) -> None:
     doctor.settings["retention"] = RetentionConfig(by_relay=False)

@@ -150,6 +150,7 @@ def actions(large: LargeOutbox) -> Iterator[tuple[str, Action, int]]:
 SLACK = 120  # partitions, relays and range boundaries
 
 
+@pytest.mark.long
 def test_no_statement_examines_more_rows_than_it_needs(large_outbox: LargeOutbox) -> None:
     """The rows are counted by MySQL's Handler_read counters, or by EXPLAIN ANALYZE on PostgreSQL."""
     examined: dict[str, tuple[int, int]] = {}
