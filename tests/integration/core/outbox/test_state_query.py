@@ -29,7 +29,9 @@ IN_AN_HOUR = {
 
 def rows(engine: Engine) -> list[dict[str, Any]]:
     """Run the query for each event, and add the event's type to its rows."""
-    sql = STATE_QUERY.replace("CURRENT_TIMESTAMP", "UTC_TIMESTAMP()") if engine.dialect.name == "mysql" else STATE_QUERY
+    sql = (
+        STATE_QUERY.replace("CURRENT_TIMESTAMP", "UTC_TIMESTAMP(6)") if engine.dialect.name == "mysql" else STATE_QUERY
+    )
     with engine.connect() as connection:
         events = connection.execute(text("SELECT event_id, event_type FROM pillarbox_event ORDER BY id")).all()
         return [

@@ -81,13 +81,15 @@ def test_leases_are_revoked_only_after_the_connection_has_closed(harness: RelayH
     harness.execute("UPDATE pillarbox_ready SET partition_no = 0")
     b.check()
     assert not b.sees_free(0)
-    assert harness.rows(f"SELECT status FROM {DELIVERIES}") == [("PROCESSING",)]
+    now = "CURRENT_TIMESTAMP" if harness.database.is_postgres else "UTC_TIMESTAMP(6)"
+    states = f"SELECT status FROM {DELIVERIES}".replace("CURRENT_TIMESTAMP", now)
+    assert harness.rows(states) == [("PROCESSING",)]
 
     a.session.close()
 
     wait_until(lambda: b.sees_free(0), 30)
     assert b.store.members().relays == ["b"]
-    assert harness.rows(f"SELECT status FROM {DELIVERIES}") == [("PENDING",)]
+    assert harness.rows(states) == [("PENDING",)]
     assert [partition.crashes for partition in b.store.acquire([0])] == [1]
 
 
