@@ -1,6 +1,7 @@
 """The relay's store recovers from a database failure at any statement."""
 
 import logging
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -172,7 +173,7 @@ def test_other_store_methods_survive_a_lost_connection_at_any_statement(outbox: 
         "members": (lambda: list(store.members().relays), ["a"]),
         "read": (lambda: len(relay.read()), 4),
         "has_work": (lambda: store.has_work(spans), PendingWork(ready=True, due=False, drain=False, relays=1)),
-        "open_transactions": (lambda: store.open_transactions() is not None, True),
+        "open_transactions": (lambda: lists_transactions(harness, outbox.dialect), True),
         "find_stragglers": (lambda: list(store.find_stragglers(spans)), []),
         "holds": (lambda: list(store.holds(range(16), drain_only=False)), []),
         "move_due": (lambda: dict(store.move_due(relay.leases[:2], 10)), {}),
@@ -187,6 +188,15 @@ def test_other_store_methods_survive_a_lost_connection_at_any_statement(outbox: 
         else:
             raise AssertionError(f"{name} ran more than {MAX_STATEMENTS} statements")
     harness.close()
+
+
+def lists_transactions(harness: Harness, dialect: str) -> bool:
+    if dialect != "mysql":
+        return harness.relay.store.open_transactions() is not None
+    # The reads of other tests can keep the server's list stale, and then None is the correct result.
+    time.sleep(0.15)  # The store reuses its last result for 0.12 s.
+    harness.relay.store.open_transactions()
+    return any("innodb_trx" in sql for sql in harness.faults.statements)
 
 
 def release_and_acquire(relay: ManualRelay, numbers: list[int]) -> list[int]:
