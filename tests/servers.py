@@ -247,4 +247,5 @@ def _manage(management: str, method: str, path: str) -> None:
         method=method,
         headers={"Authorization": f"Basic {login}", "Content-Type": "application/json"},
     )
-    urllib.request.urlopen(request, timeout=15).close()
+    # RabbitMQ answers a DELETE only after it has removed the messages, and one test leaves a million of them.
+    urllib.request.urlopen(request, timeout=100).close()
