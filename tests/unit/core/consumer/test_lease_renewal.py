@@ -1,5 +1,6 @@
 """The thread that renews the claims of slow handlers."""
 
+import time
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any
@@ -41,6 +42,23 @@ def test_renewal_continues_after_a_database_error_and_finds_the_claim_that_was_t
             wait_until(lambda: lost.is_lost)
     assert not kept.is_lost
     assert lost.renewed_at < kept.renewed_at == harness.clock.monotonic()
+
+
+def test_stopping_waits_for_a_renewal_that_is_in_progress() -> None:
+    harness, steps = QueueHarness(), list[str]()
+    harness.add_retries(1)
+    harness.clock.advance(LEASE / 2)
+
+    def renew_slowly(_: object) -> tuple[set[int], set[int]]:
+        steps.append("begin")
+        time.sleep(0.3)
+        steps.append("commit")
+        return set(harness.work.claims), set()
+
+    claimant = Claimant("stock", ["orders"], "ours", LEASE, skip_locked=False)
+    with LeaseRenewer(claimant, harness.queue, harness.clock.monotonic, renew_slowly).running():
+        wait_until(lambda: steps)
+    assert steps == ["begin", "commit"]
 
 
 def test_claim_that_follows_an_idle_period_is_renewed_long_before_it_expires(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,6 +39,8 @@ from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 
+_STOP_TIMEOUT_SECONDS: Final = 2.0
+
 REVIEW_SECONDS: Final = 5.0
 """How often a process counts the parked events, and looks for events that other processes had no handler for."""
 
@@ -219,12 +221,16 @@ class LeaseRenewer:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Run the thread until the block ends."""
-        create_thread(target=self._main, name=f"pillarbox-leases-{self._claimant.consumer}", daemon=True).start()
+        """Run the thread until the block ends, and wait for a renewal that is in progress."""
+        thread = create_thread(target=self._main, name=f"pillarbox-leases-{self._claimant.consumer}", daemon=True)
+        thread.start()
         try:
             yield
         finally:
             self._stopped.set()
+            # Closing the connections would cancel an async renewal. aiosqlite then keeps the database's write lock
+            # until the garbage collector frees the statement.
+            thread.join(_STOP_TIMEOUT_SECONDS)
 
     def _main(self) -> None:
         lease = self._claimant.lease
