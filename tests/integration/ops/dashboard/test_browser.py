@@ -258,7 +258,7 @@ def test_incident_is_shown_and_resolved_in_the_dashboard(
 def resolve_incident(page: Any, deployment: Deployment, cause: str) -> None:
     """Resolve the incident by following the links in its finding."""
     if cause == "no-relay":
-        assert page.inner_text(".command code") == "pillarbox run"
+        assert page.inner_text(".command code") == "pillarbox relay"
         deployment.start_relay()
     elif cause == "database-rewound":
         follow(page, "ghosts")
