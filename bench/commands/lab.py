@@ -1,6 +1,6 @@
 """Run the fault lab on MySQL and Kafka with Debezium, for the report that the documentation links to.
 
-RocketMQ is included after ``python -m services up rocketmq``. The report marks the cells that did not run.
+RocketMQ is included after ``python -m services up rocketmq``. ``--publish`` requires it.
 """
 
 from __future__ import annotations
@@ -40,6 +40,8 @@ def add_parser(commands: Any) -> None:
 def run(options: argparse.Namespace) -> Summary:
     """Return the numbers of cells. Raise CalledProcessError if a cell fails or has an unexpected result."""
     settings = read_settings()
+    if options.publish and not settings.get(f"{PREFIX}ROCKETMQ"):
+        raise SystemExit("The published report needs RocketMQ. Start it with: python -m services up rocketmq")
     needs_debezium = not options.strategies or "S6" in options.strategies
     arguments = {
         "database": find_server("mysql").url,

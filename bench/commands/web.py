@@ -60,7 +60,7 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--broker", choices=("database", *BROKERS[:-1]), default="database")
     parser.add_argument("--frameworks", nargs="+", choices=SERVERS, default=list(SERVERS))
     parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=VARIANTS)
-    parser.add_argument("--events", type=int, default=600_000, help="the size of the backlog")
+    parser.add_argument("--events", type=int, default=1_200_000, help="the size of the backlog")
     parser.add_argument("--requests", type=float, default=40, help="requests per second")
     parser.add_argument("--seconds", type=float, default=20, help="the duration of each measurement")
     parser.add_argument("--warm-up", type=float, default=4, help="the seconds of requests before each measurement")
