@@ -86,7 +86,8 @@ def install_peers() -> dict[str, str]:
         log_progress(f"installing the peers into {ENVIRONMENT}")
         venv.create(ENVIRONMENT, clear=True, symlinks=True)
         pip = [sys.executable, "-m", "pip", "--quiet", "--python", str(PEER_PYTHON), "install"]
-        options = ["--require-hashes", "--only-binary", ":all:", "--requirement", str(LOCK_FILE)]
+        # The lock file lists every dependency. Without --no-deps, older versions of pip reject one that has an extra.
+        options = ["--no-deps", "--require-hashes", "--only-binary", ":all:", "--requirement", str(LOCK_FILE)]
         # A test may have replaced sys.stderr with an object that has no file descriptor.
         subprocess.run([*pip, *options], stdout=sys.__stderr__, check=True, timeout=INSTALL_TIMEOUT)
         installed.write_text(locked)
