@@ -92,7 +92,7 @@ class Workflow:
         self._policy = policy
 
     def advance(self, job: Job, outcome: StepOutcome, now: float) -> None:
-        """Start the step that follows an outcome. A new event with a transaction needs only steps 1, 3 and 5."""
+        """Start the step that follows an outcome. A new event whose transaction commits needs only steps 1 and 3."""
         match outcome:
             # 1. Queue the message behind the earlier ones of its key (``polling.py``).
             case Arrived():

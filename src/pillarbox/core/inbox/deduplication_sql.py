@@ -75,10 +75,10 @@ def insert_records_with_lock_timeout(
     * MySQL 8 does not wait, and MariaDB waits for one second.
     * MySQL 5.7, and batches on MySQL and MariaDB, wait for ``innodb_lock_wait_timeout`` (50 seconds by default).
 
-    ``unless_held`` has two hashes for each event. If any of them has a row in ``pillarbox_inbox_hold``, nothing is
-    inserted. At READ COMMITTED, that check neither takes nor waits for a lock. With hashes, the result may also be
-    empty because some of the records exist, so the caller must repeat the call without them to find out which events
-    are new.
+    ``unless_held`` has two hashes for each event: of its ID, and of its ordering key. If any of them has a row in
+    ``pillarbox_inbox_hold``, nothing is inserted. At READ COMMITTED, that check neither takes nor waits for a lock.
+    With hashes, the result may also be empty because some of the records exist, so the caller must repeat the call
+    without them to find out which events are new.
     """
     _check_no_trailing_space(consumer, event_ids)
     inserter = _INSERTERS[dialect_of(connection)]

@@ -361,5 +361,11 @@ def _recover_from_early_commit(
             return Failed(error)  # the transaction was rolled back, for example after a deadlock
     except SQLAlchemyError as database_error:
         return _handle_database_error(inbox, database_error)
+    if not isinstance(error, HandlerEndedTransactionError):  # The dead letter must say why it was not retried.
+        cause = error
+        error = HandlerEndedTransactionError(
+            f"A handler committed part of its work, then raised {type(cause).__name__}."
+        )
+        error.__cause__ = cause
     applied = {index: Applied() for group in groups[:completed_count] for index in group}
     return duplicates | applied | {index: Failed(error, final=True) for index in groups[completed_count]}

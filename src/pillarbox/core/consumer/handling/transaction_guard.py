@@ -52,6 +52,9 @@ class TransactionGuard:
         event.listen(session, "before_commit", self._on_session_commit)
         try:
             yield
+        except Exception:
+            self._detect_end_through_driver()
+            raise
         finally:
             event.remove(session, "before_commit", self._on_session_commit)
             self.is_active = False
@@ -79,15 +82,24 @@ class TransactionGuard:
 
     def check(self, handler_name: str) -> None:
         """Raise HandlerEndedTransactionError (PB-043) if the handler has ended the transaction."""
-        if self._violation is None and self._was_open and not self._is_open():
-            self.ended_on_server, self._violation = True, "ended the transaction through the driver's own connection"
+        self._detect_end_through_driver(handler_returned=True)
         if self._violation is not None:
             raise HandlerEndedTransactionError(f"The handler {handler_name!r} {self._violation}.")
+
+    def _detect_end_through_driver(self, *, handler_returned: bool = False) -> None:
+        """Call this before each statement or rollback, because they overwrite the state that the driver reports."""
+        if self._unfinished_statements and self._connection.dialect.name == "sqlite" and not handler_returned:
+            return  # After some errors, SQLite rolls back by itself. That error must reach the consumer unchanged.
+        if self._was_open and not self.ended_on_server and not self._is_open():
+            self.ended_on_server, self._violation = True, "ended the transaction through the driver's own connection"
 
     def _is_open(self) -> bool:
         if self._connection.closed or self._connection.invalidated:
             return True  # do not blame the handler; the commit will fail with the real error
-        return self._is_in_transaction(self._connection) is not False  # None means that the driver cannot tell
+        try:
+            return self._is_in_transaction(self._connection) is not False  # None means that the driver cannot tell
+        except self._connection.dialect.loaded_dbapi.Error:
+            return True  # as above, but the driver's connection was closed without SQLAlchemy noticing
 
     def _on_session_commit(self, session: Session) -> None:
         if not session.in_nested_transaction():
@@ -99,15 +111,23 @@ class TransactionGuard:
             self._reject_commit()
 
     def _on_rollback(self, _connection: Connection) -> None:
-        if self.is_active and self._violation is None:
+        if not self.is_active:
+            return
+        self._detect_end_through_driver()
+        self._was_open = False
+        if self._violation is None:
             self._violation = "rolled back or closed the session (or caught a failed flush, which also rolls back)"
 
     def _before_statement(self, connection: Connection, _cursor: Any, statement: str, *_args: Any) -> None:
-        if self.is_active and ends_transaction(statement, connection.dialect.name):
-            self._violation = f"tried to end the transaction with {_first_words(statement)!r}"
-            raise HandlerEndedTransactionError(
-                f"A handler {self._violation}.", fix="Remove that statement, or run it on a separate connection."
-            )
+        if self.is_active:
+            self._detect_end_through_driver()
+            if self.ended_on_server:
+                raise HandlerEndedTransactionError(f"A handler {self._violation}.")
+            if ends_transaction(statement, connection.dialect.name):
+                self._violation = f"tried to end the transaction with {_first_words(statement)!r}"
+                raise HandlerEndedTransactionError(
+                    f"A handler {self._violation}.", fix="Remove that statement, or run it on a separate connection."
+                )
         self._unfinished_statements += 1
 
     def _after_statement(self, connection: Connection, _cursor: Any, statement: str, *_args: Any) -> None:
