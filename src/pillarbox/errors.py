@@ -489,6 +489,7 @@ class UnknownEventTypeError(ConsumerError, code="PB-048"):
     fix = (
         "Deploy the handler, or import its module in the consumer's process. If the consumer does not need these"
         " events, call consumer.ignore() with the name of the type. That also discards its waiting events."
+        " After either fix, replay the dead letters instead of discarding them."
     )
 
 

@@ -10,9 +10,6 @@ MAX_NAME_LENGTH = 255
 _AMQP_SHORT_STRINGS = frozenset({"routing key", "exchange", "topic", "event type"})
 """Fields that can become an exchange or a routing key. AMQP measures their limit of 255 in bytes, not characters."""
 
-DEFAULT_RETENTION = 7 * 86_400.0
-"""How long an event is kept after it was published, in seconds."""
-
 MAX_HEADERS_BYTES = 16_384
 """The maximum size of all the user's headers together, encoded as JSON."""
 

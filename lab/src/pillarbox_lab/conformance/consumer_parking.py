@@ -200,13 +200,13 @@ class ParkingConformance(HoldConformance):
                 running.wait_until(lambda: len(harness.notes()) == 2, WAIT)
         assert harness.notes() == ["1", "2"]
 
-    def test_unknown_type_releases_its_key_after_the_waiting_period(self, harness: ConsumerHarness) -> None:
+    def test_unknown_type_becomes_a_dead_letter_that_holds_its_key(self, harness: ConsumerHarness) -> None:
         consumer = harness.recording_consumer(on_unknown_type="dead_letter", unknown_type_wait=0.2)
         harness.send(harness.message(1, event_type="thing.renamed"), harness.message(2))
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
-        (dead,) = harness.parked(consumer)
-        assert (dead.state, dead.event_type, harness.hold_count(consumer)) == ("DEAD", "thing.renamed", 1)
+            harness.wait_until_finished(running, consumer, 2)
+        dead, held = harness.parked(consumer)
+        assert (dead.state, dead.event_type, held.state) == ("DEAD", "thing.renamed", "HELD")
         assert "PB-048" in dead.error
         assert dead.cause == "no-handler"
 

@@ -233,11 +233,14 @@ class Consumer:
         authorization: str | None = None,
         timeout: float = 15.0,
     ) -> None:
-        """Post the events of these types to an endpoint as signed webhooks, and ignore all other types.
+        """Post the events of these types to an endpoint as signed webhooks.
 
         Create a consumer for each endpoint, so that a failing one delays no other. The requests run without a
         transaction, and each event is retried until the endpoint responds with a 2xx status, up to the retry limit.
         Unless you set ``settings.workers``, the consumer gets 16 workers of its own.
+
+        As in any consumer, your application's other types wait for a handler and hold their keys. So give the endpoint
+        its own topic, or pass those types to `Consumer.ignore`.
 
         Args:
             event_types: The ``@event_type`` classes or the names of the types to send.
@@ -253,7 +256,7 @@ class Consumer:
             ConsumerError: The consumer already has a handler, or ``event_types`` is not a list of types (PB-041).
 
         Example:
-            >>> partner = Consumer("partner", database="postgresql://db/shop", broker="database", sources=["orders"])
+            >>> partner = Consumer("partner", database="postgresql://db/shop", broker="database", sources=["partner"])
             >>> secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
             >>> partner.send_webhooks(["order.paid"], url="https://partner.example/hooks", secret=secret)
         """
@@ -278,7 +281,6 @@ class Consumer:
         runtime.settings = replace(runtime.settings, workers=runtime.settings.workers or _WEBHOOK_WORKERS)
         for name in names:
             runtime.handlers.add(make_handler(name, send_webhook, {}, atomic=False))
-        self.ignore("*")
 
     def add_middleware(self, middleware: M) -> M:
         """Enter a context manager around each call of a handler, for example for an application or log context.

@@ -119,7 +119,6 @@ class ConsumerRuntime(ConsumerContext):
             config.table_prefix or self.table_prefix,
             is_expected=bool(self.has_routes or config.table_prefix or config.outboxes),
             is_incomplete=bool(config.outboxes) or config.retention.keep < self.failures.unknown_type_wait,
-            keep=config.retention.keep,
         )
 
     @background_work()

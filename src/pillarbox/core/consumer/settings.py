@@ -154,7 +154,8 @@ class FailurePolicy:
             With ``"dead_letter"``, it waits for a handler and then becomes a dead letter. The default, ``"auto"``,
             does the same, except that it drops other services' types that the consumer has never handled.
         unknown_type_wait: The number of seconds that events of an unknown type or task wait for a process that has a
-            handler, as in a rolling deployment. They then become dead letters that hold no key. Defaults to 900.
+            handler, as in a rolling deployment. They then become dead letters, which follow ``on_failure``.
+            Defaults to 900.
         on_newer_version: The action for an event with a higher schema version than the handler's payload class has.
             With ``"dead_letter"``, the event is first retried like any failed event.
         max_parked: Stop fetching from the broker when this many events are parked. Retries continue.

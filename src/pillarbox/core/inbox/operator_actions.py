@@ -16,7 +16,6 @@ from pillarbox.core.inbox.parking import (
     advance_holds,
     delete_events,
     hash_event_id,
-    hash_key,
     insert_holds,
     lock_holds,
     read_first_events,
@@ -27,8 +26,6 @@ from pillarbox.db.raw_sql import decode_json, execute, placeholders
 from pillarbox.db.schema import sanitize_text
 from pillarbox.events.foreign import is_unparsed
 from pillarbox.events.ids import UNPARSED_AT
-from pillarbox.events.message import ORDERED, read_header
-from pillarbox.events.partitions import UNORDERED
 
 Action = Literal["replay", "retry", "release", "discard", "erase"]
 
@@ -44,7 +41,6 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
     """Apply an operator's action to at most 400 parked events, and record it in ``pillarbox_inbox_repair``.
 
     * ``"replay"`` gives a dead letter a new set of attempts. It keeps its position among the events of its key.
-      Events that had no handler return to their key's hold, in the order of ``event_ids``.
     * ``"retry"`` makes an event that waits for a retry due now. It keeps its count of attempts.
     * ``"release"`` moves a dead letter to a hold of its own, so that the later events of its key continue.
     * ``"discard"`` and ``"erase"`` delete an event in any state. They write its inbox record, so that a redelivery is a
@@ -74,8 +70,6 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
             sql = f"UPDATE pillarbox_inbox_parked SET key_hash = {own_hash:d} WHERE {ONE_EVENT}"
             execute(connection, sql, row.event_id, consumer)
     if action == "replay":
-        by_id = {row.event_id: row for row in rows if row.cause == "no-handler" and row.key_hash >= UNORDERED}
-        _return_to_keys(connection, consumer, [by_id[event_id] for event_id in event_ids if event_id in by_id])
         _queue_unparsed(connection, consumer, rows)
     if ids and action in ("discard", "erase"):
         insert_records(connection, consumer, ids)
@@ -86,27 +80,6 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
     remaining = read_positions(connection, consumer, changed, "ASC")
     advance_holds(connection, consumer, [key for key in changed if not (holds[key].claim and key in remaining)])
     return ids
-
-
-def _return_to_keys(connection: Connection, consumer: str, rows: Sequence[Any]) -> None:
-    """Append events to the holds of their keys. In holds of their own, the events of a key would run concurrently."""
-    ordered = [
-        (row, hash_key(row.source, key))
-        for row in rows
-        if (key := decode_json(row.message_key)) is not None
-        and read_header(decode_json(row.headers), ORDERED) != "false"
-    ]
-    if not ordered:
-        return
-    holds = {key_hash: (row.source, Schedule()) for row, key_hash in ordered}
-    insert_holds(connection, consumer, holds)
-    positions = read_positions(connection, consumer, holds, "DESC")
-    for row, key_hash in ordered:
-        position = positions[key_hash] = positions.get(key_hash, 0) + 1
-        sql = (
-            f"UPDATE pillarbox_inbox_parked SET key_hash = {key_hash:d}, key_position = {position:d} WHERE {ONE_EVENT}"
-        )
-        execute(connection, sql, row.event_id, consumer)
 
 
 def _queue_unparsed(connection: Connection, consumer: str, rows: Sequence[Any]) -> None:
@@ -126,8 +99,7 @@ def _lock_events(
     if not event_ids:
         return {}, []
     sql = (
-        "SELECT key_hash, event_id, source, state, attempts, error, cause, message_key, headers"
-        " FROM pillarbox_inbox_parked"
+        "SELECT key_hash, event_id, source, state, attempts, error, headers FROM pillarbox_inbox_parked"
         f" WHERE event_id IN ({placeholders(event_ids)}) AND consumer = ? LIMIT {len(event_ids)}"
     )
     holds: dict[int, Hold] = {}

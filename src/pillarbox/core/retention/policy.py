@@ -9,7 +9,6 @@ from statistics import median
 from typing import Final
 
 from pillarbox.errors import ConfigError
-from pillarbox.events.limits import DEFAULT_RETENTION
 
 MAX_BATCH: Final = 10_000
 _MIN_BATCH: Final = 10
@@ -34,7 +33,7 @@ class RetentionPeriods:
         ConfigError: A period is negative or is not a finite number (PB-001).
     """
 
-    sent: float = DEFAULT_RETENTION
+    sent: float = 7 * 86_400.0
     dead: float | None = None
 
     def __post_init__(self) -> None:

@@ -189,15 +189,55 @@ def test_an_event_waits_if_the_outbox_may_have_pruned_it(
     assert consume(harness, harness.message(1, event_type=paid)) == ["RETRY"]
 
 
-def test_an_event_waits_if_it_is_older_than_the_outboxs_retention(harness: ConsumerHarness, paid: str) -> None:
-    def message_from(days_ago: int) -> Message:
-        milliseconds = int((datetime.now(UTC) - timedelta(days=days_ago)).timestamp() * 1_000)
-        return harness.message(event_type=paid, event_id=str(UUID(f"{milliseconds:012x}70008000{days_ago:012x}")))
-
-    assert consume(harness, message_from(9)) == [], "a service without an outbox has no events of its own"
+def test_an_old_event_of_another_service_is_dropped_and_delays_no_new_event(
+    harness: ConsumerHarness, paid: str
+) -> None:
     install(harness.database, ["outbox"])
-    assert consume(harness, message_from(6)) == []
-    assert consume(harness, message_from(8)) == ["RETRY"]
+    milliseconds = int((datetime.now(UTC) - timedelta(days=8)).timestamp() * 1_000)
+    harness.send(harness.message(event_type=paid, event_id=str(UUID(f"{milliseconds:012x}70008000{0:012x}"))))
+    for n in range(20):
+        harness.send(harness.message(event_type=paid, key=f"k{n}"), harness.message(n, key=f"k{n}"))
+    consumer = harness.recording_consumer()
+    with consumer.start():
+        wait_until(lambda: consumer.stats.acknowledged == 41)
+    assert (consumer.stats.applied, consumer.stats.unhandled) == (20, 21)
+
+
+def test_a_pruned_event_waits_if_the_consumer_has_waited_for_its_type(harness: ConsumerHarness, paid: str) -> None:
+    assert consume(harness, add_to_outbox(harness, 1, paid)) == ["RETRY"]
+    assert consume(harness, harness.message(2, event_type=paid, key="other")) == ["RETRY", "RETRY"]
+
+
+@pytest.mark.parametrize(("fix", "notes"), [("handler", ["1", "2", "3", "4"]), ("ignore", ["2", "4"])])
+def test_a_replay_after_a_late_fix_keeps_the_order_of_the_key(
+    harness: ConsumerHarness, paid: str, fix: str, notes: list[str]
+) -> None:
+    broken = harness.recording_consumer("stock", unknown_type_wait=0)
+    for n in (1, 3):
+        harness.send(add_to_outbox(harness, n, paid), harness.message(n + 1))
+    with broken.start() as running:
+        harness.wait_until_finished(running, broken, 4)
+    error = harness.dead_letters(broken)[0].error
+
+    fixed = harness.recording_consumer("stock")
+    if fix == "handler":
+        fixed.on(paid)(record)
+    else:
+        fixed.ignore(paid)
+    with fixed.start():
+        dead_letters = Pillarbox(harness.database, broker="database").dead_letters()
+        dead_letters.replay(dead_letters.list(), by="ann", reason="fixed")
+        wait_until(lambda: not harness.parked(fixed))
+    assert harness.notes() == notes
+    assert "replay the dead letters" in error
+
+
+def test_a_dead_letter_holds_no_key_if_the_consumer_skips_failures(harness: ConsumerHarness, paid: str) -> None:
+    consumer = harness.recording_consumer(unknown_type_wait=0, on_failure="skip")
+    harness.send(add_to_outbox(harness, 1, paid), harness.message(2))
+    with consumer.start() as running:
+        harness.wait_until_finished(running, consumer, 2)
+    assert (len(harness.dead_letters(consumer)), harness.notes()) == (1, ["2"])
 
 
 def test_a_restart_does_not_begin_the_wait_again(harness: ConsumerHarness, paid: str) -> None:
@@ -205,8 +245,7 @@ def test_a_restart_does_not_begin_the_wait_again(harness: ConsumerHarness, paid:
     with harness.database.begin() as connection:
         is_missing = inbox_event_type.c.missing_since.is_not(None)
         connection.execute(update(inbox_event_type).where(is_missing).values(missing_since=YESTERDAY))
-    assert consume(harness, add_to_outbox(harness, 2, paid), harness.message(3)) == ["DEAD", "RETRY"]
-    assert harness.notes() == ["3"]
+    assert consume(harness, add_to_outbox(harness, 2, paid)) == ["DEAD", "RETRY"]
 
 
 def test_an_ignored_task_waits_while_a_process_runs_that_may_still_have_it(harness: ConsumerHarness) -> None:

@@ -92,6 +92,7 @@ def test_an_endpoint_that_hangs_delays_no_other_and_each_gets_its_types_in_order
     for name, types in (("down", ["paid"]), ("up", ["paid", "shipped"])):
         consumer = application.consumer(name, sources=[topic], failures=FailurePolicy(retry=RetryPolicy(base=0.05)))
         consumer.send_webhooks(types, url=f"{server.url}/{name}", secret=SECRET, timeout=FOREVER)
+        consumer.ignore("internal", "shipped")
     add(engine, topic, "internal", [-1])
     add(engine, topic, "paid", range(40), keys=20)
     add(engine, topic, "shipped", [40], keys=20)
@@ -109,6 +110,21 @@ def test_an_endpoint_that_hangs_delays_no_other_and_each_gets_its_types_in_order
         numbers = [request.data for request in server.accepted[name]]
         assert sorted(numbers, key=lambda n: n % 20) == sorted(range(count), key=lambda n: n % 20)
     assert len({request.headers["webhook-id"] for request in server.requests["up"] if request.data == 0}) == 1
+
+
+def test_a_type_that_a_rolling_deployment_adds_reaches_the_endpoint(database_url: str, server: WebhookServer) -> None:
+    install(engine := create_engine(database_url), ["outbox", "inbox"])
+    old, new = (Pillarbox(engine, broker="database").consumer("partner", sources=["partner"]) for _ in range(2))
+    old.send_webhooks(["placed"], url=f"{server.url}/partner", secret=SECRET, timeout=FOREVER)
+    new.send_webhooks(["placed", "paid"], url=f"{server.url}/partner", secret=SECRET, timeout=FOREVER)
+    add(engine, "partner", "paid", range(20))
+    add(engine, "partner", "placed", [20])
+    with relay_for(engine, "database").started(), old.start():
+        wait_until(lambda: old.stats.acknowledged == 21)
+    with new.start():
+        wait_until(lambda: any(request.data == 20 for request in server.accepted["partner"]))
+    engine.dispose()
+    assert [request.data for request in server.accepted["partner"]] == [*range(21)]
 
 
 def test_an_async_engine_can_be_created_later_and_an_outage_ends_in_a_dead_letter_without_secrets(

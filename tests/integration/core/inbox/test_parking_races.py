@@ -19,7 +19,6 @@ from pillarbox.core.inbox.operator_actions import Operator
 from pillarbox.core.inbox.parking import Failure, Hold, NewEvent
 from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.schema import inbox_hold, inbox_parked
-from pillarbox.events.message import ORDERED
 from tests.conformance.shared_database import shared_database
 from tests.servers import DATABASES
 from tests.waiting import wait_until
@@ -188,29 +187,6 @@ def test_finishing_an_event_does_not_read_the_parked_events_of_another_key(datab
         return int(connection.scalar(text(sql)) - before)
 
     assert key.run(count_rows_read) < count / 100
-
-
-def test_replayed_events_that_had_no_handler_run_one_after_the_other_unless_they_are_unordered(
-    database: Engine,
-) -> None:
-    consumer, failure = uuid4().hex, Failure("no handler", 1, None, holds_key=False, cause="no-handler")
-    headers: dict[str, dict[str, str]] = {"c": {}, "a": {}, "unordered": {ORDERED: "false"}, "b": {}}
-    events = [
-        NewEvent(parking.hash_event_id(id_), id_, "orders", "", "k", headers[id_], b"", failure) for id_ in headers
-    ]
-    claimant, rounds = Claimant(consumer, ["orders"], "token", lease=3600, skip_locked=False), []
-    with closing(InboxConnection(database)) as inbox:
-        inbox.write(partial(parking.park, consumer=consumer, events=events))
-        for ids in ["c", "a"], ["unordered", "b"]:
-            inbox.write(
-                partial(operator_actions.act, consumer=consumer, event_ids=ids, action="replay", by=Operator("ann", ""))
-            )
-        while due := [key_hash for key_hash, *_ in inbox.read(partial(claimant.find_next, limit=10, excluded=()))]:
-            holds = inbox.write(partial(claimant.claim, hashes=due, delay_of=lambda _: 0.0, page_size=1))
-            rounds.append({hold.events[0].event_id for hold in holds})
-            releases = [Release(hold.key_hash, [hold.events[0].event_id]) for hold in holds]
-            inbox.write(partial(claimant.release, releases=releases))
-    assert rounds == [{"c", "unordered"}, {"a"}, {"b"}]
 
 
 @pytest.mark.parametrize("database", ["postgres"], indirect=True)

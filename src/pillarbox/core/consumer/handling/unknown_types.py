@@ -4,14 +4,14 @@ The first rule that applies decides:
 
 1. Another process of this consumer has a handler: wait for that process.
 2. The consumer ignores the type: drop.
-3. It is a task, the consumer has had a handler, or the event is in the application's own outbox: wait for a deployment.
+3. It is a task, the consumer has handled or waited for the type before, or the event is in the application's own
+   outbox: wait for a deployment. After ``unknown_type_wait``, the event becomes a dead letter like any other.
 4. It is another service's type: drop, unless ``on_unknown_type`` is "dead_letter".
 """
 
 from __future__ import annotations
 
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -35,8 +35,7 @@ from pillarbox.db.naming import Naming, strip_prefix
 from pillarbox.db.raw_sql import execute
 from pillarbox.db.schema import sanitize_text
 from pillarbox.errors import AccessDeniedError, UnknownEventTypeError
-from pillarbox.events.ids import read_creation_time
-from pillarbox.events.limits import DEFAULT_RETENTION, MAX_NAME_LENGTH
+from pillarbox.events.limits import MAX_NAME_LENGTH
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -120,9 +119,10 @@ class UnknownTypes:
             return Finished()
         reason = format_reason(self._make_error(name))
         delay = RESTART_SECONDS if missing_seconds is None else policy.unknown_type_wait - missing_seconds
-        if delay <= 0:  # It holds no key, because a type that this consumer never handles would stop keys forever.
-            return Park(Failure(reason, job.attempts + 1, None, holds_key=False, cause="no-handler"))
-        failure = Failure(reason, job.attempts, delay, missing_handler=name, cause="no-handler")
+        if delay <= 0:
+            failure = Failure(reason, job.attempts + 1, None, cause="no-handler")
+        else:
+            failure = Failure(reason, job.attempts, delay, missing_handler=name, cause="no-handler")
         return Park(failure._replace(holds_key=policy.on_failure == "hold"))
 
     def _decide_with_cache(self, job: Job, unknown: Unknown, inbox: InboxConnection) -> _Decision:
@@ -179,7 +179,8 @@ class UnknownTypes:
         return UnknownEventTypeError(
             f"The consumer {self._name!r} has no handler for {name!r}.",
             fix="Deploy the handler, or import its module in the consumer's process. If the consumer does not need"
-            f" these events, add consumer.ignore({name!r}). That also discards the events that are waiting.",
+            f" these events, add consumer.ignore({name!r}). That also discards the events that are waiting."
+            " After either fix, replay the dead letters instead of discarding them.",
         )
 
     def _log_and_count(self, name: str, action: Action) -> None:
@@ -211,28 +212,19 @@ class OwnOutbox:
         is_expected: The settings show that the application has an outbox. If the consumer sees none, the outbox is in
             another database, or MySQL hides it from this user.
         is_incomplete: Some of the application's recent events may be pruned, or in another outbox.
-        keep: The seconds after which the outbox may prune an event that the broker still has.
 
     Attributes:
         tables: The event tables that have been found.
     """
 
-    def __init__(
-        self,
-        prefix: str | None = None,
-        *,
-        is_expected: bool = False,
-        is_incomplete: bool = False,
-        keep: float = DEFAULT_RETENTION,
-    ) -> None:
+    def __init__(self, prefix: str | None = None, *, is_expected: bool = False, is_incomplete: bool = False) -> None:
         self.tables: list[str] = []
         self._table = None if prefix is None else Naming(prefix).name("pillarbox_event")
         self._is_expected = is_expected
         self._is_incomplete = is_incomplete
-        self._keep = keep
 
     def may_contain(self, event_id: str, inbox: InboxConnection) -> bool:
-        """Return False if the event comes from another service."""
+        """Return False if the event comes from another service, or if the outbox has pruned it."""
         if not (event_id.isascii() and event_id.isprintable()):
             return False
         try:
@@ -251,8 +243,7 @@ class OwnOutbox:
         tables = self.tables = self.tables or self._find_tables(connection)
         if not tables:
             return self._is_expected
-        created_at = read_creation_time(event_id)
-        if self._is_incomplete or (created_at is not None and time.time() - created_at >= self._keep):
+        if self._is_incomplete:
             return True
         queries = (f"SELECT 1 FROM {table} WHERE event_id = ?" for table in tables)
         return any(execute(connection, sql, event_id).first() for sql in queries)
