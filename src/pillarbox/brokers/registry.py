@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import operator
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast, runtime_checkable
 
 from pillarbox.brokers.consuming import Source, TopicReader
+from pillarbox.brokers.options import options_of, with_options
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.subscriptions import SubscriptionReport
 from pillarbox.errors import InvalidConsumerError, InvalidUrlError, MissingDependencyError
@@ -55,10 +56,13 @@ class BrokerAdapter:
         publisher: Called as ``publisher(url, timeout=seconds, **options)``. Returns a `Publisher`.
         source: Called as ``source(url, consumer, sources, **options)``, with the consumer's name and the names of the
             topics or queues to read. Returns a `Source`.
-        topic_reader: Called as ``topic_reader(url, timeout=seconds)``. Returns a `TopicReader`.
-        subscriptions: Called as ``subscriptions(url, destinations, consumers, timeout=seconds)``, with the outbox's
-            destinations and the known (consumer, source) pairs. Unlike the factories, it connects. It returns a
-            `SubscriptionReport` or raises a ``PillarboxError`` within the timeout, and must not affect any consumer.
+        topic_reader: Called as ``topic_reader(url, timeout=seconds, **options)``. Returns a `TopicReader`.
+        subscriptions: Called as ``subscriptions(url, destinations, consumers, timeout=seconds, **options)``, with the
+            outbox's destinations and the known (consumer, source) pairs. Unlike the factories, it connects. It returns
+            a `SubscriptionReport` or raises a ``PillarboxError`` within the timeout, and must not affect any consumer.
+        connection_options: The names of the ``broker_options`` that every connection needs, such as credentials. All
+            four factories receive them. An application's other options go only to ``publisher``, and a consumer's
+            other options only to ``source``. Defaults to none.
         client_module: The top-level module of the client library. If it is missing, Pillarbox raises
             the error PB-003 instead of ``ModuleNotFoundError``. Defaults to no client library.
         requirement: The pip requirement that the error PB-003 suggests. Defaults to ``client_module``.
@@ -69,6 +73,7 @@ class BrokerAdapter:
         >>> ADAPTER = BrokerAdapter(
         ...     publisher="pillarbox_pulsar.publisher:PulsarPublisher",
         ...     source="pillarbox_pulsar.source:PulsarSource",
+        ...     connection_options=["authentication"],
         ...     client_module="pulsar",
         ... )
     """
@@ -77,11 +82,13 @@ class BrokerAdapter:
     source: str | Callable[..., Source] | None = None
     topic_reader: str | Callable[..., TopicReader] | None = None
     subscriptions: str | Callable[..., SubscriptionReport] | None = None
+    connection_options: Collection[str] = ()
     client_module: str = ""
     requirement: str = ""
     may_route: Callable[[str, str], bool] = operator.eq
 
 
+@runtime_checkable
 class Broker(Protocol):
     """An object that creates the `Source` of a consumer. Pass it as ``Consumer(broker=...)`` instead of a URL.
 
@@ -174,20 +181,25 @@ def require_component(url: str, component: Component) -> str | Callable[..., Any
     return factory
 
 
+def connection_options_of(url: str) -> dict[str, Any]:
+    """Return those of the URL's options that every connection to its broker needs."""
+    names = get_adapter(scheme_of(url)).connection_options
+    return {name: value for name, value in options_of(url).items() if name in names}
+
+
 def load_component(url: str, component: Component) -> Callable[..., Any]:
-    """Return the component's factory from the URL's adapter. Import the factory and its client library if necessary.
+    """Import the component's factory from the URL's adapter, and bind the URL's connection options to it.
 
     Raises:
         InvalidUrlError: No adapter provides this component for the URL's scheme (PB-002).
         MissingDependencyError: The client library is not installed (PB-003).
     """
     factory = require_component(url, component)
-    if not isinstance(factory, str):
-        return factory
     scheme = scheme_of(url)
     adapter = get_adapter(scheme)
     with explain_missing_module(adapter.client_module, f"{scheme}://", adapter.requirement or adapter.client_module):
-        return cast("Callable[..., Any]", resolve_name(factory))
+        function = resolve_name(factory) if isinstance(factory, str) else factory
+    return partial(function, **connection_options_of(url))
 
 
 def importing(framework: str) -> AbstractContextManager[None]:
@@ -254,6 +266,8 @@ def make_publisher(url: str, *, timeout: float = 20.0, **options: object) -> Pub
 def make_source(broker: str | Broker, consumer: str, sources: Sequence[str], options: Mapping[str, Any]) -> Source:
     """Create a source for a broker URL or a broker object, without connecting it.
 
+    The consumer's ``options`` are merged with the URL's connection options.
+
     Raises:
         InvalidUrlError: The URL is not valid (PB-002).
         MissingDependencyError: The client library is not installed (PB-003).
@@ -262,6 +276,7 @@ def make_source(broker: str | Broker, consumer: str, sources: Sequence[str], opt
     if not isinstance(broker, str):
         return broker.source(consumer, sources)
     factory = load_component(broker, "source")
+    options = {**options, **connection_options_of(with_options(broker, options))}
     try:
         return cast("Source", factory(broker, consumer, tuple(sources), **options))
     except TypeError as error:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from pillarbox.brokers.database.connection import SCHEME, bind, has_separate_database, is_database_broker, locate
+from pillarbox.brokers.options import options_of, with_options
 from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.registry import Broker, is_registered, make_publisher
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import ConfigError
 from pillarbox.support.config.import_path import is_import_path
-from pillarbox.support.config.locations import BrokerWithOptions
 from pillarbox.support.introspection import signature_of
 from pillarbox.support.text.masking import mask_whole_url
 from pillarbox.wiring.databases import open_installation, open_tables, resolve_database
@@ -23,25 +23,19 @@ if TYPE_CHECKING:
 
 def create_publisher(config: Config) -> Publisher:
     """Create an unopened publisher from the URL, or validate a custom one. Raise ConfigError (PB-001) if that fails."""
-    setting, options = require_broker(config), None
-    if isinstance(setting, BrokerWithOptions):
-        options, setting = setting.options, setting.url
-    broker = bind(_import_broker(setting), partial(resolve_database, config), config.table_prefix)
-    publisher = _make_publisher(broker, config.relay.broker_timeout, options) if isinstance(broker, str) else broker
-    problem = _find_publisher_problem(publisher)
-    if not problem and options and publisher is broker:
-        problem = "is an object, but broker_options can only be used with a broker URL"
-    if problem:
+    broker = _import_broker(require_broker(config))
+    publisher = _make_publisher(broker, config) if isinstance(broker, str) else broker
+    if problem := _find_publisher_problem(publisher):
         fix = "Pass a broker URL, or a fully configured instance of a subclass of pillarbox.brokers.Publisher."
         raise ConfigError(f"The publisher {type(publisher).__name__} {problem}.", fix=fix)
     return cast("Publisher", publisher)
 
 
-def _make_publisher(url: str, timeout: float, options: Mapping[str, Any] | None) -> Publisher:
-    from pillarbox.brokers.registry import make_publisher
-
+def _make_publisher(url: str, config: Config) -> Publisher:
+    options = options_of(url)
+    url = bind(url, partial(resolve_database, config), config.table_prefix)
     try:
-        return make_publisher(url, timeout=timeout, **options or {})
+        return make_publisher(url, timeout=config.relay.broker_timeout, **options)
     except TypeError as error:
         if not options:
             raise
@@ -73,7 +67,7 @@ def require_broker_url(config: Config) -> str:
     """Return the broker's URL. Raise ConfigError (PB-001) if the broker is missing or is an object."""
     if not isinstance(broker := require_broker(config), str):
         raise ConfigError(
-            "This command needs a broker URL, but the application has a publisher object or broker_options.",
+            "This command needs a broker URL, but the application has a publisher object.",
             fix="Pass --broker URL.",
         )
     return broker
@@ -81,8 +75,6 @@ def require_broker_url(config: Config) -> str:
 
 def resolve_consumer_broker(config: Config) -> Any:
     """Like `import_consumer_broker`, but for the configured broker. The URL ``database`` gets its database."""
-    if isinstance(config.broker, BrokerWithOptions):  # Without the options, the URL may lack its credentials.
-        return create_publisher(config)
     return bind(import_consumer_broker(require_broker(config)), partial(resolve_database, config), config.table_prefix)
 
 
@@ -128,17 +120,15 @@ def import_consumer_broker(setting: object) -> Any:
 
 def _import_broker(setting: object) -> object:
     """Import the URL or the object that an import path names. Return any other setting unchanged."""
-    from pillarbox.brokers.registry import is_registered
-
     # A URL such as "memory:name" also looks like an import path.
     if isinstance(setting, str) and is_import_path(setting) and not is_registered(setting.partition(":")[0].lower()):
-        return import_setting(setting, "a publisher or URL", _is_broker)
+        return with_options(import_setting(setting, "a publisher or URL", _is_broker), options_of(setting))
     return setting
 
 
 def _is_broker(value: object) -> bool:
     """Return True for a publisher, or for a broker object that consumers can read from."""
-    return hasattr(value, "publish") or hasattr(value, "dead_letters")
+    return hasattr(value, "publish") or isinstance(value, Broker)
 
 
 def install_broker(broker: object) -> list[str]:

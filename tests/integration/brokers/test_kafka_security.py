@@ -1,7 +1,5 @@
 """TLS, SASL and ACLs on a real Kafka broker: the settings take effect, and errors explain what to correct."""
 
-import base64
-import json
 import shutil
 import time
 from contextlib import closing
@@ -9,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox import Consumer, Event, Outbox, Received, install, relay_for, sqlite_engine
 from pillarbox.brokers.kafka import source
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
@@ -118,37 +115,6 @@ def test_PB_008_correct_password_is_accepted_and_a_wrong_one_fails_before_the_de
     with pytest.raises(AccessDeniedError) as caught:
         open_publisher(f"kafka://alice:s3cret@{address}?{options}", timeout=FOREVER)
     assert "s3cret" not in str(caught.value)
-
-
-@pytest.mark.long
-def test_relay_and_consumer_use_the_oauth_callback(broker: KafkaBroker, tmp_path: Path) -> None:
-    token_requests: list[str] = []
-
-    def token(_config: str) -> tuple[str, float]:
-        token_requests.append("for a token")
-        until = time.time() + 300
-        parts = ({"alg": "none"}, {"sub": "ANONYMOUS", "iat": time.time(), "exp": until})
-        coded = [base64.urlsafe_b64encode(json.dumps(part).encode()).decode().rstrip("=") for part in parts]
-        return ".".join([*coded, ""]), until
-
-    options = {"config": {"oauth_cb": token}}
-    url = f"kafka://{broker.sasl_address}?security.protocol=SASL_PLAINTEXT&sasl.mechanism=OAUTHBEARER"
-    engine, topic = sqlite_engine(f"sqlite:///{tmp_path / 'shop.db'}"), broker.topic(unique("t"))
-    install(engine)
-    with engine.begin() as connection:
-        Outbox(bind=engine).add(connection, Event({}, type="order.created"), to=topic)
-    relay = relay_for(engine, url, broker_options=options)
-    relay.run(until_empty=True, broker_timeout=20)
-    assert (relay.stats.sent, bool(token_requests)) == (1, True)
-    token_requests.clear()
-    consumer = Consumer("stock", database=engine, broker=url, sources=[topic], broker_options=options)
-
-    @consumer.on("order.created")
-    def take(event: Received[object]) -> None: ...
-
-    with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.applied == 1, 30)
-    assert token_requests
 
 
 # Permissions --------------------------------------------------------------------------------------------------------

@@ -8,10 +8,12 @@ import pytest
 from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Event, Outbox, Received, relay_for
+from pillarbox import Consumer, Event, Outbox, Pillarbox, Received, Topic, relay_for
 from pillarbox.brokers.registry import get_adapter, load_component, open_publisher, registered_schemes
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import InvalidUrlError, MissingDependencyError
+from pillarbox.wiring.brokers import import_consumer_broker
+from pillarbox_lab.conformance.publisher_harness import message
 
 ENTRY_POINTS = """
 [pillarbox.brokers]
@@ -24,7 +26,9 @@ kafka = pigeon_broker:ADAPTER
 PACKAGE = """
 from pillarbox.brokers import BrokerAdapter
 
-ADAPTER = BrokerAdapter(publisher="pigeon_client:PigeonPublisher", source="pigeon_client:create_source")
+ADAPTER = BrokerAdapter(
+    publisher="pigeon_client:PigeonPublisher", source="pigeon_client:create_source", connection_options=["login"]
+)
 WITHOUT_CLIENT = BrokerAdapter(publisher="pigeon_sdk:Publisher", client_module="pigeon_sdk", requirement="pigeon[sdk]")
 """
 
@@ -33,12 +37,15 @@ from pillarbox.brokers import Confirmed, Publisher, PublisherCapabilities, publi
 from pillarbox.brokers.memory.source import MemoryBroker
 
 SERVER = MemoryBroker()
+URL = "pigeon://loft"
+RECEIVED = {}
 
 
 class PigeonPublisher(Publisher):
     capabilities = PublisherCapabilities(scheme="pigeon", positions=False, headers=True)
 
-    def __init__(self, url, *, timeout):
+    def __init__(self, url, *, timeout, **options):
+        RECEIVED["publisher"] = options
         self.timeout = timeout
 
     def publish(self, messages, unordered=()):
@@ -49,7 +56,8 @@ class PigeonPublisher(Publisher):
         return Confirmed()
 
 
-def create_source(url, consumer, sources):
+def create_source(url, consumer, sources, **options):
+    RECEIVED[consumer] = options
     return SERVER.source(consumer, sources)
 """
 
@@ -92,6 +100,36 @@ def test_a_relay_and_a_consumer_use_the_registered_scheme(engine: Engine) -> Non
     with consumer.start() as running:
         running.wait_until(lambda: running.stats.applied == 1)
     assert payloads == [{"total": 7}]
+
+
+def test_consumers_inherit_only_the_connection_options_of_their_own_broker(engine: Engine) -> None:
+    options = {"login": {"token": "secret"}, "compress": True}
+    pillarbox = Pillarbox(engine, broker="pigeon://loft", broker_options=options)
+    pillarbox.publisher().publish([message(Topic("orders"))])
+    pillarbox.consumer("tuned", sources=["orders"], broker_options={"login": {"name": "a"}, "prefetch": 5})
+    pillarbox.consumer("plain", sources=["orders"])
+    pillarbox.consumer("elsewhere", sources=["orders"], broker="pigeon://other")
+    for consumer in pillarbox.consumers.values():
+        consumer.on("order.created")(lambda event: None)
+        with consumer.start():
+            pass
+
+    received = sys.modules["pigeon_client"].RECEIVED
+    assert received == {
+        "publisher": {"login": {"token": "secret"}, "compress": True},
+        "tuned": {"login": {"token": "secret", "name": "a"}, "prefetch": 5},
+        "plain": {"login": {"token": "secret"}},
+        "elsewhere": {},
+    }
+
+
+def test_an_imported_url_keeps_its_options(engine: Engine) -> None:
+    Pillarbox(engine, broker="pigeon_client:URL", broker_options={"login": "secret"}).publisher()
+    assert sys.modules["pigeon_client"].RECEIVED["publisher"] == {"login": "secret"}
+
+
+def test_an_import_path_can_name_a_broker_object() -> None:
+    assert import_consumer_broker("pigeon_client:SERVER") is sys.modules["pigeon_client"].SERVER
 
 
 def test_the_client_is_not_imported_before_it_is_needed() -> None:

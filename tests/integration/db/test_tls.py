@@ -18,6 +18,7 @@ from sqlalchemy import Engine, create_engine, exc, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import install
+from pillarbox.brokers.options import with_options
 from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.network_timeouts import copy_engine_with_timeouts
@@ -240,6 +241,7 @@ def test_debezium_gets_the_tls_of_mysql_and_kafka_or_is_refused(mysql_with_tls: 
     settings = settings_for(encrypting, "kafka://host?security.protocol=SSL")
     assert settings["database.ssl.mode"] == "required"
     assert settings["schema.history.internal.producer.security.protocol"] == "SSL"
+    assert settings_for(encrypting, with_options("kafka://host", {"config": {"security.protocol": "SSL"}})) == settings
 
     verifying = create_engine(mysql_with_tls, connect_args={"ssl_ca": f"{certificates}/ca.pem"})
     with pytest.raises(ConfigError, match="cannot be translated"):

@@ -16,6 +16,7 @@ from decimal import Decimal
 from sqlalchemy import Engine, String, insert
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
+from pillarbox.brokers.options import with_options
 from pillarbox.brokers.publishing import Confirmed, Publisher
 from pillarbox.brokers.registry import make_source, open_publisher
 from pillarbox.core.consumer import ConsumerSettings, Received
@@ -27,7 +28,6 @@ from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.types import event_type
 from pillarbox.support import faultpoints
 from pillarbox.support.config import Config
-from pillarbox.support.config.locations import BrokerWithOptions
 from pillarbox.wiring.relays import create_embedded_relay
 from pillarbox_lab.demo.options import Strategy
 from pillarbox_lab.demo.servers import create_demo_engine
@@ -128,7 +128,7 @@ def run_relay(task: Task, lab: LabConnection) -> None:
     # A short lease lets a new relay take over within seconds. Batches are small, so that the relay still
     # has events to publish when it is killed.
     settings = RelaySettings(lease=3.0, broker_timeout=1.4, batch=25)
-    broker = BrokerWithOptions(task["broker_url"], task.get("publisher") or {})
+    broker = with_options(task["broker_url"], task.get("publisher"))
     relay = create_embedded_relay(Config(database=task["shop_url"], broker=broker, relay=settings))
     lab.on_stop_request(relay.stop)
     relay.run()

@@ -148,8 +148,8 @@ class KafkaReader:
 class KafkaTopicReader(KafkaReader):
     """Implements `pillarbox.brokers.TopicReader` for Kafka."""
 
-    def __init__(self, url: str, *, timeout: float = 10.0) -> None:
-        parsed_url = parse_consumer_url(url, {}, timeout=timeout)
+    def __init__(self, url: str, *, timeout: float = 10.0, config: Mapping[str, Any] | None = None) -> None:
+        parsed_url = parse_consumer_url(url, config or {}, timeout=timeout)
         super().__init__(parsed_url, "pillarbox.browser", FetchSettings(prefetch=20_000), timeout)
 
     def topic_of(self, destination: Destination) -> str:

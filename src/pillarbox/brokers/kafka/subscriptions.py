@@ -13,6 +13,7 @@ from confluent_kafka.admin import AclOperation, OffsetSpec  # type: ignore[attr-
 from pillarbox.brokers.kafka.client import FetchSettings, parse_consumer_url
 from pillarbox.brokers.kafka.offsets import is_pillarbox_commit
 from pillarbox.brokers.kafka.reader import KafkaReader
+from pillarbox.brokers.kafka.url import KafkaUrl
 from pillarbox.brokers.subscriptions import (
     Destinations,
     KnownConsumers,
@@ -31,10 +32,15 @@ _Unread = dict[_Position, int]  # the first unread position of each partition wi
 
 
 def read_subscriptions(
-    url: str, destinations: Destinations, consumers: KnownConsumers, *, timeout: float
+    url: str,
+    destinations: Destinations,
+    consumers: KnownConsumers,
+    *,
+    timeout: float,
+    config: Mapping[str, Any] | None = None,
 ) -> SubscriptionReport:
     """Implement the ``subscriptions`` component of `pillarbox.brokers.BrokerAdapter`."""
-    with closing(_GroupReader(url, timeout)) as reader:
+    with closing(_GroupReader(parse_consumer_url(url, config or {}, timeout=timeout), timeout)) as reader:
         return reader.read({destination.name for destination in destinations}, set(consumers))
 
 
@@ -48,9 +54,9 @@ def _list_hosts(members: Sequence[Any], sources: set[str]) -> list[str]:
 
 
 class _GroupReader(KafkaReader):
-    def __init__(self, url: str, timeout: float) -> None:
+    def __init__(self, url: KafkaUrl, timeout: float) -> None:
         fetching = FetchSettings(prefetch=1_000, prefetch_bytes=1 << 20)
-        super().__init__(parse_consumer_url(url, {}, timeout=timeout), "pillarbox.browser", fetching, timeout)
+        super().__init__(url, "pillarbox.browser", fetching, timeout)
         self._deadline = time.monotonic() + timeout
         self._problem = ""
         self._ages: dict[_Position, float | None] = {}  # of the first record from a position on, if it has a timestamp

@@ -6,7 +6,8 @@ order is kept. The *isolated* producer sends each message in a record batch of i
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -21,6 +22,9 @@ from pillarbox.brokers.url import (
 )
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.cloudevents import is_valid_source
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.brokers.kafka")
 
 EXAMPLE: Final = "kafka://host1:9092,host2:9092?security.protocol=SSL"
 
@@ -133,7 +137,18 @@ def parse_kafka_url(url: str, *, timeout: float, config: Mapping[str, Any] = _NO
     password_file = password if PASSWORD_FILE in parts.options else None
     settings = {**defaults, **options, **config}
     _refuse_unused_tls_options(settings, parts.redacted)
+    if callable(get_token := settings.get("oauth_cb")):
+        settings["oauth_cb"] = partial(_request_token, get_token)
     return KafkaUrl(settings, parts.redacted, source, password_file)
+
+
+def _request_token(get_token: Callable[[str], object], oauth_config: str) -> object:
+    """Call the application's ``oauth_cb``, and log its error, which confluent-kafka would not show."""
+    try:
+        return get_token(oauth_config)
+    except Exception as error:
+        _log.warning("Kafka's oauth_cb failed: %s: %s", type(error).__name__, error)
+        raise
 
 
 def _refuse_unused_tls_options(settings: Mapping[str, Any], redacted: str) -> None:

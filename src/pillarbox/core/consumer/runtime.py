@@ -22,6 +22,7 @@ from sqlalchemy.pool import SingletonThreadPool
 from pillarbox.brokers.consuming import CompetingSource, HistorySource, IncomingMessage, PrefetchingSource, Source
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.greenlets import check_consumer_under_greenlets
+from pillarbox.brokers.options import with_options
 from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
 from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.error_reporting import describe_database_error
@@ -318,7 +319,8 @@ class ConsumerRuntime(ConsumerContext):
     def broker_url(self) -> str:
         """Return the URL with which to inspect the broker. The consumer must not have a broker object."""
         assert isinstance(self._broker, str)
-        return bind(self._broker, self.database_for_broker, self._broker_options.get("table_prefix", ""))
+        url = with_options(self._broker, self._broker_options)
+        return bind(url, self.database_for_broker, self._broker_options.get("table_prefix", ""))
 
     def _read_lag(self) -> int:
         url = self.broker_url()

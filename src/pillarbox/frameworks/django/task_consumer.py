@@ -64,7 +64,8 @@ class TaskConsumer(Consumer):
         broker: The broker to read from. Defaults to ``PILLARBOX["BROKER"]``.
         settings: Concurrency, batching and timeouts. Defaults to ``ConsumerSettings()``.
         failures: How to retry and when to give up. Defaults to ``FailurePolicy()``.
-        broker_options: Options for the broker's client.
+        broker_options: Options for this consumer's client. Unless you pass ``broker``, they are merged with the
+            connection options in ``PILLARBOX["BROKER_OPTIONS"]``. Defaults to none.
 
     Raises:
         SetupError: An app's ``tasks.py`` cannot be imported (PB-051).

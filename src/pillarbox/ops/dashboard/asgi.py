@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Final
+from typing import Any, Final, Protocol, runtime_checkable
 from urllib.parse import quote
 
 import anyio
@@ -19,7 +19,7 @@ from pillarbox.ops.dashboard.http import MAX_FORM_BYTES, Request, Response, redi
 from pillarbox.ops.dashboard.options import DashboardOptions, User
 from pillarbox.ops.dashboard.outbox_list import OutboxList, build_site
 from pillarbox.ops.dashboard.site import Site
-from pillarbox.support.config import Config
+from pillarbox.support.config import Config, load_in_application
 from pillarbox.support.config.models import DEFAULT_OUTBOX, OUTBOX_NAME_PATTERN
 
 Login = Callable[[requests.Request], User | Awaitable[User | None] | None]
@@ -28,40 +28,50 @@ _MAX_THREADS: Final = 16
 _BODY_TIMEOUT: Final = 20.0
 
 
+@runtime_checkable
+class Application(Protocol):
+    """A `pillarbox.Pillarbox`. That class imports this package, so this package cannot import it."""
+
+    def _settings(self) -> dict[str, Any]: ...
+
+
 class Dashboard:
     """The dashboard, as an ASGI application to mount in Starlette, FastAPI or Litestar.
 
     It opens its own database connections when it receives its first request.
 
     Args:
-        database: The engine or URL of the outbox's database. For several outboxes, pass a dictionary of them by name.
+        outbox: Your `pillarbox.Pillarbox`, whose database, broker, broker options and settings the dashboard then uses.
+            Without one, pass the database's engine or URL. For several outboxes, pass a dictionary of them by name.
         login: A function that takes the Starlette request and returns a `User`, or None to deny access. It is called
             for every request, and can be async.
         secret: The key that signs the forms, at least 16 characters long. Use the same value in all processes.
-        broker: The broker's URL. Defaults to None. The dashboard needs this URL to check events on the broker and to
-            replay consumers' dead letters.
-        table_prefix: The prefix of the outbox's tables. Defaults to no prefix.
+        broker: With an engine or a URL, the broker's URL. The dashboard needs it to show the consumers' lag and to
+            find events on the broker. Defaults to None.
+        table_prefix: With an engine or a URL, the prefix of the outbox's tables. Defaults to no prefix.
         options: Further settings. Defaults to `DashboardOptions()`.
 
     Raises:
         SetupError: `login` is not callable (PB-082).
-        ConfigError: `database` or `secret` is invalid (PB-001).
+        ConfigError: `outbox` or `secret` is invalid, or an application has a second broker or table prefix (PB-001).
 
     Example:
         >>> import secrets
         >>> from starlette.applications import Starlette
+        >>> from pillarbox import Pillarbox
         >>> from pillarbox.ops.dashboard import User
         >>> def login(request):
         ...     name = request.session.get("user")
         ...     return User(name, "operator") if name else None
-        >>> dashboard = Dashboard("sqlite:///shop.db", login=login, secret=secrets.token_hex())
+        >>> pillarbox = Pillarbox("sqlite:///shop.db", broker="database")
+        >>> dashboard = Dashboard(pillarbox, login=login, secret=secrets.token_hex())
         >>> app = Starlette()
         >>> app.mount("/outbox", dashboard)
     """
 
     def __init__(
         self,
-        database: Database | Mapping[str, Database],
+        outbox: Application | Database | Mapping[str, Application | Database],
         *,
         login: Login,
         secret: str,
@@ -72,17 +82,12 @@ class Dashboard:
         if not callable(login):
             raise AuthenticationRequiredError("The dashboard's login must be a function.")
         self._login = login
-        databases = database if isinstance(database, Mapping) else {DEFAULT_OUTBOX: database}
-        if not databases or not all(re.fullmatch(OUTBOX_NAME_PATTERN, str(name)) for name in databases):
+        outboxes = outbox if isinstance(outbox, Mapping) else {DEFAULT_OUTBOX: outbox}
+        if not outboxes or not all(re.fullmatch(OUTBOX_NAME_PATTERN, str(name)) for name in outboxes):
             fix = "Give each outbox a name of at most 20 lowercase letters, digits, hyphens and underscores."
-            raise ConfigError(f"The outbox names {[*databases]} are not valid.", fix=fix)
-        if any(outbox is None for outbox in databases.values()):
-            raise ConfigError("The dashboard's database is None.", fix="Pass an engine or a URL.")
-        outboxes = {
-            name: Config(database=outbox, broker=broker, table_prefix=table_prefix)
-            for name, outbox in databases.items()
-        }
-        self._adapter = AsgiAdapter(build_site(outboxes, options or DashboardOptions(), secret))
+            raise ConfigError(f"The outbox names {[*outboxes]} are not valid.", fix=fix)
+        configs = {name: _load_config(outboxes[name], broker, table_prefix) for name in outboxes}
+        self._adapter = AsgiAdapter(build_site(configs, options or DashboardOptions(), secret))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -102,6 +107,19 @@ class Dashboard:
             >>> dashboard.close()
         """
         self._adapter.site.close()
+
+
+def _load_config(outbox: Application | Database | None, broker: str | None, table_prefix: str) -> Config:
+    if outbox is None:
+        raise ConfigError("The dashboard's database is None.", fix="Pass your Pillarbox, an engine or a URL.")
+    if not isinstance(outbox, Application):
+        return Config(database=outbox, broker=broker, table_prefix=table_prefix)
+    if broker or table_prefix:
+        raise ConfigError(
+            "The dashboard takes its broker and its table prefix from the application.",
+            fix="Remove `broker` and `table_prefix` from Dashboard(...).",
+        )
+    return load_in_application(outbox._settings())
 
 
 class AsgiAdapter:

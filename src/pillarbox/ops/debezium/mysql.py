@@ -10,6 +10,7 @@ from typing import Final
 
 from sqlalchemy import URL, Connection, exc
 
+from pillarbox.brokers.options import options_of
 from pillarbox.brokers.url import parse_broker_url
 from pillarbox.db.connections.tls import MYSQL_MODES, Tls
 from pillarbox.db.dialects import is_mariadb
@@ -111,8 +112,9 @@ def _schema_history_tls_settings(broker: str, overrides: Mapping[str, str]) -> d
     """Translate the broker URL's TLS options for the Kafka clients that store Debezium's schema history."""
     url = parse_broker_url(broker, example="kafka://host:9092", default_port=9092)
     settings = [f"schema.history.internal.{client}.security.protocol" for client in ("producer", "consumer")]
-    require_overrides([name for name in url.options if "ssl." in name], settings, overrides)
-    protocol = url.options.get("security.protocol", "" if url.user is None else "SASL_SSL").upper()
+    options = {**url.options, **(options_of(broker).get("config") or {})}
+    require_overrides([name for name in options if "ssl." in name], settings, overrides)
+    protocol = options.get("security.protocol", "" if url.user is None else "SASL_SSL").upper()
     return dict.fromkeys(settings, protocol) if protocol else {}
 
 

@@ -14,7 +14,8 @@ from confluent_kafka.admin import AdminClient, ConfigResource, OffsetSpec, Resou
 from pillarbox.brokers.kafka.client import FetchSettings, KafkaClients, create_consumer
 from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, TopicReplication, build_replication
-from pillarbox.brokers.kafka.url import parse_kafka_url
+from pillarbox.brokers.kafka.url import KafkaUrl, parse_kafka_url
+from pillarbox.brokers.options import options_of
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import ID
@@ -80,8 +81,7 @@ def sample_topics(url: str, destinations: Sequence[Destination]) -> dict[str, To
             offset = max(0, future.result(REQUEST_TIMEOUT + 1).offset - count)
             starts.append(TopicPartition(partition.topic, partition.partition, offset))
         overrides = {"enable.partition.eof": True, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50}
-        parsed_url = parse_kafka_url(url, timeout=REQUEST_TIMEOUT)
-        with closing(create_consumer(parsed_url, _GROUP_ID, FetchSettings(), overrides)) as consumer:
+        with closing(create_consumer(_parse_url(url), _GROUP_ID, FetchSettings(), overrides)) as consumer:
             return _read_to_end(consumer, starts)
 
 
@@ -109,10 +109,14 @@ def _read_to_end(consumer: Consumer, starts: list[TopicPartition]) -> dict[str, 
     return samples
 
 
+def _parse_url(url: str) -> KafkaUrl:
+    return parse_kafka_url(url, timeout=REQUEST_TIMEOUT, config=options_of(url).get("config") or {})
+
+
 @contextmanager
 def _connect(url: str, destinations: Sequence[Destination]) -> Iterator[tuple[AdminClient, dict[str, Any]]]:
     """Yield an admin client, and the metadata of each destination that exists."""
-    parsed_url = parse_kafka_url(url, timeout=REQUEST_TIMEOUT)
+    parsed_url = _parse_url(url)
     with closing(KafkaClients(parsed_url)) as client:
         client.connect(REQUEST_TIMEOUT)
         try:

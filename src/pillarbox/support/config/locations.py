@@ -2,22 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
 from datetime import date, time
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, Field, WithJsonSchema
 
 from pillarbox.support.text.masking import mask_whole_url
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class BrokerWithOptions:
-    """A broker URL, and the arguments for its publisher that a URL cannot express, such as a callback."""
-
-    url: object = field(repr=False)
-    options: Mapping[str, Any] = field(repr=False)
 
 
 def is_database(value: object) -> bool:
@@ -58,4 +48,4 @@ DatabaseSetting = Annotated[object, Field(repr=False), AfterValidator(_check_dat
 """A URL, an import path, an engine, or a function that returns a URL or an engine."""
 
 BrokerSetting = Annotated[object, Field(repr=False), AfterValidator(_check_broker), _TEXT]
-"""A URL, an import path, a `BrokerWithOptions`, a publisher, or a consumer's broker object."""
+"""A URL or an import path (both may have options), a publisher, or a consumer's broker object."""

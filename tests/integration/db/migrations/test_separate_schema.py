@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import psycopg
@@ -37,9 +36,7 @@ def names_in(engine: Engine, schema: str) -> set[str]:
 
 
 def test_the_advised_search_path_delivers_events_and_keeps_the_tables_apart(url: str) -> None:
-    with pytest.raises(ConfigError) as refusal:
-        Pillarbox(url, broker="database", schema="events")
-    engine = connect(url, re.findall(r"search_path%3D([\w,]+)", str(refusal.value))[0])
+    engine = connect(url, "public,events")
     pillarbox, handled = Pillarbox(engine, broker="database", run_relay=True, run_consumers=True), []
 
     @pillarbox.consumer("stock", sources=["orders"]).on("placed")

@@ -10,6 +10,7 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 from starlette.testclient import TestClient
 
+from pillarbox import Pillarbox
 from pillarbox.errors import ConfigError
 from pillarbox.ops.dashboard import Dashboard, DashboardOptions
 from pillarbox.ops.dashboard.outbox_list import OutboxList
@@ -81,3 +82,8 @@ def test_the_list_requires_a_login(dashboard: DashboardHarness, other: Shop) -> 
 def test_invalid_outbox_names_are_rejected(databases: dict[str, str]) -> None:
     with pytest.raises(ConfigError, match="outbox names"):
         Dashboard(databases, login=login, secret=SECRET)
+
+
+def test_an_application_cannot_be_given_a_second_broker() -> None:
+    with pytest.raises(ConfigError, match="from the application"):
+        Dashboard(Pillarbox("sqlite://", broker="database"), broker="kafka://other", login=login, secret=SECRET)

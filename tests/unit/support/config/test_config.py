@@ -7,9 +7,9 @@ import pytest
 from sqlalchemy import create_engine
 
 from pillarbox import RelaySettings
+from pillarbox.brokers.options import with_options
 from pillarbox.errors import ConfigError
 from pillarbox.support.config.loading import LoadedConfig, load, setting_keys
-from pillarbox.support.config.locations import BrokerWithOptions
 from pillarbox.support.config.models import Config, environment_variable
 from pillarbox.wiring.relays import new_relay_id
 
@@ -83,7 +83,7 @@ def test_a_misspelled_argument_is_rejected() -> None:
 
 
 def test_objects_are_listed_without_their_secrets(tmp_path: Path) -> None:
-    broker = BrokerWithOptions("kafka://k:9092", {"config": {"sasl.password": "s3cret"}})
+    broker = with_options("kafka://k:9092", {"config": {"sasl.password": "s3cret"}})
     application = {"database": create_engine("postgresql+psycopg://u:s3cret@h/d"), "broker": broker}
     loaded = load({}, {}, folder=tmp_path, application=application)
     assert [setting.value for setting in loaded.settings()[:2]] == ["postgresql+psycopg://u:***@h/d", "kafka://k:9092"]
