@@ -64,7 +64,7 @@ def test_thread_started_by_a_handler_does_not_keep_the_process_alive(cli: Cli, s
     text = (cli.folder / "stock.py").read_text(encoding="utf-8")
     text += "    import threading\n"
     text += "    threading.Thread(target=time.sleep, args=(600,), name='left', daemon=False).start()\n"
-    text += "import pillarbox.cli.commands.consume as command\ncommand._THREAD_WAIT_SECONDS = 0.2\n"
+    text += "import pillarbox.cli.runner as command\ncommand._THREAD_WAIT_SECONDS = 0.2\n"
     (cli.folder / "stock.py").write_text(text, encoding="utf-8")
     shop.add_events(1)
     assert cli.run("relay", "--until-empty", env=shop.env).code == 0

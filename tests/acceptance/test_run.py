@@ -14,7 +14,7 @@ from tests.acceptance.test_relay_endpoints import get
 
 APP = """
 import time
-from pillarbox import ConsumerSettings, Pillarbox, Received
+from pillarbox import Pillarbox, Received
 
 pillarbox = Pillarbox("sqlite:///shop.db", broker="database")
 stock = pillarbox.consumer("stock", sources=["orders"])
@@ -67,9 +67,9 @@ def test_an_error_in_one_part_stops_the_process(cli: Cli, shop: Shop, change: st
 
 def test_a_handler_that_exceeds_the_shutdown_timeout_is_rolled_back_with_exit_code_1(cli: Cli, shop: Shop) -> None:
     app = APP.replace("    pass", "    print('started', flush=True)\n    time.sleep(600)")
-    (cli.folder / "shop.py").write_text(app.replace('"])', '"], settings=ConsumerSettings(shutdown_timeout=0.2))'))
+    (cli.folder / "shop.py").write_text(app)
     shop.add_events(1)
-    with cli.started("run", "stock", "--shutdown-timeout", "2", env=ENV) as process:
+    with cli.started("run", "stock", "--shutdown-timeout", "0.2", env=ENV) as process:
         process.until(lambda: "started" in process.out, 60)
         process.interrupt()
         assert process.ended(60).assert_stderr("consumer stock: reading").code == 1

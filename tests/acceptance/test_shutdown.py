@@ -57,7 +57,7 @@ def test_process_exits_with_1_at_the_deadline(hanging: subprocess.Popen[str]) ->
     _, stderr = hanging.communicate(timeout=10)
     assert hanging.returncode == 1
     assert "SIGTERM: finishing the work in flight, for at most 0.3 s" in stderr
-    assert "not finished after 0.3 s: exiting; events in flight will be published again" in stderr
+    assert "not finished after 0.3 s: exiting; events in flight will be published or handled again" in stderr
 
 
 @pytest.mark.parametrize("hanging", [60], indirect=True)

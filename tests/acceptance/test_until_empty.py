@@ -52,7 +52,7 @@ def test_a_parked_event_is_left_until_it_is_due(cli: Cli, shop: Shop) -> None:
     assert shop.rows("SELECT state FROM pillarbox_inbox_parked") == [("RETRY",)] * 3
 
     shop.execute("UPDATE pillarbox_inbox_hold SET due_at = since")
-    assert cli.run("consume", "stock", "--until-empty", "--json", env=ENV).json["applied"] == 3
+    assert cli.run("consume", "stock", "--until-empty", "--json", env=ENV).json["consumers"][0]["applied"] == 3
 
 
 @pytest.mark.long
@@ -88,7 +88,7 @@ def test_consume_waits_for_the_messages_of_a_broker(cli: Cli, pipeline: Pipeline
     pipeline.relay()
     result = cli.run("consume", "stock:stock", "--until-empty", "--json")
     assert result.code == 0, result.err
-    assert result.json["applied"] == 20
+    assert result.json["consumers"][0]["applied"] == 20
 
 
 @pytest.mark.long

@@ -4,6 +4,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -12,6 +13,7 @@ from sqlalchemy import Engine, select, update
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy, install
+from pillarbox.core.consumer.background import BackgroundConsumers
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.inbox.parking import hash_key
 from pillarbox.db.schema import inbox_hold, inbox_parked
@@ -234,10 +236,10 @@ class RetryTimes:
         service = Service(0)
         consumer = service.register(harness.consumer(retry=RetryPolicy(base=0.001, cap=0.001)))
         runtime = runtime_of(consumer)
-        runtime.until_empty = True
+        config = replace(runtime.load_config(), until_empty=True)
         send(harness, 1)
         for run in (1, 2):
-            with consumer.start():
+            with BackgroundConsumers([consumer], lambda _: config).running():
                 wait_until(lambda: consumer.stats.retried >= run and runtime._loop and runtime._loop.is_idle())  # noqa: B023
             assert service.calls[0] == run
 

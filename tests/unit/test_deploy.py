@@ -11,7 +11,7 @@ import yaml
 from pillarbox import RelaySettings
 from pillarbox.cli.app import make_app
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.ops.telemetry.server import ListenAddress, relay_routes
+from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes
 from tests.paths import ROOT
 
 FOLDER = ROOT / "deploy"
@@ -21,7 +21,7 @@ TEMPLATES: dict[str, Any] = {
     for document in yaml.safe_load_all((FOLDER / "kubernetes.yaml").read_text())
     if document["kind"] == "Deployment"
 }
-PATHS = set(relay_routes(None))  # type: ignore[arg-type]
+PATHS = set(monitoring_routes(None))  # type: ignore[arg-type]
 
 
 def check_command(words: list[str]) -> dict[str, str]:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from pillarbox.core.consumer import Consumer
 from pillarbox.core.consumer.runtime import ConsumerRuntime
 from pillarbox.support.config import Config
 
 
 class _IsolatedRuntime(ConsumerRuntime):
-    def load_config(self) -> Config:
-        return Config()
+    def merge_settings(self, arguments: Mapping[str, Any], file: object, flags: object) -> Config:
+        return Config(consumer=arguments["consumer"])
 
 
 class IsolatedConsumer(Consumer):

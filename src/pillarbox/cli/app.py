@@ -23,7 +23,7 @@ SECTIONS: Final = {
     },
     "Run separately": {
         "relay": "relay:relay",
-        "consume": "consume:consume",
+        "consume": "run:consume",
         "metrics": "monitoring:metrics",
         "prune": "prune:prune",
     },

@@ -35,8 +35,10 @@ _SHARED_OPTIONS: Final[Mapping[str, object]] = {
     "outbox": options.OutboxName,
     "inbox": options.Inboxes,
     "table_prefix": options.TablePrefix,
+    "http": options.Http,
     **options.LOG_OPTIONS,
     **options.RELAY_OPTIONS,
+    **options.CONSUMER_OPTIONS,
     **options.RETENTION_OPTIONS,
     "config": options.ConfigFile,
     "json": options.AsJson,
@@ -115,13 +117,8 @@ class CommandContext:
         self.outbox: str | None = values.get("outbox")
         self.named_engine = application.find_database(self.database) if application and self.database else None
 
-    def load(self) -> LoadedConfig:
-        """Merge the configuration file, environment and options. Also configure logging and log any warnings."""
-        from pillarbox.cli.logs import configure_logging
-        from pillarbox.support.config.loading import load, warn_once
-
-        if self.outbox is not None and (self.database, self.values["table_prefix"]) != (None, None):
-            raise typer.BadParameter("cannot be used with --database or --table-prefix", param_hint="--outbox")
+    def flags(self) -> dict[str, object]:
+        """Return the options that override a setting, by the setting's key."""
         non_setting_options = ("outbox", "inbox", "config", "json")
         # An option named `relay__batch` overrides the setting `relay.batch`.
         flags = {
@@ -129,8 +126,19 @@ class CommandContext:
         }
         if self.named_engine is not None:
             flags["database"] = self.named_engine
+        if "consumer.shutdown_timeout" in flags:  # The option of `run` applies to its relay too.
+            flags["relay.shutdown_timeout"] = flags["consumer.shutdown_timeout"]
+        return flags
+
+    def load(self) -> LoadedConfig:
+        """Merge the configuration file, environment and options. Also configure logging and log any warnings."""
+        from pillarbox.cli.logs import configure_logging
+        from pillarbox.support.config.loading import load, warn_once
+
+        if self.outbox is not None and (self.database, self.values["table_prefix"]) != (None, None):
+            raise typer.BadParameter("cannot be used with --database or --table-prefix", param_hint="--outbox")
         application_settings = self.application.settings if self.application else None
-        loaded = load(flags, os.environ, file=self.values["config"], application=application_settings)
+        loaded = load(self.flags(), os.environ, file=self.values["config"], application=application_settings)
         configure_logging(loaded.config.log)
         for warning in loaded.warnings:
             warn_once(warning)

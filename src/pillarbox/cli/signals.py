@@ -9,8 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import FrameType
-from typing import Final, NamedTuple
+from typing import Final
 
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.support.process.background_work import create_thread
@@ -21,23 +20,12 @@ log = get_logger("pillarbox.cli")
 
 _POLL_INTERVAL: Final = 0.1  # seconds
 
-_DUPLICATE_WINDOW: Final = 1.0
-"""Signals that arrive within this many seconds of the first signal are ignored.
-
-One Ctrl-C can arrive twice: the terminal signals the whole process group, and a parent process forwards its copy.
-"""
-
-
-class _ReceivedSignal(NamedTuple):
-    number: int
-    received_at: float  # time.monotonic()
-
 
 def run_until_signaled(work: Callable[[], object], stop: Callable[[], None], timeout: float) -> None:
     """Run `work` until it returns, and call `stop` on the first SIGTERM or SIGINT.
 
     The process exits immediately on a second signal, or if `work` is still running `timeout` seconds after the first
-    signal. Events that are in flight at such a forced exit are published again by the relay that takes over. A forced
+    signal. Events that are in flight at such a forced exit are published or handled again later. A forced
     exit can therefore cause duplicates, but does not lose events. An exception from `work` is raised in the caller.
 
     `work` runs in a separate thread, while the calling thread polls for signals. Calling `stop` from the signal handler
@@ -59,38 +47,31 @@ def run_until_signaled(work: Callable[[], object], stop: Callable[[], None], tim
         raise errors[0]
 
 
-def _supervise_thread(
-    thread: threading.Thread, signals: list[_ReceivedSignal], stop: Callable[[], None], timeout: float
-) -> None:
+def _supervise_thread(thread: threading.Thread, signals: list[int], stop: Callable[[], None], timeout: float) -> None:
     deadline: float | None = None
     while thread.is_alive():
         if signals and deadline is None:
-            name = signal.Signals(signals[0].number).name
+            name = signal.Signals(signals[0]).name
             log.info("%s: finishing the work in flight, for at most %g s", name, timeout)
             deadline = time.monotonic() + timeout
             stop()
-        for received in signals:
-            if received.received_at > signals[0].received_at + _DUPLICATE_WINDOW:
-                _force_exit("second signal: exiting immediately", 128 + received.number)
+        if len(signals) > 1:
+            _force_exit("second signal: exiting immediately", 128 + signals[1])
         if deadline is not None and time.monotonic() >= deadline:
             _force_exit(f"not finished after {timeout:g} s: exiting", ExitCode.FAILED)
         thread.join(_POLL_INTERVAL)
 
 
 @contextmanager
-def _record_signals() -> Iterator[list[_ReceivedSignal]]:
+def _record_signals() -> Iterator[list[int]]:
     """Yield a list to which each SIGTERM and SIGINT is appended.
 
     The previous handlers are restored only if no signal arrived. Otherwise, SIGTERM and SIGINT are set to `SIG_IGN`,
     so that a late copy of the signal cannot interrupt the shutdown that is in progress. Installing a handler that
     does nothing would not be enough, because Python removes its handlers during interpreter shutdown.
     """
-    signals: list[_ReceivedSignal] = []
-
-    def record(number: int, _frame: FrameType | None) -> None:
-        signals.append(_ReceivedSignal(number, time.monotonic()))
-
-    stop_signals = StopSignals(record)
+    signals: list[int] = []
+    stop_signals = StopSignals(signals.append)
     stop_signals.install()
     try:
         yield signals
@@ -99,7 +80,7 @@ def _record_signals() -> Iterator[list[_ReceivedSignal]]:
 
 
 def _force_exit(reason: str, code: int) -> None:
-    log.error("%s; events in flight will be published again by the next relay", reason)
+    log.error("%s; events in flight will be published or handled again", reason)
     logging.shutdown()
     # sys.exit() would wait for the threads of broker clients, which may be blocked on the network.
     os._exit(code)

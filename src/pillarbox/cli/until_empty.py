@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -17,7 +17,8 @@ from pillarbox.support.text.logs import get_logger
 from pillarbox.support.text.wording import counted
 
 if TYPE_CHECKING:
-    from pillarbox.cli.relay_runner import RelayGroup
+    from pillarbox.cli.relay_group import RelayGroup
+    from pillarbox.core.consumer.run_config import RunConfig
     from pillarbox.core.consumer.runtime import ConsumerRuntime
 
 log = get_logger("pillarbox.cli")
@@ -76,8 +77,8 @@ class Drain:
 
     def __init__(
         self,
-        consumers: Sequence[ConsumerRuntime],
-        relays: RelayGroup | None,
+        consumers: Mapping[ConsumerRuntime, RunConfig],
+        relays: RelayGroup,
         timeout: float | None,
         interval: float | None,
     ) -> None:
@@ -91,8 +92,7 @@ class Drain:
 
     def stop(self) -> None:
         self._stopping.set()
-        if self._relays:
-            self._relays.stop()
+        self._relays.stop()
 
     def run(self) -> None:
         """Return when nothing is due, after a timeout, or after `stop`."""
@@ -100,14 +100,13 @@ class Drain:
             if is_empty := self._run_rounds():
                 self._prune()
         if is_empty and self._interval:
-            if self._relays:
-                self._relays.record_interval(self._interval)
+            self._relays.record_interval(self._interval)
             for consumer in self._consumers:
-                consumer.interval = self._interval
+                consumer.record_interval(self._interval)
         elif timed_out.is_set() and not is_empty:
             self._failure = f"stopped after {self._timeout:g} s, see `pillarbox status`"
 
-    def conclude(self, relay_dead_letters: int = 0) -> ExitCode:
+    def conclude(self, relay_dead_letters: int) -> ExitCode:
         """Log why the run has failed, if it has, and return the exit code."""
         if self._failure:
             log.error("Not empty: %s.", self._failure)
@@ -121,8 +120,7 @@ class Drain:
         """Handlers can add events, so repeat until no consumer has done anything during a whole round."""
         while True:
             activity = self._count_activity()
-            if self._relays:
-                self._relays.run(until_empty=True, broker_timeout=self._outage_timeout)
+            self._relays.run(until_empty=True, broker_timeout=self._outage_timeout)
             # The pause lets messages arrive that the broker has already sent, and no longer counts as waiting.
             if not all(map(self._wait_until_empty, self._consumers)) or self._stopping.wait(_CHECK_SECONDS):
                 return False
@@ -133,10 +131,9 @@ class Drain:
         """Delete old rows. If the timeout interrupts this, the run has still succeeded, and the next one continues."""
         from pillarbox.core.consumer.pruning import prune_if_due
 
-        if self._relays:
-            self._relays.prune()
-        for consumer in self._consumers:
-            prune_if_due(consumer, consumer.load_config().retention, self._stopping)
+        self._relays.prune()
+        for consumer, config in self._consumers.items():
+            prune_if_due(consumer, config.retention, self._stopping)
 
     def _count_activity(self) -> int:
         counters = (consumer.stats for consumer in self._consumers)

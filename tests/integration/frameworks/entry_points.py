@@ -81,9 +81,9 @@ def relay_settings_of(start: Callable[[], object]) -> dict[str, Any]:
 
 
 def file_setting_of(start: Callable[[], object]) -> object:
-    with mock.patch.object(ConsumerRuntime, "_use_outbox") as use_outbox:
+    with mock.patch.object(ConsumerRuntime, "run", autospec=True, side_effect=ConsumerRuntime.run) as run:
         start()
-    return use_outbox.call_args.args[0].retention.keep_dead
+    return run.call_args.args[1].retention.keep_dead
 
 
 RELAYS: dict[str, Callable[[], object]] = {

@@ -178,7 +178,7 @@ def test_kills_of_producer_relay_and_consumer_leave_one_reservation_for_each_ord
     with project.running(MANAGE, "pillarbox", "consume", "stock", "--json", stdout=subprocess.PIPE) as consumer:
         wait_until(lambda: count(database_url, "pillarbox_inbox_event") == 8, interval=0.1)
         consumer.terminate()
-        assert json.loads(consumer.communicate(timeout=30)[0])["duplicates"] >= 1
+        assert json.loads(consumer.communicate(timeout=30)[0])["consumers"][0]["duplicates"] >= 1
     assert count(database_url, "shop_reservation") == 8
     assert count(database_url, "shop_order WHERE id IN (SELECT order_id FROM shop_reservation)") == 8
 
@@ -191,7 +191,10 @@ def test_the_consumer_readiness_probe_uses_djangos_credentials(postgres_url: str
         log_line = next(line.decode() for line in consumer.stderr if b"/health" in line)
         ready = log_line[log_line.index("http://") : log_line.index("/health")] + "/ready"
         wait_until(
-            lambda: (body := httpx.get(ready).json())["ok"] and body["details"]["effects_in_doubt"] == 0, interval=0.1
+            lambda: (
+                (body := httpx.get(ready).json())["ok"] and body["consumers"][0]["details"]["effects_in_doubt"] == 0
+            ),
+            interval=0.1,
         )
 
 

@@ -103,10 +103,9 @@ class Crash(BaseException):
 def to_consumer_arguments(options: dict[str, Any]) -> dict[str, Any]:
     """Move options such as ``workers`` and ``retry`` into the ``settings`` and ``failures`` that a Consumer takes."""
     arguments = dict(options)
-    for argument, options_class in (("settings", ConsumerSettings), ("failures", FailurePolicy)):
-        names = {option.name for option in fields(options_class)} & options.keys()
-        arguments[argument] = options_class(**{name: arguments.pop(name) for name in names})
-    return arguments
+    settings = {name: arguments.pop(name) for name in ConsumerSettings.model_fields if name in options}
+    failures = {option.name: arguments.pop(option.name) for option in fields(FailurePolicy) if option.name in options}
+    return arguments | {"settings": ConsumerSettings(**settings), "failures": FailurePolicy(**failures)}
 
 
 @dataclass(slots=True)

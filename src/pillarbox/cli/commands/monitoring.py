@@ -77,7 +77,7 @@ def metrics(
     """
     from pillarbox.cli.signals import run_until_signaled
     from pillarbox.ops.telemetry.backlog import BacklogCache
-    from pillarbox.ops.telemetry.server import ListenAddress, relay_routes, serve
+    from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
     from pillarbox.ops.wiring.monitoring import collect_backlog
 
     outboxes = context.settings_by_outbox()
@@ -87,7 +87,7 @@ def metrics(
         if isinstance(outcome, PillarboxError):
             raise outcome
     exporter = _Exporter({name: BacklogCache(query) for name, query in queries.items()})
-    with serve(ListenAddress.parse(http), relay_routes(exporter)):
+    with serve(ListenAddress.parse(http), monitoring_routes(exporter)):
         run_until_signaled(exporter.run, exporter.stopping.set, timeout=5.0)
 
 

@@ -13,7 +13,7 @@ from pillarbox.cli.until_empty import OUTAGE_TIMEOUT, Interval, Timeout, check_o
 from pillarbox.support.text.wording import counted
 
 
-@command(*OUTBOX_OPTIONS, "broker", *RELAY_OPTIONS, *LOG_OPTIONS)
+@command(*OUTBOX_OPTIONS, "broker", *RELAY_OPTIONS, "http", *LOG_OPTIONS)
 def relay(
     context: CommandContext,
     until_empty: Annotated[
@@ -31,16 +31,16 @@ def relay(
     check_options(until_empty, timeout, interval)
     outboxes = context.settings_by_outbox()
     config = next(iter(outboxes.values()))  # The [relay] settings are the same for all outboxes.
-    from pillarbox.cli.relay_runner import RelayGroup, plan_relays
+    from pillarbox.cli.relay_group import RelayGroup, plan_relays
     from pillarbox.cli.signals import run_until_signaled
-    from pillarbox.ops.telemetry.server import ListenAddress, relay_routes, serve
+    from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
     from pillarbox.support.config.loading import imports_user_code
     from pillarbox.support.process.memory_limit import tuned_memory_management
 
-    address = ListenAddress.parse(config.relay.http) if config.relay.http else None
+    address = ListenAddress.parse(config.http) if config.http else None
     relays = RelayGroup(plan_relays(outboxes))
     broker_timeout = OUTAGE_TIMEOUT if until_empty and timeout is None else None
-    http_server = serve(address, relay_routes(relays)) if address else nullcontext()
+    http_server = serve(address, monitoring_routes(relays)) if address else nullcontext()
     runs_user_code = context.application is not None or any(map(imports_user_code, outboxes.values()))
     memory_tuning = nullcontext() if runs_user_code else tuned_memory_management()
     with memory_tuning, http_server, stop_after(timeout, relays.stop) as timed_out:

@@ -6,10 +6,12 @@ import asyncio
 import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 
 from pillarbox.core.consumer.consumer import Consumer, runtime_of
 from pillarbox.core.consumer.lifecycle import Flag, RunningConsumer
-from pillarbox.support.process.cpu_budget import UNLIMITED, CpuBudget
+from pillarbox.core.consumer.run_config import RunConfig
+from pillarbox.core.consumer.runtime import ConsumerRuntime
 
 
 class BackgroundConsumers:
@@ -20,17 +22,17 @@ class BackgroundConsumers:
 
     Args:
         consumers: The consumers. The collection is read each time that they start, so it may be filled later.
+        configure: Returns the configuration of a consumer, each time that it starts.
         on_failure: Called on a consumer's thread if an error ends that consumer.
-        budget: Limits how fast the consumers start handlers.
     """
 
     def __init__(
         self,
         consumers: Collection[Consumer],
+        configure: Callable[[ConsumerRuntime], RunConfig],
         on_failure: Callable[[], None] = lambda: None,
-        budget: CpuBudget = UNLIMITED,
     ) -> None:
-        self._budget = budget
+        self._configure = configure
         self._consumers = consumers
         self._on_failure = on_failure
         self._lock = threading.Lock()
@@ -41,9 +43,9 @@ class BackgroundConsumers:
     def running(self, loop: asyncio.AbstractEventLoop | None = None) -> Iterator[None]:
         """Run the consumers. Async handlers run on ``loop``, if given. Another thread must then leave the block."""
         with self._lock:
+            if not self._loops:
+                self._start_all(loop)
             self._loops.append(loop)
-            if len(self._loops) == 1:
-                self._start_all()
         try:
             yield
         finally:
@@ -53,10 +55,14 @@ class BackgroundConsumers:
                 if not self._loops or self._loops[0] is not current_loop:  # The block's loop may be about to close.
                     self._stop_all()
                     if self._loops:
-                        self._start_all()
+                        self._start_all(self._loops[0])
 
-    def _start_all(self) -> None:
-        self._started = [self._start(consumer, self._loops[0]) for consumer in self._consumers]
+    def _start_all(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        # If a setting is invalid, no consumer starts.
+        configs = {runtime: self._configure(runtime) for runtime in map(runtime_of, self._consumers)}
+        self._started = [
+            self._start(runtime, replace(config, application_loop=loop)) for runtime, config in configs.items()
+        ]
 
     def _stop_all(self) -> None:
         # Ask all consumers to stop before waiting for the first, so that they finish at the same time.
@@ -66,18 +72,13 @@ class BackgroundConsumers:
                     stop_flag.set()
                 stack.callback(running.stop)
 
-    def _start(self, consumer: Consumer, loop: asyncio.AbstractEventLoop | None) -> tuple[RunningConsumer, Flag]:
-        runtime = runtime_of(consumer)
-
+    def _start(self, runtime: ConsumerRuntime, config: RunConfig) -> tuple[RunningConsumer, Flag]:
         def run(on_ready: Callable[[], None]) -> None:
-            runtime.application_loop, runtime.budget = loop, self._budget
             try:
-                runtime.run(on_ready)
+                runtime.run(config, on_ready)
             except BaseException:
                 self._on_failure()
                 raise
-            finally:
-                runtime.application_loop, runtime.budget = None, UNLIMITED
 
-        stop_flag, shutdown_timeout = runtime.stop_flag, runtime.settings.shutdown_timeout
-        return RunningConsumer(consumer.name, run, stop_flag, consumer.stats, shutdown_timeout, 0), stop_flag
+        stop_flag, shutdown_timeout = runtime.stop_flag, config.settings.shutdown_timeout
+        return RunningConsumer(runtime.name, run, stop_flag, runtime.stats, shutdown_timeout, 0), stop_flag

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from functools import cache, partial
 from typing import Any, ClassVar, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, get_args, overload
 
@@ -20,11 +19,13 @@ from pillarbox.core.consumer.handling.handlers import event_type_name, make_dead
 from pillarbox.core.consumer.handling.parsing import ParseFunction
 from pillarbox.core.consumer.handling.signatures import HandlerKind, is_async_function
 from pillarbox.core.consumer.lifecycle import RunningConsumer, shutdown_on_signals
+from pillarbox.core.consumer.run_config import ApplicationSettings
 from pillarbox.core.consumer.runtime import ConsumerRuntime
-from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy, StartAt
+from pillarbox.core.consumer.settings import FailurePolicy, StartAt
 from pillarbox.db.connections.credentials import Database
 from pillarbox.errors import InvalidConsumerError, InvalidHandlerError
 from pillarbox.events.limits import check_name
+from pillarbox.support.config.consumer import ConsumerSettings
 from pillarbox.support.process.health import Health
 
 T = TypeVar("T")
@@ -129,8 +130,17 @@ class Consumer:
             settings=_options_or_default("settings", settings, ConsumerSettings),
             failures=_options_or_default("failures", failures, FailurePolicy),
             broker_options=broker_options or {},
+            read_application=self._read_application,
+            check_before_start=self._check_before_start,
         )
         self.stats = self._runtime.stats
+
+    def _read_application(self) -> ApplicationSettings:
+        """Return the settings of the application that owns this consumer. Subclasses override this."""
+        return ApplicationSettings()
+
+    def _check_before_start(self) -> None:
+        """Raise an error if the consumer must not run. Subclasses override this."""
 
     @overload
     def on(self, event_type: str, *, atomic: bool | None = None) -> Callable[[H], H]: ...
@@ -237,7 +247,7 @@ class Consumer:
 
         Create a consumer for each endpoint, so that a failing one delays no other. The requests run without a
         transaction, and each event is retried until the endpoint responds with a 2xx status, up to the retry limit.
-        Unless you set ``settings.workers``, the consumer gets 16 workers of its own.
+        Unless you or an operator set ``workers``, the consumer gets 16 workers of its own.
 
         As in any consumer, your application's other types wait for a handler and hold their keys. So give the endpoint
         its own topic, or pass those types to `Consumer.ignore`.
@@ -278,7 +288,7 @@ class Consumer:
         def send_webhook(event: Received[bytes]) -> object:
             return (endpoint.send_async if is_async() else endpoint.send)(event)
 
-        runtime.settings = replace(runtime.settings, workers=runtime.settings.workers or _WEBHOOK_WORKERS)
+        runtime.handlers.default_workers = _WEBHOOK_WORKERS
         for name in names:
             runtime.handlers.add(make_handler(name, send_webhook, {}, atomic=False))
 
@@ -399,7 +409,9 @@ class Consumer:
     def run(self) -> None:
         """Consume in the calling thread until ``stop()`` is called.
 
-        If the calling thread is the main thread, SIGTERM and SIGINT also stop the consumer.
+        If the calling thread is the main thread, SIGTERM and SIGINT also stop the consumer, as in ``pillarbox run``.
+        Signals within one second count as one. A later signal interrupts the handlers, and raises ``SystemExit`` with
+        128 plus the signal's number.
 
         On shutdown, the events in progress are finished and acknowledged. A handler that is still running after
         ``shutdown_timeout`` is interrupted and rolled back. Its event runs again later, and no attempt is counted.
@@ -417,8 +429,9 @@ class Consumer:
             if __name__ == "__main__":
                 consumer.run()
         """
-        with shutdown_on_signals(self.stop, self._runtime.settings.shutdown_timeout):
-            self._runtime.run(on_ready=lambda: None)
+        config = self._runtime.load_config()
+        with shutdown_on_signals(self.stop, config.settings.shutdown_timeout):
+            self._runtime.run(config, on_ready=lambda: None)
 
     def start(self, timeout: float = 30.0) -> RunningConsumer:
         """Consume in a background thread, and return once the database and the broker are connected.
@@ -444,10 +457,9 @@ class Consumer:
                 running.wait_until(lambda: running.stats.applied == 3)
         """
         runtime = self._runtime
-        run = partial(runtime.run, retry_on_start=timeout == 0)
-        return RunningConsumer(
-            self.name, run, runtime.stop_flag, self.stats, runtime.settings.shutdown_timeout, timeout
-        )
+        config = runtime.load_config()
+        run = partial(runtime.run, config, retry_on_start=timeout == 0)
+        return RunningConsumer(self.name, run, runtime.stop_flag, self.stats, config.settings.shutdown_timeout, timeout)
 
     def stop(self) -> None:
         """Request a graceful shutdown and return immediately.

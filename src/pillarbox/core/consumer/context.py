@@ -13,11 +13,12 @@ from pillarbox.core.consumer.handling.handlers import HandlerRegistry
 from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
 from pillarbox.core.consumer.lifecycle import Flag
 from pillarbox.core.consumer.monitoring import Instruments, LoopState
-from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy
+from pillarbox.core.consumer.settings import FailurePolicy
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.outages import OutageTracker
 from pillarbox.events.queue_traits import QueueTraits
+from pillarbox.support.config.consumer import ConsumerSettings
 from pillarbox.support.process.clock import Clock, SystemClock
 from pillarbox.support.process.cpu_budget import UNLIMITED
 from pillarbox.support.process.health import Health
@@ -39,7 +40,7 @@ class ConsumerContext(ABC):
     ) -> None:
         self.name = name
         self.sources = sources
-        self.settings = settings
+        self.settings = settings  # Each run replaces them with the merged settings.
         self.failures = failures
         self.clock: Clock = SystemClock()
         self.handlers = HandlerRegistry(share_transactions=settings.batch is not None)
@@ -55,6 +56,10 @@ class ConsumerContext(ABC):
         self.queue_traits: dict[str, QueueTraits] = {}  # The source updates this whenever it reconnects.
         self.outage = OutageTracker(_log, f"consumer {name}", "its database or broker", self.clock.monotonic)
         self.internal_errors = InternalErrors(name)
+
+    def record_interval(self, seconds: float) -> None:
+        """Report in the last heartbeat that a scheduled run has succeeded, and when the next one starts."""
+        self.interval = seconds
 
     def record_connection_error(self, error: Exception) -> float:
         """Log an error after which the consumer reconnects, and return the seconds to wait before that."""

@@ -8,7 +8,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import FrameType
 from typing import Final
 
 from pillarbox.core.consumer.handling.handler_timeout import ShutdownInterrupted
@@ -168,7 +167,7 @@ class RunningConsumer:
 
 @contextmanager
 def shutdown_on_signals(stop: Callable[[], None], timeout: float) -> Iterator[None]:
-    """Call ``stop`` on the first SIGTERM or SIGINT, and raise ShutdownInterrupted on the second.
+    """Call ``stop`` on the first SIGTERM or SIGINT, and end the block on the second, with the commands' exit code.
 
     The consumer itself enforces ``timeout``, its shutdown timeout, on handlers. If the block is still running somewhat
     later, for example because it is connecting to a server that does not answer, it is interrupted too.
@@ -179,21 +178,33 @@ def shutdown_on_signals(stop: Callable[[], None], timeout: float) -> Iterator[No
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    second_signal = threading.Timer(timeout + CLEANUP_SECONDS, os.kill, (os.getpid(), signal.SIGTERM))
-    second_signal.daemon = True
-    stopping = Flag()
+    signals: list[int] = []
+    timed_out = Flag()
 
-    def on_signal(_number: int, _frame: FrameType | None) -> None:
-        if stopping.is_set():
+    def on_timeout() -> None:
+        timed_out.set()
+        os.kill(os.getpid(), signal.SIGTERM)  # Only a signal interrupts a system call of the main thread.
+
+    timer = threading.Timer(timeout + CLEANUP_SECONDS, on_timeout)
+    timer.daemon = True
+
+    def on_signal(number: int) -> None:
+        signals.append(number)
+        if len(signals) > 1:
             raise ShutdownInterrupted
-        stopping.set()
         stop()
-        second_signal.start()
+        timer.start()
 
     stop_signals = StopSignals(on_signal)
     try:
         stop_signals.install()
         yield
+        stop_signals.wait_for_duplicates()
+    except ShutdownInterrupted:
+        if len(signals) < 2 or timed_out.is_set():
+            raise
+        _log.error("second signal: exiting immediately; events in flight will be handled again")
+        raise SystemExit(128 + signals[1]) from None
     finally:
-        second_signal.cancel()
+        timer.cancel()
         stop_signals.uninstall()

@@ -34,7 +34,11 @@ from pillarbox.core.consumer.workers import AsyncWorkers, ThreadWorkers
 from pillarbox.core.inbox.claims import Claimant
 from pillarbox.db.connections.engines import is_in_memory
 from pillarbox.db.outages import is_transient
+from pillarbox.support.config.section import describe_settings
 from pillarbox.support.process.memory_limit import cap_to_memory_limit
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
 
 _SHUTDOWN_CHECK_SECONDS: Final = 0.01
 
@@ -69,7 +73,10 @@ class ConsumerLoop:
         limits = choose_limits(settings.workers, connections.engine, all_atomic=handlers.all_atomic)
         batch = choose_batch(settings, has_batch_handler=handlers.any_batched)
         capacity = buffer_capacity(settings, limits.workers, batch)
-        scheduler = Scheduler(capacity, cap_to_memory_limit(settings.prefetch_bytes))
+        max_bytes = cap_to_memory_limit(settings.prefetch_bytes)
+        derived = {"workers": limits.describe(), "batch": batch, "prefetch": capacity, "prefetch_bytes": max_bytes}
+        self._settings_in_effect = settings.model_dump() | derived
+        scheduler = Scheduler(capacity, max_bytes)
         self._queue = queue = WorkQueue(context, scheduler, limits, batch)
 
         poison_detector = PoisonDetector(context, crash_loop=crash_loop)
@@ -88,6 +95,7 @@ class ConsumerLoop:
     def run(self, on_ready: Callable[[], None]) -> None:
         """Open the broker client, consume until the stop flag is set, and finish the events in progress."""
         self._poller.connect()
+        _log.info("consumer %s: %s", self._context.name, describe_settings(self._settings_in_effect))
         # No other process can take over a claim in an in-memory database, which may have only one connection.
         renewing = nullcontext() if is_in_memory(self._connections.engine.url) else self._renewer.running()
         with closing(self._poller), self._watchdog.running(), renewing:
@@ -131,8 +139,10 @@ class ConsumerLoop:
             if queue.worker_error and not isinstance(queue.worker_error, Exception):
                 raise queue.worker_error
             now = self._context.clock.monotonic()
-            if self._stop.is_set():
-                deadline = min(deadline, now + self._context.settings.shutdown_timeout)
+            if self._stop.is_set() and deadline == inf:
+                timeout = self._context.settings.shutdown_timeout
+                _log.info("consumer %s: waiting for running handlers, for at most %g s", self._context.name, timeout)
+                deadline = now + timeout
             if now >= deadline:
                 return False
             queue.wait_for_workers(_SHUTDOWN_CHECK_SECONDS)

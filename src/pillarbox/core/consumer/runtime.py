@@ -40,7 +40,8 @@ from pillarbox.core.consumer.monitoring import LoopState, evaluate_health
 from pillarbox.core.consumer.parking.poison_detection import is_crash_loop
 from pillarbox.core.consumer.polling import POLL_SECONDS
 from pillarbox.core.consumer.pruning import prune_in_background
-from pillarbox.core.consumer.settings import ConsumerSettings, FailurePolicy, StartAt
+from pillarbox.core.consumer.run_config import ApplicationSettings, RunConfig, choose_workers
+from pillarbox.core.consumer.settings import FailurePolicy, StartAt
 from pillarbox.core.consumer.shared_connections import SharedConnections, get_default_loop, share_connections
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.inbox.claims import Claimant, read_clock
@@ -61,6 +62,7 @@ from pillarbox.errors import (
 )
 from pillarbox.events.message import Message, to_headers
 from pillarbox.support.config import Config, load_in_application
+from pillarbox.support.config.consumer import CODE_ONLY_SETTINGS, ConsumerSettings
 from pillarbox.support.process.background_work import background_work
 from pillarbox.support.process.health import Health
 from pillarbox.support.text.logs import get_logger
@@ -90,16 +92,14 @@ class ConsumerRuntime(ConsumerContext):
         settings: ConsumerSettings,
         failures: FailurePolicy,
         broker_options: Mapping[str, Any],
-        start_at: StartAt = "earliest",
+        start_at: StartAt,
+        read_application: Callable[[], ApplicationSettings],
+        check_before_start: Callable[[], None],
     ) -> None:
         super().__init__(name, sources, settings, failures, scheme_of(broker) if isinstance(broker, str) else "other")
-        self.until_empty = False  # If true, an event that fails is left to the next run.
-        self.config_file: Path | None = None  # The command's --config option.
-        self.application_loop: asyncio.AbstractEventLoop | None = None  # Set while a lifespan runs the consumer.
-        self.retention: Mapping[str, Any] = {}  # The application's own [retention] settings.
-        self.check_before_start: Callable[[], None] = lambda: None  # Raises if the consumer must not run.
-        self.table_prefix: str | None = broker_options.get("table_prefix")  # That of the application's own outbox.
-        self.has_routes = False  # If true, the application publishes events, so it has an outbox.
+        self._settings_in_code = settings
+        self._read_application = read_application
+        self._check_before_start = check_before_start
         self._database = database
         self._unchecked_handlers: list[Callable[..., object]] = []  # registered before the database was known
         self._broker = broker
@@ -108,25 +108,43 @@ class ConsumerRuntime(ConsumerContext):
         self._run_lock = threading.Lock()
         self._loop: ConsumerLoop | None = None
 
-    def load_config(self) -> Config:
-        """Merge the consumer's arguments with the environment and the configuration file."""
-        application = {"database": self._database, "broker": self._broker, "retention": self.retention}
-        if self.table_prefix is not None:
-            application["table_prefix"] = self.table_prefix
-        return load_in_application(application, self.config_file)
+    def load_config(self, file: Path | None = None, flags: Mapping[str, object] | None = None) -> RunConfig:
+        """Merge the consumer's arguments with the configuration file, the environment and a command's options."""
+        application, in_code = self._read_application(), self._settings_in_code
+        arguments = {
+            "database": self._database,
+            "broker": self._broker,
+            "consumer": in_code.model_dump(exclude_unset=True, exclude={"workers", *CODE_ONLY_SETTINGS}),
+            "retention": application.retention,
+        }
+        table_prefix = application.table_prefix
+        if table_prefix is None:
+            table_prefix = self._broker_options.get("table_prefix")
+        if table_prefix is not None:
+            arguments["table_prefix"] = table_prefix
+        config = self.merge_settings(arguments, file, flags)
 
-    def _use_outbox(self, config: Config) -> None:
-        self.unknown_types.own_outbox = OwnOutbox(
-            config.table_prefix or self.table_prefix,
-            is_expected=bool(self.has_routes or config.table_prefix or config.outboxes),
+        workers = choose_workers(self.name, in_code=in_code.workers, configured=config.consumer.workers)
+        merged = config.consumer.model_dump() | {"workers": workers or self.handlers.default_workers}
+        own_outbox = OwnOutbox(
+            config.table_prefix or table_prefix,
+            is_expected=bool(application.has_routes or config.table_prefix or config.outboxes),
             is_incomplete=bool(config.outboxes) or config.retention.keep < self.failures.unknown_type_wait,
         )
+        return RunConfig(in_code.model_copy(update=merged), config.retention, own_outbox)
+
+    def merge_settings(
+        self, arguments: Mapping[str, Any], file: Path | None, flags: Mapping[str, object] | None
+    ) -> Config:
+        """Read the other sources of settings. The lab overrides this method, to ignore them."""
+        return load_in_application(arguments, file, flags)
 
     @background_work()
-    def run(self, on_ready: Callable[[], None], *, retry_on_start: bool = True) -> None:
+    def run(self, config: RunConfig, on_ready: Callable[[], None], *, retry_on_start: bool = True) -> None:
         """Consume until the stop flag is set.
 
         Args:
+            config: The configuration of this run.
             on_ready: Called each time the database and the broker have been connected.
             retry_on_start: Whether to retry if the first attempt to connect fails. If false, the error is raised.
         """
@@ -134,26 +152,28 @@ class ConsumerRuntime(ConsumerContext):
             raise InvalidConsumerError(
                 f"The consumer {self.name!r} has no handlers.", fix="Register one with @consumer.on(EventType)."
             )
-        self.check_before_start()
-        config = self.load_config()
-        self._use_outbox(config)
+        self._check_before_start()
         if not self._run_lock.acquire(blocking=False):
             raise InvalidConsumerError(
                 f"The consumer {self.name!r} is already running.", fix="Start a second process to consume faster."
             )
+        self.settings, self.budget = config.settings, config.budget
+        self.unknown_types.own_outbox = config.own_outbox
         try:
             with ExitStack() as stack:
                 # A broker object, such as MemoryBroker, cannot be asked for its lag or its oldest message.
                 if isinstance(self._broker, str):
                     stack.enter_context(send_heartbeats(self))
-                    if not self.until_empty:  # Such a run prunes at its end.
+                    if not config.until_empty:  # Such a run prunes at its end.
                         stack.enter_context(prune_in_background(self, config.retention))
-                self._consume_with_reconnects(on_ready, retry_on_start=retry_on_start)
+                self._consume_with_reconnects(config, on_ready, retry_on_start=retry_on_start)
         finally:
             self.stop_flag = Flag()  # use a new flag, so that a late stop request for this run cannot stop the next run
             self._run_lock.release()
 
-    def _consume_with_reconnects(self, on_ready: Callable[[], None], *, retry_on_start: bool) -> None:
+    def _consume_with_reconnects(
+        self, config: RunConfig, on_ready: Callable[[], None], *, retry_on_start: bool
+    ) -> None:
         has_connected = False
 
         def on_connected() -> None:
@@ -164,7 +184,7 @@ class ConsumerRuntime(ConsumerContext):
 
         while True:
             try:
-                self.connect_and_consume(on_connected)
+                self.connect_and_consume(config, on_connected)
                 return
             except Exception as error:
                 # Before the first connection, retry only Pillarbox's own errors. Any other exception at that point is
@@ -178,13 +198,13 @@ class ConsumerRuntime(ConsumerContext):
             if self.stop_flag.is_set():
                 return
 
-    def connect_and_consume(self, on_ready: Callable[[], None]) -> None:
+    def connect_and_consume(self, config: RunConfig, on_ready: Callable[[], None]) -> None:
         """Connect to the database and the broker, run the loop until it stops or fails, and close both."""
         scheme, has_timeout = self.broker_scheme, self.settings.handler_timeout is not None
         check_consumer_under_greenlets(self.name, scheme, is_async=self.is_async(), has_handler_timeout=has_timeout)
-        with self._share_connections(self.application_loop) as connections:
+        with self._share_connections(config.application_loop) as connections:
             connections.with_parking_connection(InboxConnection.check)
-            claimant, crash_loop = connections.with_parking_connection(self._inspect_database)
+            claimant, crash_loop = connections.with_parking_connection(partial(self._inspect_database, config))
             open_source = partial(self._open_source, connections)
             loop = ConsumerLoop(self, open_source, connections, claimant, crash_loop=crash_loop)
 
@@ -197,7 +217,7 @@ class ConsumerRuntime(ConsumerContext):
             finally:
                 self._loop = None
 
-    def _inspect_database(self, inbox: InboxConnection) -> tuple[Claimant, bool]:
+    def _inspect_database(self, config: RunConfig, inbox: InboxConnection) -> tuple[Claimant, bool]:
         """Return this run's identity for claims, and whether the consumer's recent processes have crashed."""
         if isinstance(inbox.engine.pool, SingletonThreadPool) and is_in_memory(inbox.engine.url):
             raise InvalidConsumerError(
@@ -206,7 +226,7 @@ class ConsumerRuntime(ConsumerContext):
             )
         try:
             skip_locked = inbox.read(detect_capabilities).skip_locked
-            started_at = inbox.read(read_clock) if self.until_empty else None
+            started_at = inbox.read(read_clock) if config.until_empty else None
             if not isinstance(self._broker, str):  # Otherwise, the first heartbeat does this.
                 inbox.write(self.unknown_types.record_handlers)
         except DBAPIError as error:
@@ -360,7 +380,7 @@ class ConsumerRuntime(ConsumerContext):
             TablesMissingError: The inbox is not installed (PB-006).
         """
         stats = ConsumerStats()
-        self._use_outbox(self.load_config())
+        self.unknown_types.own_outbox = self.load_config().own_outbox
 
         def deliver_all(inbox: InboxConnection) -> None:
             inbox.check()

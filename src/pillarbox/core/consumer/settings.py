@@ -1,4 +1,4 @@
-"""The options of a consumer: throughput and timeouts, and the handling of failures."""
+"""The options of a consumer: the sizes that follow from its settings, and the handling of failures."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from types import MappingProxyType
 from typing import Final, Literal, get_args
 
 from pillarbox.errors import InvalidConsumerError
+from pillarbox.support.config.consumer import ConsumerSettings
 from pillarbox.support.config.retry import RetryPolicy
 
 ErrorAction = Literal["retry", "dead_letter", "drop"]
@@ -37,71 +38,6 @@ DEFAULT_RETRY: Final = RetryPolicy(base=2.0, cap=600.0, max_attempts=90)
 Job queues retry for weeks and wait for hours between attempts, but a failed job does not block other jobs. Here, the
 cap is also the longest time for which a key can stay blocked after the cause of its failure is gone.
 """
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConsumerSettings:
-    """The concurrency, buffer sizes and timeouts of a consumer.
-
-    Args:
-        workers: The maximum number of handlers that run at the same time. Events with the same key are still handled
-            in order. With 1, handlers run one after the other. By default, all consumers that use the same database in
-            a process share two limits: 100 async handlers without a transaction, and 5 other handlers. Each consumer
-            can always run one handler. On SQLite, the second limit is 1, and transactions never run concurrently.
-        batch: The maximum number of events in one transaction, or in one call of a batch handler. By default,
-            a batch handler gets up to 100 events, and each event of a type without one has its own transaction.
-        prefetch: The maximum number of messages that are fetched but neither finished nor parked. Defaults to 100.
-            A value below ``2 * workers * batch`` is increased to that number. RabbitMQ and NATS deliver this many
-            unacknowledged messages, or ``4 * workers * batch`` if that is more. Without ``batch``, a consumer with
-            a batch handler counts 100 events for each of up to five workers.
-        prefetch_bytes: Stop fetching when the unfinished messages take this many bytes. Defaults to 64 MiB,
-            and is lowered automatically in a process with a small memory limit.
-        handler_timeout: Interrupt a handler after this many seconds. Its stack is logged, and the call counts
-            as a failed attempt. Defaults to no timeout.
-        shutdown_timeout: The number of seconds that running handlers get to finish when the consumer is stopped.
-            Defaults to 10.
-        lease: The duration in seconds of a process's claim on a parked event. The process renews the claim while the
-            handler runs. After a crash, another process takes over when the claim has expired. Defaults to 30.
-            The lease on fetching from RabbitMQ or NATS lasts equally long, but at most 10 seconds.
-        competing: Let all processes fetch from a RabbitMQ queue or NATS subject at the same time, which gives up the
-            order of each key. Also set it to accept a standard SQS queue. Defaults to False: one process fetches, and
-            the others are on standby. Other brokers divide the keys between the processes, and ignore this setting.
-
-    Raises:
-        ConsumerError: A value is out of range (PB-041).
-
-    Example:
-        >>> from pillarbox import Consumer, ConsumerSettings
-        >>> consumer = Consumer(
-        ...     "stock",
-        ...     database="postgresql://db/stock",
-        ...     broker="kafka://kafka:9092",
-        ...     sources=["orders"],
-        ...     settings=ConsumerSettings(workers=8, handler_timeout=30),
-        ... )
-    """
-
-    workers: int | None = None
-    batch: int | None = None
-    prefetch: int = 100
-    prefetch_bytes: int = 64 * 1024 * 1024
-    handler_timeout: float | None = None
-    shutdown_timeout: float = 10.0
-    lease: float = 30.0
-    competing: bool = False
-
-    def __post_init__(self) -> None:
-        for name in ("shutdown_timeout", "handler_timeout", "lease"):
-            seconds = getattr(self, name)
-            if seconds is not None and seconds <= 0:
-                raise InvalidConsumerError(
-                    f"{name} must be > 0 seconds, got {seconds}.", fix="Pass a positive number, or omit the setting."
-                )
-        for name in ("workers", "batch", "prefetch", "prefetch_bytes"):
-            if (value := getattr(self, name)) is not None and value < 1:
-                raise InvalidConsumerError(
-                    f"{name} must be at least 1, got {value}.", fix="Pass a positive integer, or omit the setting."
-                )
 
 
 def choose_batch(settings: ConsumerSettings, *, has_batch_handler: bool) -> int:
@@ -163,7 +99,7 @@ class FailurePolicy:
         max_parked_bytes: The same limit for the total size of the parked events. Defaults to 1 GiB.
 
     Raises:
-        ConsumerError: A value is out of range or not one of the allowed choices (PB-041).
+        ConsumerError: A value has the wrong type, is out of range, or is not one of the allowed choices (PB-041).
 
     Example:
         >>> from pillarbox import Consumer, FailurePolicy
@@ -189,13 +125,20 @@ class FailurePolicy:
     def __post_init__(self) -> None:
         _check_choice("on_failure", self.on_failure, KeyAction)
         for name, minimum in (("unknown_type_wait", 0), ("max_parked", 1), ("max_parked_bytes", 1)):
-            if not minimum <= (value := getattr(self, name)) < float("inf"):
+            value = getattr(self, name)
+            if isinstance(value, bool) or not isinstance(value, int | float):
+                raise InvalidConsumerError(f"{name} must be a number, got {value!r}.", fix="Pass an int or a float.")
+            if not minimum <= value < float("inf"):
                 raise InvalidConsumerError(
                     f"{name} must be at least {minimum}, got {value}.", fix="Pass a larger number, or omit the setting."
                 )
         _check_choice("on_unknown_type", self.on_unknown_type, UnknownTypeAction)
         for name in ("on_malformed", "on_newer_version"):
             _check_choice(name, getattr(self, name), MessageAction)
+        if not isinstance(self.on_error, Mapping):
+            raise InvalidConsumerError(
+                f"on_error must be a dictionary, got {self.on_error!r}.", fix="Write on_error={KeyError: 'retry'}."
+            )
         for error_class, action in self.on_error.items():
             _check_error_action(error_class, action)
         object.__setattr__(self, "on_error", MappingProxyType(dict(self.on_error)))

@@ -102,13 +102,13 @@ class TaskConsumer(Consumer):
         self._queue, self._backend, self._atomic = queue, backend, atomic
         self.on(TaskCall, atomic=atomic)(self._run_task)
         self._runtime.handlers.has_task = lambda name: find_task(name) is not None
-        # Every management command imports consumers.py, also with test settings that choose another backend.
-        self._runtime.check_before_start = self._check_backend
         for app in apps.get_app_configs():
             if module_has_submodule(app.module, "tasks"):
                 import_module_attributes(f"{app.name}.tasks")
 
-    def _check_backend(self) -> None:
+    def _check_before_start(self) -> None:
+        # The constructor cannot check this: every management command imports consumers.py, also with test settings
+        # that choose another backend.
         backend = _find_backend(self._backend)
         if backend is None or (backend.queues and self._queue not in backend.queues):
             raise InvalidConsumerError(

@@ -1,9 +1,9 @@
-"""The HTTP endpoints of a consumer."""
+"""The HTTP endpoints of a process that runs consumers."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Final
 
@@ -13,8 +13,8 @@ from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.db.connections.sharing import shared_pool
 from pillarbox.effects.sql import in_doubt
 from pillarbox.errors import DatabaseBusyError, PillarboxError
-from pillarbox.ops.telemetry.metrics import ConsumerCollector
-from pillarbox.ops.telemetry.server import ListenAddress, consumer_routes, serve
+from pillarbox.ops.telemetry.metrics import ConsumerCollector, RelayMonitor
+from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
 from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.process.health import Health
 
@@ -25,7 +25,9 @@ _MAX_EFFECTS_COUNTED: Final = 1_000
 
 
 @contextmanager
-def serve_endpoints(address: ListenAddress, runtime: ConsumerContext) -> Iterator[ListenAddress]:
+def serve_endpoints(
+    address: ListenAddress, relays: RelayMonitor, consumers: Iterable[ConsumerContext]
+) -> Iterator[ListenAddress]:
     """Serve ``/health``, ``/ready`` and ``/metrics`` until the block ends, and yield the address that was bound.
 
     Raises:
@@ -33,12 +35,13 @@ def serve_endpoints(address: ListenAddress, runtime: ConsumerContext) -> Iterato
         MissingDependencyError: ``prometheus_client`` or the database driver is not installed (PB-003).
         InvalidUrlError: The database URL is invalid (PB-002).
     """
-    with monitor_consumer(runtime) as collector, serve(address, consumer_routes(collector)) as bound_address:
-        yield bound_address
+    with ExitStack() as stack:
+        collectors = [stack.enter_context(_monitor_consumer(runtime)) for runtime in consumers]
+        yield stack.enter_context(serve(address, monitoring_routes(relays, collectors)))
 
 
 @contextmanager
-def monitor_consumer(runtime: ConsumerContext) -> Iterator[ConsumerCollector]:
+def _monitor_consumer(runtime: ConsumerContext) -> Iterator[ConsumerCollector]:
     """Yield the source of a consumer's health and metrics, and keep it up to date until the block ends."""
     probe = _DatabaseProbe(runtime)
     collector = ConsumerCollector(runtime.name, runtime.stats.as_dict, probe.health)

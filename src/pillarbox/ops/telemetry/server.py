@@ -66,8 +66,8 @@ class ListenAddress(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def relay_routes(monitor: RelayMonitor, consumers: Sequence[ConsumerCollector] = ()) -> Routes:
-    """Return the endpoints of a process that runs relays, and possibly consumers.
+def monitoring_routes(monitor: RelayMonitor, consumers: Sequence[ConsumerCollector] = ()) -> Routes:
+    """Return the endpoints of a process that runs relays, consumers or both.
 
     `/health` and `/ready` succeed only if every relay and every consumer passes.
     """
@@ -87,18 +87,6 @@ def relay_routes(monitor: RelayMonitor, consumers: Sequence[ConsumerCollector] =
         "/health": lambda _accept: probe("live"),
         "/ready": lambda _accept: probe("ready", findings=_list_findings(monitor)),
         "/metrics": _metrics_handler(make_renderer(MergedCollector([RelayCollector(monitor), *consumers]))),
-    }
-
-
-def consumer_routes(collector: ConsumerCollector) -> Routes:
-    def probe(field: str) -> Response:
-        health = collector.health()._asdict()
-        return _probe_response(health[field], consumer=collector.name, **health)
-
-    return {
-        "/health": lambda _accept: probe("live"),
-        "/ready": lambda _accept: probe("ready"),
-        "/metrics": _metrics_handler(make_renderer(collector)),
     }
 
 

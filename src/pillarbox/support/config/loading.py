@@ -21,6 +21,7 @@ from urllib.parse import parse_qsl
 from pydantic import BaseModel, ValidationError
 
 from pillarbox.errors import ConfigError, UntrustedConfigFileError
+from pillarbox.support.config.consumer import CODE_ONLY_SETTINGS
 from pillarbox.support.config.import_path import is_import_path
 from pillarbox.support.config.locations import describe_location
 from pillarbox.support.config.models import ENV_PREFIX, FLAGS, Config, OutboxConfig, environment_variable
@@ -124,14 +125,17 @@ def load(
     return LoadedConfig(_validate(merged, sources), sources, tuple(_unknown_variable_warnings(environ)), path)
 
 
-def load_in_application(application: Mapping[str, Any], file: Path | None = None) -> Config:
+def load_in_application(
+    application: Mapping[str, Any], file: Path | None = None, flags: Mapping[str, object] | None = None
+) -> Config:
     """Load the settings for a relay or a consumer inside an application, exactly as a command of that application does.
 
     Args:
         application: The application's own settings, as for `load`.
         file: The configuration file, as for `load`.
+        flags: The options of the command that runs the consumer, as for `load`.
     """
-    loaded = load({}, os.environ, file=file, application=application)
+    loaded = load(flags or {}, os.environ, file=file, application=application)
     for warning in loaded.warnings:
         warn_once(warning)
     return loaded.config
@@ -210,6 +214,9 @@ def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, A
 
 
 def _suggest(name: str, known_names: list[str]) -> str:
+    for setting in CODE_ONLY_SETTINGS:
+        if name in (f"consumer.{setting}", environment_variable(f"consumer.{setting}")):
+            return f"It can change a guarantee, so set it in code: ConsumerSettings({setting}=...)."
     matches = difflib.get_close_matches(name if name.startswith(ENV_PREFIX) else name.lower(), known_names, n=1)
     return f"Did you mean `{matches[0]}`?" if matches else "Remove it."
 

@@ -8,6 +8,7 @@ from typing import Annotated, Final, Literal
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from pillarbox.errors import ConfigError
+from pillarbox.support.config.consumer import ConsumerConfig
 from pillarbox.support.config.locations import BrokerSetting, DatabaseSetting
 from pillarbox.support.config.relay import RelaySettings
 from pillarbox.support.config.section import Seconds, Section
@@ -23,13 +24,16 @@ FLAGS: Final = {
     "database": "--database",
     "broker": "--broker",
     "table_prefix": "--table-prefix",
+    "http": "--http",
     "relay.id": "--relay-id",
     "relay.on_failure": "--on-failure",
     "relay.lease": "--lease",
     "relay.broker_timeout": "--broker-timeout",
     "relay.batch": "--batch",
     "relay.shutdown_timeout": "--shutdown-timeout",
-    "relay.http": "--http",
+    "consumer.workers": "--workers",
+    "consumer.handler_timeout": "--handler-timeout",
+    "consumer.shutdown_timeout": "--shutdown-timeout",
     "retention.keep": "--keep",
     "retention.keep_dead": "--keep-dead",
     "retention.rate": "--rate",
@@ -59,8 +63,6 @@ _SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_8
 
 def _parse_duration(value: object) -> object:
     """Convert a string such as `"7d"` to seconds. Any other value is left for Pydantic to validate."""
-    if isinstance(value, bool):  # Pydantic would convert false to 0, which deletes everything at once.
-        raise ValueError('It must be a duration, such as "7d"')
     if isinstance(value, str) and (match := re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([smhdw])\s*", value)):
         return float(match[1]) * _SECONDS_PER_UNIT[match[2]]
     return value
@@ -147,8 +149,11 @@ class Config(Section):
         database: The SQLAlchemy URL of the outbox's database, or the `module:attribute` of an engine.
         broker: The URL of the broker, such as `kafka://host:9092`, or the `module:attribute` of a publisher.
         table_prefix: The prefix of the outbox's table names, such as `shop_`. Defaults to no prefix.
+        http: The `HOST:PORT` on which `pillarbox run`, `relay` and `consume` serve `/health`, `/ready` and `/metrics`.
+            Each process on a host needs its own port. Disabled by default.
         outboxes: Several outboxes by name, each with its own `database`, and optionally `broker` and `table_prefix`.
         relay: The settings of the `[relay]` section.
+        consumer: The settings of the `[consumer]` section.
         retention: The settings of the `[retention]` section.
         log: The settings of the `[log]` section.
 
@@ -161,8 +166,10 @@ class Config(Section):
     database: DatabaseSetting = None
     broker: BrokerSetting = None
     table_prefix: str = ""
+    http: Annotated[str, Field(min_length=1, max_length=300)] | None = None
     outboxes: dict[Annotated[str, Field(pattern=OUTBOX_NAME_PATTERN)], OutboxConfig] = Field(default={})
     relay: RelaySettings = RelaySettings()
+    consumer: ConsumerConfig = ConsumerConfig()
     retention: RetentionConfig = RetentionConfig()
     log: LogConfig = LogConfig()
 

@@ -32,10 +32,8 @@ class RelaySettings(Section):
             other setups, the order is kept, and the relay only logs a warning. Defaults to 900.
         due_interval: How often to look for retries and scheduled events that are due. Defaults to 0.5.
         probe_interval: How often to try publishing one event while the broker is unavailable. Defaults to 1.
-        shutdown_timeout: How long `pillarbox relay` and `pillarbox run` may take to stop. Events still in flight after
-            that are published again. Defaults to 25.
-        http: The `HOST:PORT` on which `pillarbox relay` and `pillarbox run` serve `/health`, `/ready` and `/metrics`.
-            Disabled by default.
+        shutdown_timeout: How long the relay of `pillarbox relay` or `pillarbox run` may take to stop. Events still in
+            flight after that are published again. Defaults to 25.
         retry: The backoff and attempt limit for events that the broker rejects. Defaults to `RetryPolicy()`.
 
     Raises:
@@ -59,7 +57,6 @@ class RelaySettings(Section):
     due_interval: Seconds = 0.5
     probe_interval: Seconds = 1.0
     shutdown_timeout: Seconds = 25.0
-    http: Annotated[str, Field(min_length=1, max_length=300)] | None = None
     retry: RetryPolicy = RetryPolicy()
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Final, Self
 
 from pydantic import (
@@ -10,6 +11,7 @@ from pydantic import (
     Field,
     ValidationError,
     ValidationInfo,
+    field_validator,
     model_validator,
 )
 from pydantic.functional_validators import ModelWrapValidatorHandler  # pydantic 2.10.0 does not export it
@@ -26,6 +28,14 @@ class Section(BaseModel):
     """Immutable settings. ``model_fields_set`` tells the values that the caller passed from the defaults."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", hide_input_in_errors=True, defer_build=True)
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _refuse_boolean_as_number(cls, value: object, info: ValidationInfo) -> object:
+        """Pydantic would convert `handler_timeout = true` to one second, and `keep = false` to no retention at all."""
+        if isinstance(value, bool) and info.field_name and cls.model_fields[info.field_name].annotation is not bool:
+            raise ValueError("It cannot be true or false")
+        return value
 
     @model_validator(mode="wrap")
     @classmethod
@@ -48,3 +58,8 @@ def explain(error: ValidationError) -> tuple[str, str, object]:
     """Return the dotted key of the first invalid setting, what is wrong with it, and its value."""
     first = error.errors(include_url=False)[0]
     return ".".join(map(str, first["loc"])), first["msg"].removeprefix("Value error, "), first["input"]
+
+
+def describe_settings(values: Mapping[str, object]) -> str:
+    """Format settings for the log, as in `workers=8, lease=30`."""
+    return ", ".join(f"{name}={value}".removesuffix(".0") for name, value in values.items())

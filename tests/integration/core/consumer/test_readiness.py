@@ -12,6 +12,7 @@ import pytest
 from sqlalchemy import Connection
 
 from pillarbox import Consumer, ConsumerSettings, Received, relay_for
+from pillarbox.cli.relay_group import RelayGroup
 from pillarbox.core.consumer import monitoring
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.ops.telemetry import consumer as endpoints
@@ -37,7 +38,7 @@ def assert_not_ready_during_outage(proxy: FaultProxy, database: str, broker: str
     def reserve(event: Received) -> None: ...
 
     with (
-        endpoints.serve_endpoints(ListenAddress("127.0.0.1", 0), runtime_of(consumer)) as address,
+        endpoints.serve_endpoints(ListenAddress("127.0.0.1", 0), RelayGroup([]), [runtime_of(consumer)]) as address,
         httpx.Client(base_url=f"http://{address}", trust_env=False, timeout=30) as http,
         consumer.start() as running,
     ):

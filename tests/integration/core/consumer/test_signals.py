@@ -4,6 +4,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+import time
 from pathlib import Path
 
 import pytest
@@ -107,10 +108,11 @@ def test_second_signal_ends_the_process_without_waiting_for_the_handler(
     process = start(harness, tmp_path, then=then, shutdown_timeout=FOREVER)
     process.send_signal(signal.SIGINT)
     assert process.stdout is not None
-    assert process.stdout.readline() == "stopping\n"  # Signals that are sent together would be merged into one.
+    assert process.stdout.readline() == "stopping\n"
+    time.sleep(1)  # An earlier signal would count as a copy of the first.
     process.send_signal(signal.SIGINT)
     _, err = process.communicate(timeout=60)
-    assert "ShutdownInterrupted" in err
+    assert process.returncode == 128 + signal.SIGINT, err
     assert harness.effects() == []
 
 

@@ -13,7 +13,7 @@ from pillarbox.errors import ConfigError, ListenError
 from pillarbox.ops.telemetry import server
 from pillarbox.ops.telemetry.backlog import BacklogReading
 from pillarbox.ops.telemetry.metrics import RelaySnapshot
-from pillarbox.ops.telemetry.server import ListenAddress, relay_routes, serve
+from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
 from pillarbox.support.process.health import Health
 from tests.deadlines import FOREVER
 from tests.waiting import wait_until
@@ -39,7 +39,7 @@ def relays() -> FakeRelays:
 
 @pytest.fixture
 def address(relays: FakeRelays) -> Iterator[ListenAddress]:
-    with serve(ANY_PORT, relay_routes(relays)) as bound:
+    with serve(ANY_PORT, monitoring_routes(relays)) as bound:
         yield bound
 
 
@@ -85,7 +85,7 @@ def test_idle_sockets_delay_no_probe_and_use_a_limited_number_of_threads(
 ) -> None:
     monkeypatch.setattr(server._Handler, "timeout", FOREVER)
     monkeypatch.setattr(server, "REQUEST_TIMEOUT", FOREVER)
-    with serve(ANY_PORT, relay_routes(relays)) as bound, ExitStack() as clients:
+    with serve(ANY_PORT, monitoring_routes(relays)) as bound, ExitStack() as clients:
         before = threading.active_count()
         for _ in range(10 * server.MAX_CONNECTIONS):
             clients.enter_context(socket.create_connection(bound, timeout=10)).sendall(sent)
@@ -101,13 +101,13 @@ def test_an_idle_socket_is_closed(monkeypatch: pytest.MonkeyPatch, address: List
 
 def test_used_port_raises_listen_error(address: ListenAddress, relays: FakeRelays) -> None:
     with pytest.raises(ListenError, match=rf"Cannot listen on 127.0.0.1:{address.port}: Address already in use"):
-        serve(address, relay_routes(relays)).__enter__()
+        serve(address, monitoring_routes(relays)).__enter__()
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "no-such-host.invalid"])
 def test_address_of_another_machine_raises_listen_error(relays: FakeRelays, host: str) -> None:
     with pytest.raises(ListenError):
-        serve(ListenAddress(host, 0), relay_routes(relays)).__enter__()
+        serve(ListenAddress(host, 0), monitoring_routes(relays)).__enter__()
 
 
 @pytest.mark.parametrize(

@@ -64,10 +64,9 @@ def test_failure_without_a_retry_is_a_dead_letter_that_holds_its_key_unless_it_w
         ({"on_error": {"ValueError": "drop"}}, "not a subclass of Exception"),
         ({"on_malformed": "ignore"}, "on_malformed cannot be 'ignore'"),
         ({"on_unknown_type": "drop"}, "on_unknown_type cannot be 'drop'"),
-        ({"workers": 0}, "workers must be at least 1"),
-        ({"batch": 0}, "batch must be at least 1"),
-        ({"prefetch": 0}, "prefetch must be at least 1"),
-        ({"shutdown_timeout": 0}, "shutdown_timeout must be > 0"),
+        ({"on_error": ValueError}, "on_error must be a dictionary"),
+        ({"max_parked": "8"}, "max_parked must be a number"),
+        ({"unknown_type_wait": False}, "unknown_type_wait must be a number"),
     ],
 )
 def test_invalid_setting_is_rejected_when_the_consumer_is_created(

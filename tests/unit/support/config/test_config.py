@@ -55,7 +55,7 @@ def test_the_file_may_be_named_by_argument_or_environment(tmp_path: Path) -> Non
         ("[relay]\nbatch = 'many'", r"`relay.batch` from file .*got 'many'"),
         ("[relay]\nbatch = 0", "`relay.batch` from file .*greater than or equal to 1"),
         ("[relay.retry]\nbase = 70.0\ncap = 60.0", "base .* must not be greater than cap"),
-        ("[retention]\nkeep_dead = false", "`retention.keep_dead` from file .*must be a duration"),
+        ("[retention]\nkeep_dead = false", "`retention.keep_dead` from file .*cannot be true or false"),
         ("[log]\nlevel = 'loud'", "`log.level` from file .*'debug', 'info'"),
         ("database = 5", "`database` from file .*must be a URL or an engine"),
         ("broker = ['kafka://a']", "`broker` from file .*must be a URL or a publisher"),

@@ -112,6 +112,7 @@ class HandlerRegistry:
 
     def __init__(self, *, share_transactions: bool = False) -> None:
         self._share_transactions = share_transactions
+        self.default_workers: int | None = None  # Used if neither the application nor an operator sets `workers`.
         self.middleware: list[Middleware] = []
         self.parser = MessageParser()
         self.all_atomic = True

@@ -97,6 +97,12 @@ class Limits:
     shared_transactions: SharedLimit | None = None
     shared_others: SharedLimit | None = None
 
+    def describe(self) -> str:
+        """Return the limits for the log, such as "100 shared (5 in transactions)"."""
+        shared = " shared" if self.shared_others else ""
+        transactions = f" ({self.transactions} in transactions)" if self.transactions < self.workers else ""
+        return f"{self.workers}{shared}{transactions}"
+
 
 _shared_limits: Final[WeakValueDictionary[tuple[str, int], SharedLimit]] = WeakValueDictionary()
 _shared_limits_lock: Final = threading.Lock()

@@ -1,4 +1,4 @@
-"""Running the relays of a `pillarbox relay` process: one relay per configured outbox, each in its own thread."""
+"""Running the relays of a command: one relay per configured outbox, each in its own thread."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from pillarbox.ops.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
 from pillarbox.ops.wiring.monitoring import collect_backlog
 from pillarbox.support.config.locations import describe_location
 from pillarbox.support.config.models import DEFAULT_OUTBOX, Config
+from pillarbox.support.config.section import describe_settings
 from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.process.health import Health
 from pillarbox.support.text.logs import get_logger
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 log = get_logger("pillarbox.relay")
 
 _MAX_RELAY_ID_LENGTH: Final = 64
+_LOGGED_SETTINGS: Final = {"on_failure", "lease", "broker_timeout", "shutdown_timeout"}
 
 
 class PlannedRelay(NamedTuple):
@@ -85,7 +87,7 @@ def _reject_shared_tables(relays: Sequence[PlannedRelay]) -> None:
             )
 
 
-class RelayRunner:
+class OutboxRelay:
     """Builds and runs the relay of one outbox. `pillarbox run --until-empty` does that several times."""
 
     def __init__(self, plan: PlannedRelay, *, has_other_outboxes: bool) -> None:
@@ -116,6 +118,8 @@ class RelayRunner:
                 prefix = f" ({config.table_prefix}…)" if config.table_prefix else ""
                 database = mask_database_url(url_of(resolve_database(config))) + prefix
                 log.info("relay %s: database %s, broker %s", relay_id, database, describe_location(config.broker))
+                settings = config.relay.model_dump(include=_LOGGED_SETTINGS) | {"batch": config.relay.batch_size}
+                log.info("relay %s: %s", relay_id, describe_settings(settings))
                 relay.run(
                     until_empty=until_empty,
                     broker_timeout=broker_timeout,
@@ -179,19 +183,19 @@ class RelayGroup:
     """All relays of this process. If there are several, a relay that fails restarts without affecting the others."""
 
     def __init__(self, plans: Sequence[PlannedRelay]) -> None:
-        self._runners = [RelayRunner(plan, has_other_outboxes=len(plans) > 1) for plan in plans]
+        self._relays = [OutboxRelay(plan, has_other_outboxes=len(plans) > 1) for plan in plans]
         self._stopping = threading.Event()
 
     def skip_if_inbox_only(self, *, wait_for_database: bool) -> None:
         """Remove the relay if the database belongs to a service that only consumes."""
         outage = OutageTracker(log, "the relay", "the database", time.monotonic)
-        while len(self._runners) == 1 and not self._stopping.is_set():
-            config = self._runners[0].plan.config
+        while len(self._relays) == 1 and not self._stopping.is_set():
+            config = self._relays[0].plan.config
             try:
                 with open_installation(config) as transactions:
                     if transactions.read(is_inbox_only):
                         log.info("no relay runs, because the database has only an inbox")
-                        self._runners = []
+                        self._relays = []
                 outage.record_success()
                 return
             except Exception as error:
@@ -200,25 +204,25 @@ class RelayGroup:
                 self._stopping.wait(outage.record_failure(error, config.relay.probe_interval))
 
     def run(self, *, until_empty: bool, broker_timeout: float | None = None) -> None:
-        """Run all relays until they have stopped, then raise the first error, if any. See `RelayRunner.run`."""
-        if not (self._runners or until_empty):
+        """Run all relays until they have stopped, then raise the first error, if any. See `OutboxRelay.run`."""
+        if not (self._relays or until_empty):
             self._stopping.wait()
-        if len(self._runners) == 1:
-            self._runners[0].run(until_empty=until_empty, broker_timeout=broker_timeout)
+        if len(self._relays) == 1:
+            self._relays[0].run(until_empty=until_empty, broker_timeout=broker_timeout)
             return
         errors: list[BaseException] = []
 
-        def run_relay(runner: RelayRunner) -> None:
+        def run_relay(relay: OutboxRelay) -> None:
             try:
-                runner.run(until_empty=until_empty, broker_timeout=broker_timeout)
+                relay.run(until_empty=until_empty, broker_timeout=broker_timeout)
             except BaseException as error:  # noqa: BLE001 - raised in the calling thread below
                 errors.append(error)
                 if not until_empty:  # The relay could not be built. The error is raised only when the others stop.
-                    log.error("outbox %s has no relay until this process is restarted: %s", runner.plan.outbox, error)
+                    log.error("outbox %s has no relay until this process is restarted: %s", relay.plan.outbox, error)
 
         threads = [
-            create_thread(target=run_relay, args=(runner,), name=f"relay-{runner.plan.outbox}", daemon=True)
-            for runner in self._runners
+            create_thread(target=run_relay, args=(relay,), name=f"relay-{relay.plan.outbox}", daemon=True)
+            for relay in self._relays
         ]
         for thread in threads:
             thread.start()
@@ -229,35 +233,35 @@ class RelayGroup:
 
     def stop(self) -> None:
         self._stopping.set()
-        for runner in self._runners:
-            runner.stop()
+        for relay in self._relays:
+            relay.stop()
 
     def prune(self) -> None:
-        for runner in self._runners:
-            runner.prune()
+        for relay in self._relays:
+            relay.prune()
 
     def record_interval(self, seconds: float) -> None:
         """Record in each outbox that a scheduled run has ended, and that the next one starts within `seconds`."""
-        for runner in self._runners:
-            with open_tables(runner.plan.config) as transactions:
+        for relay in self._relays:
+            with open_tables(relay.plan.config) as transactions:
                 transactions.write(partial(record_scheduled_run, interval=seconds))
 
     def snapshots(self) -> Sequence[RelaySnapshot]:
-        return [runner.snapshot() for runner in self._runners]
+        return [relay.snapshot() for relay in self._relays]
 
     def backlogs(self, *, wait: bool = True) -> Mapping[str, BacklogReading]:
-        return {runner.plan.outbox: runner.backlog.latest(wait=wait) for runner in self._runners}
+        return {relay.plan.outbox: relay.backlog.latest(wait=wait) for relay in self._relays}
 
     def report(self, *, count_remaining: bool) -> dict[str, Any]:
         """Log and return the final counters. For several relays, return the totals and a list under `relays`."""
         reports, totals = [], Counter[str]()
-        for runner in self._runners:
-            counters = runner.counters()
+        for relay in self._relays:
+            counters = relay.counters()
             summary = ", ".join(f"{name} {count}" for name, count in counters.items() if count)
-            log.info("relay %s stopped: %s", runner.plan.relay_id, summary or "nothing to do")
+            log.info("relay %s stopped: %s", relay.plan.relay_id, summary or "nothing to do")
             if count_remaining:
-                counters["remaining"] = runner.count_remaining()
+                counters["remaining"] = relay.count_remaining()
             totals.update(counters)
-            outbox = {"outbox": runner.plan.outbox} if len(self._runners) > 1 else {}
-            reports.append({"relay": runner.plan.relay_id, **outbox, **counters})
+            outbox = {"outbox": relay.plan.outbox} if len(self._relays) > 1 else {}
+            reports.append({"relay": relay.plan.relay_id, **outbox, **counters})
         return reports[0] if len(reports) == 1 else {**totals, "relays": reports}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from pillarbox import RelaySettings
-from pillarbox.cli.relay_runner import PlannedRelay, plan_relays
+from pillarbox.cli.relay_group import PlannedRelay, plan_relays
 from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.support.config import Config, OutboxConfig
 from pillarbox.support.config.models import config_by_outbox

@@ -1,0 +1,60 @@
+"""Everything that configures one run of a consumer, and how the consumer's own settings combine with an operator's."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from pillarbox.core.consumer.handling.unknown_types import OwnOutbox
+from pillarbox.support.config.consumer import ConsumerSettings
+from pillarbox.support.config.loading import warn_once
+from pillarbox.support.config.models import RetentionConfig
+from pillarbox.support.process.cpu_budget import UNLIMITED, CpuBudget
+
+
+@dataclass(frozen=True, slots=True)
+class ApplicationSettings:
+    """The settings that a consumer inherits from its `Pillarbox` object or Django project.
+
+    Attributes:
+        retention: The ``[retention]`` settings that the application has set.
+        table_prefix: The prefix of the application's own outbox, or None if it is not known.
+        has_routes: If true, the application publishes events, so it has an outbox.
+    """
+
+    retention: Mapping[str, Any] = field(default_factory=dict)
+    table_prefix: str | None = None
+    has_routes: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class RunConfig:
+    """The argument of `ConsumerRuntime.run`. `ConsumerRuntime.load_config` creates it.
+
+    Attributes:
+        settings: The consumer's settings, merged from all sources.
+        retention: When to delete inbox records.
+        own_outbox: Where to look for the event types that this service publishes.
+        until_empty: If true, an event that fails is left to the next run, and the caller prunes the inbox.
+        application_loop: The event loop for async handlers, if an application's lifespan runs the consumer.
+        budget: Limits how fast handlers start, if the consumer runs next to an application's requests.
+    """
+
+    settings: ConsumerSettings
+    retention: RetentionConfig
+    own_outbox: OwnOutbox
+    until_empty: bool = False
+    application_loop: asyncio.AbstractEventLoop | None = None
+    budget: CpuBudget = UNLIMITED
+
+
+def choose_workers(consumer: str, *, in_code: int | None, configured: int | None) -> int | None:
+    """Prefer the application's value even to an option. With ``workers=1``, its handlers need not be thread-safe."""
+    if in_code and configured and in_code != configured:
+        warn_once(
+            f"consumer {consumer}: ignoring the setting consumer.workers={configured}, because its handlers may rely on"
+            f" ConsumerSettings(workers={in_code}). Change or remove that argument."
+        )
+    return in_code or configured
