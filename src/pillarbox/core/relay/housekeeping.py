@@ -6,14 +6,18 @@ These tasks:
 * load the holds that operators have released,
 * advance each partition's low watermark, and
 * sweep for stragglers: rows of ``pillarbox_ready`` below a watermark, which a normal read would never find.
+
+Only the watermarks can be advanced while a partition has a batch in flight. The other tasks stay pending for that
+partition, and run before its next batch. Under steady traffic, it has a batch in flight almost all the time.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
-from pillarbox.core.relay.partitions import OwnedPartitions
+from pillarbox.core.relay.partitions import OwnedPartition, OwnedPartitions
 from pillarbox.core.relay.relay import RelayStats
 from pillarbox.core.relay.store import Lease, PendingWork, Span, Store
 from pillarbox.core.relay.watermark import WatermarkTracker
@@ -27,6 +31,33 @@ WATERMARK_INTERVAL: Final = 1.0
 # A proposed watermark may wait hours for an open transaction to end, so an idle relay checks it less often.
 IDLE_WATERMARK_INTERVAL: Final = 15.0
 SWEEP_INTERVAL: Final = 60.0
+
+
+@dataclass(eq=False)
+class _PartitionTask:
+    """A periodic task that runs for each partition as soon as that partition has no batch in flight."""
+
+    partitions: OwnedPartitions
+    action: Callable[[Sequence[OwnedPartition], float], None]
+    interval: float
+    due_at: float = 0.0
+    pending_numbers: set[int] = field(default_factory=set)
+
+    def run_if_due(self, now: float) -> None:
+        if now >= self.due_at:
+            self.run(now)
+
+    def run(self, now: float) -> None:
+        self.due_at = now + self.interval
+        self.pending_numbers = set(self.partitions.by_number)
+        self.run_pending(now)
+
+    def run_pending(self, now: float) -> None:
+        if not self.pending_numbers:
+            return
+        if available := self.partitions.available(lambda partition: partition.number in self.pending_numbers):
+            self.pending_numbers -= {partition.number for partition in available}
+            self.action(available, now)
 
 
 @dataclass(eq=False)
@@ -46,37 +77,40 @@ class Housekeeping:
         # The leases that the relay had when it proposed new watermarks. One cause of a new lease is that the
         # database has lost commits, so a watermark that was proposed under an earlier lease is not used.
         self._leases_at_proposal: set[Lease] = set()
-        self._due_at = dict.fromkeys(("move_due", "holds", "watermarks", "sweep"), 0.0)
+        self._watermarks_due_at = 0.0
+        self._move_task = _PartitionTask(self.partitions, self._move_due_rows, self.settings.due_interval)
+        self._holds_task = _PartitionTask(self.partitions, self._load_released_holds, self.settings.due_interval)
+        self._sweep_task = _PartitionTask(self.partitions, self._sweep, SWEEP_INTERVAL)
 
     def run_due_tasks(self, now: float) -> None:
         """Run the tasks that are due. The relay calls this while it has events to publish."""
-        if now >= self._due_at["move_due"]:
-            self._move_due_rows(now)
-        if now >= self._due_at["holds"]:
-            self._due_at["holds"] = now + self.settings.due_interval
-            if any(partition.holds for partition in self.partitions):
-                self._load_released_holds(now)
-        if now >= self._due_at["watermarks"]:
-            self._due_at["watermarks"] = now + WATERMARK_INTERVAL
+        self._move_task.run_if_due(now)
+        if any(partition.holds for partition in self.partitions):
+            self._holds_task.run_if_due(now)
+        if now >= self._watermarks_due_at:
+            self._watermarks_due_at = now + WATERMARK_INTERVAL
             self._advance_watermarks(now)
-        if now >= self._due_at["sweep"]:
-            self._sweep(now)
+        self._sweep_task.run_if_due(now)
+
+    def run_pending_tasks(self, now: float) -> None:
+        """Run the tasks that partitions have missed during their last batch. The relay calls this before each read."""
+        for task in (self._move_task, self._holds_task, self._sweep_task):
+            task.run_pending(now)
 
     def poll(self, now: float) -> PendingWork:
         """Run the tasks of an idle relay, and check for work with a single cheap query."""
-        if now >= self._due_at["sweep"]:
-            self._sweep(now)
-        if self._watermarks.has_candidates and now >= self._due_at["watermarks"]:
-            self._due_at["watermarks"] = now + IDLE_WATERMARK_INTERVAL
+        self._sweep_task.run_if_due(now)
+        if self._watermarks.has_candidates and now >= self._watermarks_due_at:
+            self._watermarks_due_at = now + IDLE_WATERMARK_INTERVAL
             self._advance_watermarks(now)
         return self.store.has_work(self._spans())
 
     def prepare_pending_work(self, pending: PendingWork, now: float) -> bool:
         """Run the tasks that a poll has found to be necessary. Return False if there is nothing to read."""
         if pending.due:
-            self._move_due_rows(now)
+            self._move_task.run(now)
         if pending.drain:
-            self._load_released_holds(now)
+            self._holds_task.run(now)
         has_crash_loop = any(partition.crashes > 1 for partition in self.partitions)  # Only a read can end it.
         return pending.ready or pending.due or self._any_hold_due(now) or has_crash_loop
 
@@ -108,11 +142,7 @@ class Housekeeping:
     def _spans(self) -> list[Span]:
         return [span for partition in self.partitions for span in partition.spans()]
 
-    def _move_due_rows(self, now: float) -> None:
-        self._due_at["move_due"] = now + self.settings.due_interval
-        available = [partition for partition in self.partitions if partition.is_available]
-        if not available:
-            return
+    def _move_due_rows(self, available: Sequence[OwnedPartition], now: float) -> None:
         leases = [partition.lease for partition in available]
         try:
             lowest_ids = self.store.move_due(leases, self.settings.batch_size)
@@ -124,13 +154,11 @@ class Housekeeping:
             partition = self.partitions.by_number[number]
             partition.low_watermark = min(partition.low_watermark, lowest_id - 1)
             self.stats.came_due += 1
-            self._due_at["move_due"] = now  # More rows may be due, so check again at once.
+            self._move_task.due_at = now  # More rows may be due, so check again at once.
 
-    def _load_released_holds(self, now: float) -> None:
-        for hold in self.store.holds([partition.number for partition in self.partitions], drain_only=True):
-            partition = self.partitions.by_number.get(hold.ordering_key.partition_no)
-            if partition is None or partition.busy:
-                continue
+    def _load_released_holds(self, available: Sequence[OwnedPartition], now: float) -> None:
+        for hold in self.store.holds([partition.number for partition in available], drain_only=True):
+            partition = self.partitions.by_number[hold.ordering_key.partition_no]
             entry = partition.holds.get(hold.ordering_key)
             if entry is None or entry.hold.mode != "drain":
                 partition.holds.put(hold, now)
@@ -150,9 +178,7 @@ class Housekeeping:
         lagging = [partition for partition in self.partitions if partition.settled_max_id > partition.next_watermark]
         self._watermarks.propose({partition.number: partition.settled_max_id for partition in lagging}, now)
 
-    def _sweep(self, now: float) -> None:
-        self._due_at["sweep"] = now + SWEEP_INTERVAL
-        available = [partition for partition in self.partitions if partition.is_available]
+    def _sweep(self, available: Sequence[OwnedPartition], now: float) -> None:
         spans = [Span(partition.number, partition.low_watermark) for partition in available]
-        if spans and (partition_nos := self.store.find_stragglers(spans)):
+        if partition_nos := self.store.find_stragglers(spans):
             self.reset_watermarks(partition_nos[0])

@@ -57,7 +57,7 @@ _HAND_OFF_SECONDS: Final = 0.01
 """After a wake-up, how long the main thread waits for the broker before it runs its periodic tasks and reads again."""
 
 Mode = Literal["busy", "idle", "woken"]
-"""A busy relay runs its periodic tasks before it reads. An idle one polls first, and a woken one reads at once."""
+"""A busy relay runs its periodic tasks before it reads. An idle one polls first, and a woken one starts no tasks."""
 
 BatchSteps = Generator[Batch, Sequence[Outcome], None]
 CreateWatcher = Callable[[Callable[[bool], None]], CommitWatcher]
@@ -138,6 +138,7 @@ class RelayLoop:
         if not self._leases_are_valid() or self._release_if_wrong_broker(now):
             return False
         self._recovery.clear_outdated_state(now)
+        self._housekeeping.run_pending_tasks(now)
         if mode == "woken":
             return True
         self._pacing.record_claim(now)
