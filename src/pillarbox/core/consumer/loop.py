@@ -144,6 +144,7 @@ class ConsumerLoop:
                 _log.info("consumer %s: waiting for running handlers, for at most %g s", self._context.name, timeout)
                 deadline = now + timeout
             if now >= deadline:
+                self._poller.claim_before_leaving()  # Only a claim keeps the key of a handler that does not stop.
                 return False
             queue.wait_for_workers(_SHUTDOWN_CHECK_SECONDS)
             queue.put([])  # A closed queue releases the claims that will not start.

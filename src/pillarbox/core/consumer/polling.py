@@ -176,10 +176,10 @@ class Poller:
             if not is_transient(error):
                 raise
             self._reopen_at = self._monotonic() + self._context.record_connection_error(error)
-            self._claim_before_leaving()
+            self.claim_before_leaving()
             self._close_source()
 
-    def _claim_before_leaving(self) -> None:
+    def claim_before_leaving(self) -> None:
         """Give the handlers that rely on a partition's lease a moment to get their claims."""
         with self._queue.workflow() as work:
             work.quick_handlers.is_leased = None

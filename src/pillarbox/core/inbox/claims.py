@@ -76,7 +76,7 @@ class Release(NamedTuple):
         finished: The IDs of the events to delete, because they are recorded in the inbox or were dropped.
         failed: The ID of the event that failed, and its failure.
         unrecorded: The IDs among ``finished`` whose handlers ran without a transaction and need an inbox record.
-        delay: The seconds until the hold is due again, if no event has finished or failed.
+        delay: The seconds until the hold is due again. With 0, the hold's next event decides.
     """
 
     key_hash: int
@@ -295,11 +295,12 @@ class Claimant:
                 failures[event_id] = failure
         used = {release.key_hash for release in own if release.finished or release.failed}
         remaining = parking.finish_events(connection, self.consumer, finished, used)
+        due_in = parking.advance_holds(connection, self.consumer, remaining, failures)
         for release in own:
-            if release.key_hash not in used:  # A claim whose event has not run keeps its count of crashes.
+            if release.delay or release.key_hash not in used:  # An unused claim keeps its count of crashes.
                 schedule = Schedule(release.delay)
                 parking.schedule_holds(connection, self.consumer, [release.key_hash], schedule, crashes="crashes")
-        return set(failures), parking.advance_holds(connection, self.consumer, remaining, failures)
+        return set(failures), due_in
 
 
 def read_clock(connection: Connection) -> object:
