@@ -475,11 +475,23 @@ class DeliveryLimitError(InvalidConsumerError, code="PB-140"):
 
 
 class HandlerEndedTransactionError(ConsumerError, code="PB-043"):
-    """The handler committed, rolled back or closed the consumer's session."""
+    """A handler rolled back, closed or tried to end the transaction that it shares with the inbox record."""
 
     fix = (
-        "Leave commit and rollback to the consumer. To call a function that commits by itself, pass it "
-        "Session(session.connection(), join_transaction_mode='create_savepoint')."
+        "Leave rollback(), close() and begin() to the consumer. To undo all writes, raise an exception. To continue"
+        " after an error, put the statement in `with session.begin_nested():`, or in Django's atomic()."
+    )
+
+
+class PartialCommitError(ConsumerError, code="PB-054"):
+    """A handler committed part of its work and did not finish, so a retry could repeat that part.
+
+    A stored procedure or a call on the driver's own connection can cause such a commit.
+    """
+
+    fix = (
+        "Check which of the event's writes exist. Then undo them and run `pillarbox failures replay`, or complete them"
+        " and run `pillarbox failures discard`."
     )
 
 

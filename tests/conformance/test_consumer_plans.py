@@ -9,7 +9,7 @@ from sqlalchemy import Connection
 from pillarbox.core.consumer.parking.early_retries import schedule_similar
 from pillarbox.core.inbox import operator_actions, parking
 from pillarbox.core.inbox.claims import PAGE_SIZE, Claimant, Release
-from pillarbox.core.inbox.deduplication_sql import insert_records_with_lock_timeout
+from pillarbox.core.inbox.deduplication_sql import start_records_with_lock_timeout
 from pillarbox.core.inbox.operator_actions import Operator
 from pillarbox.core.inbox.parking import Failure, NewEvent
 from pillarbox.db.dialects import dialect_of
@@ -79,8 +79,8 @@ def test_parking_does_not_scan(connection: Connection, key_hash: int) -> None:
 def test_hold_check_does_not_scan(connection: Connection, key_hash: int) -> None:
     with reads_at_most(connection, 50, writes=False):
         hashes = [parking.hash_event_id("a"), key_hash]
-        assert not insert_records_with_lock_timeout(connection, "stock", ["a"], 600, unless_held=hashes)
-        assert not insert_records_with_lock_timeout(connection, "stock", ["a", "b"], 600, unless_held=hashes * 2)
+        assert not start_records_with_lock_timeout(connection, "stock", ["a"], 600, unless_held=hashes)
+        assert not start_records_with_lock_timeout(connection, "stock", ["a", "b"], 600, unless_held=hashes * 2)
         assert parking.find_holds(connection, "stock", hashes) == {key_hash}
 
 

@@ -87,16 +87,13 @@ def read_delay(harness: ConsumerHarness, n: int) -> float:
 
 
 class SucceededHandlers:
-    @pytest.mark.parametrize("atomic", [False, True])
-    def test_retries_and_a_replay_skip_them_unless_they_were_renamed(
-        self, harness: ConsumerHarness, atomic: bool
-    ) -> None:
+    def test_retries_and_a_replay_skip_them_unless_they_were_renamed(self, harness: ConsumerHarness) -> None:
         email, sms, crm = Service(), Service(), Service(0)
 
         def deploy(consumer: Consumer, sms_name: str) -> Consumer:
             email.register(consumer, "email")
             sms.register(consumer, sms_name)
-            return crm.register(consumer, "crm", atomic=atomic)
+            return crm.register(consumer, "crm")
 
         old, ids = deploy(harness.consumer(), "sms"), send(harness, 1)
         run_until(old, dead=1)
@@ -118,9 +115,8 @@ class SucceededHandlers:
         run_until(email.register(crm.register(harness.consumer(old.name))), applied=1)
         assert crm.calls[0] == 4
 
-    @pytest.mark.parametrize("atomic", [False, True])
     @pytest.mark.parametrize("keys", [1, 6])
-    def test_batch_handler_gets_each_event_once(self, harness: ConsumerHarness, atomic: bool, keys: int) -> None:
+    def test_batch_handler_gets_each_event_once(self, harness: ConsumerHarness, keys: int) -> None:
         consumer, emails = harness.consumer(workers=1, batch=3), list[int]()
 
         @consumer.on_batch(TYPE)
@@ -128,7 +124,7 @@ class SucceededHandlers:
             assert events
             emails.extend(event.payload.n for event in events)
 
-        @consumer.on(TYPE, atomic=atomic)
+        @consumer.on(TYPE)
         def crm(event: Received[Thing]) -> None:
             if event.payload.n % 3 == 0 and event.attempt == 1:
                 raise ConnectionError
@@ -144,7 +140,7 @@ class SucceededHandlers:
         def write(event: Received[Thing], session: Session) -> None:
             write_effect(session, event.id, f"attempt {event.attempt}")
 
-        @consumer.on(TYPE)
+        @consumer.on(TYPE, atomic=True)
         def fail_once(event: Received[Thing]) -> None:
             assert event.attempt > 1
 
@@ -153,12 +149,12 @@ class SucceededHandlers:
         assert harness.notes() == ["attempt 2"]
 
     def test_middleware_gets_no_session_for_a_handler_that_may_be_skipped(self, harness: ConsumerHarness) -> None:
-        consumer = Service().register(Service().register(harness.consumer(), "email"), "crm", atomic=True)
+        consumer = Service().register(harness.consumer(), "email")
         has_session: list[bool] = []
         consumer.add_middleware(lambda call: nullcontext(has_session.append(call.session is not None)))
         send(harness, 1)
         run_until(consumer, applied=1)
-        assert has_session == [False, True]
+        assert has_session == [False]
 
 
 class RetryTimes:

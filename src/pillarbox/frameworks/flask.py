@@ -1,30 +1,52 @@
-"""The consumer middleware behind `Pillarbox.init_app`. This module does not import Flask."""
+"""The handlers' sessions after `Pillarbox.init_app`. Importing this module does not import Flask."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from pillarbox.core.consumer import HandlerCall
+from sqlalchemy.orm import Session
+
+from pillarbox.core.consumer.handling.handler_sessions import HandlerSessions, SessionMaker
+from pillarbox.db.connections.consumer_engine import is_async_database
+from pillarbox.db.connections.credentials import Database
 
 
-class FlaskMiddleware:
+class FlaskSessions(HandlerSessions):
     """Runs each handler in a context of ``app``. If the handler has a transaction, ``db.session`` is its session."""
 
-    def __init__(self, app: Any) -> None:
-        self.app = app
+    def __init__(self, app: Any, factory: SessionMaker | None, configured: Database) -> None:
+        self._app = app
+        self._db = app.extensions.get("sqlalchemy")
+        if factory is None and self._db is not None and not is_async_database(configured):
+            factory = self._db.session.session_factory
+        super().__init__(factory, configured)
 
     @contextmanager
-    def __call__(self, call: HandlerCall) -> Iterator[None]:
-        db = self.app.extensions.get("sqlalchemy")
-        with self.app.app_context():
-            if db is None or call.session is None:
-                yield
-                return
-            # Flask-SQLAlchemy's own session would not commit with the inbox record, so its writes would be lost.
-            db.session.registry.set(call.session)
-            try:
-                yield
-            finally:
-                db.session.registry.clear()  # Otherwise Flask-SQLAlchemy closes the session before the commit.
+    def around_call(self, session: Session | None) -> Iterator[None]:
+        with self._app.app_context(), self._use_session(session):
+            yield
+
+    @contextmanager
+    def around_listeners(self, session: Session) -> Iterator[None]:
+        """After a commit, the listeners have the handler's context variables, and therefore its ``g``."""
+        from flask import has_app_context
+
+        with nullcontext() if has_app_context() else self._app.app_context(), self._use_session(session):
+            yield
+
+    @contextmanager
+    def _use_session(self, session: Session | None) -> Iterator[None]:
+        if self._db is None or session is None:
+            yield
+            return
+        registry = self._db.session.registry
+        previous = registry() if registry.has() else None  # `deliver_to` can run in a test's application context.
+        registry.set(session)
+        try:
+            yield
+        finally:
+            registry.clear()  # Otherwise Flask-SQLAlchemy closes the session before the commit.
+            if previous is not None:
+                registry.set(previous)

@@ -5,9 +5,11 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from flask import Flask, current_app
+from flask import Flask, current_app, g
 from flask_sqlalchemy import SQLAlchemy
+from flask_sqlalchemy.track_modifications import models_committed
 from sqlalchemy import text
+from sqlalchemy.event import listen
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
@@ -49,6 +51,42 @@ def test_writes_through_db_session_commit_and_roll_back_with_the_inbox_record(
         assert db.session.scalar(text("SELECT count(*) FROM reservations")) == 1
         db.session.close()
         db.engine.dispose()
+
+
+def test_a_model_that_commits_itself_runs_the_listeners_and_signals_of_db_session(
+    tmp_path: Path, pillarbox_outbox: OutboxRecorder
+) -> None:
+    db, app, seen = SQLAlchemy(), Flask("forum"), list[object]()
+    app.config.update(SQLALCHEMY_DATABASE_URI=f"sqlite:///{tmp_path}/forum.db", SQLALCHEMY_TRACK_MODIFICATIONS=True)
+    pillarbox = Pillarbox(lambda: db.engine, broker="database")
+    forum = pillarbox.consumer("forum", sources=["posts"])
+
+    class Post(db.Model):
+        id = db.Column(db.Integer, primary_key=True)
+
+    @forum.on("post.received")
+    def save_post(event: Received[object], session: Session) -> None:
+        g.user = "ann"
+        db.session.add(Post())
+        db.session.commit()
+        seen.append(Post.query.paginate().total)
+
+    def record_changes(_app: Flask, changes: list[tuple[Post, str]]) -> None:
+        seen.extend((g.user, post.id, operation) for post, operation in changes)
+
+    db.init_app(app)
+    pillarbox.init_app(app)
+    pillarbox.install()
+    with app.app_context():
+        db.create_all()
+        pillarbox.add(db.session, Event({}, type="post.received"), to="posts")
+        db.session.commit()
+        engine = db.engine
+    listen(db.session, "before_commit", lambda session: seen.append("before"))
+    with models_committed.connected_to(record_changes):
+        assert pillarbox_outbox.deliver_to(forum).applied == 1
+    assert seen == ["before", 1, ("ann", 1, "insert")]
+    engine.dispose()
 
 
 def test_error_explains_that_the_application_factory_was_not_called() -> None:

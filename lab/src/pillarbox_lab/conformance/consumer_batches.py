@@ -70,18 +70,18 @@ class BatchConformance(BatchDeliveryConformance):
     """Adds the batch tests that depend on neither the broker nor the database."""
 
     def test_single_event_handlers_share_the_transaction_of_their_batch(self, harness: ConsumerHarness) -> None:
-        consumer, sessions = harness.consumer(batch=20), list[Session]()
+        consumer, transactions = harness.consumer(batch=20), set[object]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
-            sessions.append(session)
+            transactions.add(session.connection().get_transaction())
             write_effect(session, event.id, str(event.payload.n))
 
         harness.send(*[harness.message(n) for n in range(20)])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 20, WAIT)
         assert harness.notes() == [str(n) for n in range(20)]
-        assert len({id(session) for session in sessions}) < 20
+        assert len(transactions) < 20
 
     def test_failing_event_fails_its_batch_once_and_is_then_retried_individually(
         self, harness: ConsumerHarness
@@ -195,7 +195,7 @@ class BatchTransactionConformance:
         assert sorted(harness.notes()) == list("0124567")
         assert (harness.inbox_count(consumer), consumer.stats.dead, consumer.stats.duplicates) == (7, 1, 1)
 
-    @pytest.mark.parametrize("ending", ["commit", "rollback", "close"])
+    @pytest.mark.parametrize("ending", ["begin", "rollback", "close"])
     def test_only_the_event_whose_handler_ends_the_batch_transaction_is_dead_lettered(
         self, harness: ConsumerHarness, ending: str
     ) -> None:

@@ -175,7 +175,7 @@ class ConsumerHarness:
     def inbox_count(self, consumer: Consumer) -> int:
         """Return the number of inbox records that the consumer has committed."""
         with self._reader.connect() as connection:
-            query = select(func.count()).select_from(inbox_event).where(inbox_event.c.consumer == consumer.name)
+            query = select(func.count(inbox_event.c.applied_at)).where(inbox_event.c.consumer == consumer.name)
             return int(connection.scalar(query) or 0)
 
     def require(self, capability: str) -> None:

@@ -114,7 +114,7 @@ class TransactionConformance:
         assert {*harness.effects(), dead.event_id} == {first.event_id, second.event_id}
         assert consumer.stats.duplicates == 0
 
-    @pytest.mark.parametrize("ending", ["commit", "rollback", "close", "swallowed commit", "connection commit"])
+    @pytest.mark.parametrize("ending", ["begin", "rollback", "close", "swallowed begin", "connection rollback"])
     def test_event_is_dead_lettered_if_its_handler_ends_the_transaction(
         self, harness: ConsumerHarness, ending: str
     ) -> None:
@@ -125,7 +125,7 @@ class TransactionConformance:
             write_effect(session, event.id)
             try:
                 session_or_connection = session.connection() if "connection" in ending else session
-                getattr(session_or_connection, ending.split()[-1])()  # calls commit(), rollback() or close()
+                getattr(session_or_connection, ending.split()[-1])()  # calls begin(), rollback() or close()
             except Exception:  # simulates a handler that catches every error
                 if "swallowed" not in ending:
                     raise

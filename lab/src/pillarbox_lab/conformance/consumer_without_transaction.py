@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 import pytest
 from sqlalchemy import Engine
-from sqlalchemy.orm import Session
 
 from pillarbox.core.consumer import Consumer, Received
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Crash, Thing, crash_at
@@ -133,21 +132,6 @@ class WithoutTransactionConformance(SlowHandlerConformance):
             running.wait_until(lambda: consumer.stats.applied == 20, WAIT)
         assert len(batches) < 20
         assert all(len(keys) == len(set(keys)) for keys in batches)
-
-    def test_event_is_transactional_if_any_of_its_handlers_takes_a_session(self, harness: ConsumerHarness) -> None:
-        consumer, parked = harness.consumer(), list[int]()
-
-        @consumer.on("thing.happened")
-        def without_session(event: Received[Thing]) -> None:
-            parked.append(len(harness.parked(consumer)))
-
-        @consumer.on("thing.happened")
-        def with_session(event: Received[Thing], session: Session) -> None: ...
-
-        harness.send(harness.message())
-        with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
-        assert parked == [0]
 
     def test_idle_process_takes_unordered_events_that_wait_behind_a_slow_one(
         self, harness: ConsumerHarness, handler: BlockingHandler

@@ -22,7 +22,8 @@ _IDS_PER_QUERY: Final = 400  # old SQLite versions accept at most 999 parameters
 _ALARM_SQL: Final = "SELECT event_id, device, raised_at FROM lab_alarm WHERE event_id IN :ids"
 _EFFECT_SQL: Final = "SELECT event_id, id, consumer, made_at FROM lab_notification WHERE event_id IN :ids ORDER BY id"
 _INBOX_SQL: Final = (
-    "SELECT event_id, consumer, applied_at FROM pillarbox_inbox_event WHERE event_id IN :ids ORDER BY applied_at"
+    "SELECT event_id, consumer, applied_at FROM pillarbox_inbox_event WHERE event_id IN :ids"
+    " AND applied_at IS NOT NULL ORDER BY applied_at"
 )
 _STATUS_SQL: Final = (
     "SELECT e.event_id, CASE WHEN r.id <= p.in_flight_max_id AND p.leased_until > {now} THEN 'PROCESSING'"

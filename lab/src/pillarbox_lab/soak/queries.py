@@ -27,7 +27,7 @@ _OUTBOX_SQL = "SELECT event_id, id FROM pillarbox_event"
 _READY_SQL = "SELECT e.event_id, 'ready' FROM pillarbox_ready r JOIN pillarbox_event e ON e.id = r.id"
 _PARKED_SQL = "SELECT e.event_id, p.state FROM pillarbox_parked p JOIN pillarbox_event e ON e.id = p.id"
 _SENT_SQL = "SELECT e.event_id FROM pillarbox_receipt r JOIN pillarbox_event e ON e.id = r.id"
-_INBOX_SQL = "SELECT event_id FROM pillarbox_inbox_event WHERE consumer = :consumer"
+_INBOX_SQL = "SELECT event_id FROM pillarbox_inbox_event WHERE consumer = :consumer AND applied_at IS NOT NULL"
 _APPLIED_SQL = "SELECT event_id FROM lab_notification WHERE consumer = :consumer ORDER BY id"
 _CALLS_SQL = "SELECT event_id, process, called_at FROM soak_call ORDER BY id"
 # A report shows only the first findings. Those should be the events that the others wait for.

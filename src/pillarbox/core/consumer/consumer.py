@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 from pillarbox.brokers.registry import Broker, require_component
 from pillarbox.core.consumer.handling.decoding import Received
 from pillarbox.core.consumer.handling.handler_calls import Middleware
+from pillarbox.core.consumer.handling.handler_sessions import DatabaseArgument
 from pillarbox.core.consumer.handling.handlers import event_type_name, make_dead_letter_callback, make_handler
 from pillarbox.core.consumer.handling.parsing import ParseFunction
 from pillarbox.core.consumer.handling.signatures import HandlerKind, is_async_function
@@ -22,7 +23,6 @@ from pillarbox.core.consumer.lifecycle import RunningConsumer, shutdown_on_signa
 from pillarbox.core.consumer.run_config import ApplicationSettings
 from pillarbox.core.consumer.runtime import ConsumerRuntime
 from pillarbox.core.consumer.settings import FailurePolicy, StartAt
-from pillarbox.db.connections.credentials import Database
 from pillarbox.errors import InvalidConsumerError, InvalidHandlerError
 from pillarbox.events.limits import check_name
 from pillarbox.support.config.consumer import ConsumerSettings
@@ -71,7 +71,8 @@ class Consumer:
     Args:
         name: The consumer's identity: 1 to 100 characters from ``A-Z a-z 0-9 . _ -``. It identifies the consumer's
             inbox records, parked events and group. A renamed consumer therefore handles every event again.
-        database: An Engine, an AsyncEngine, a URL, or a function that returns one of these when it is needed.
+        database: Your ``sessionmaker`` or ``async_sessionmaker``, whose class, options and listeners then apply in
+            handlers. Or an Engine, an AsyncEngine, a URL, or a function that returns one of these when it is needed.
             The database must contain the inbox tables (``pillarbox init --part inbox``).
         broker: A broker URL, such as ``kafka://kafka:9092``, or a ``Broker`` object.
             ``"database"`` reads from the database broker in ``database``.
@@ -107,7 +108,7 @@ class Consumer:
         self,
         name: str,
         *,
-        database: Database | Callable[[], Database],
+        database: DatabaseArgument,
         broker: str | Broker,
         sources: Sequence[str],
         start_at: StartAt = "earliest",
@@ -153,11 +154,12 @@ class Consumer:
 
         The function takes one ``Received[T]`` and optionally one ``Session`` or ``Connection``, in any order and
         under any names. With an async database it is ``async def`` and takes an ``AsyncSession`` or
-        ``AsyncConnection``. Several handlers of one type run in the order of registration. Those that take a
-        session share one transaction. Any other handler that has succeeded is skipped when the event is retried.
+        ``AsyncConnection``. Several handlers of one type run in the order of registration, in one transaction.
+        A handler may call ``commit()``, but the real commit follows the last handler.
 
-        If no handler of the type takes a session or connection, they run without a transaction and may take hours.
-        They then run at least once: after a crash they run again, even if they had finished their work.
+        Handlers that take neither a session nor a connection run without a transaction and may take hours. They run at
+        least once: a retry skips those that have succeeded, but after a crash they run again.
+        One event type cannot have both kinds of handler in the same consumer.
 
         Args:
             event_type: An ``@event_type`` class, or the name of the type.
@@ -168,7 +170,8 @@ class Consumer:
             A decorator that returns the function unchanged.
 
         Raises:
-            ConsumerError: The consumer cannot supply one of the function's parameters (PB-040).
+            ConsumerError: The consumer cannot supply one of the function's parameters, or only some handlers of the
+                type would run in a transaction (PB-040).
 
         Example:
             @consumer.on(OrderCreated)
@@ -200,7 +203,8 @@ class Consumer:
             A decorator that returns the function unchanged.
 
         Raises:
-            ConsumerError: The consumer cannot supply one of the function's parameters (PB-040).
+            ConsumerError: The consumer cannot supply one of the function's parameters, or only some handlers of the
+                type would run in a transaction (PB-040).
 
         Example:
             @consumer.on_batch(OrderCreated)

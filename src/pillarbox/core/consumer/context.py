@@ -9,6 +9,7 @@ from math import inf
 from typing import Final
 
 from pillarbox.core.consumer.error_reporting import InternalErrors, is_bug
+from pillarbox.core.consumer.handling.handler_sessions import HandlerSessions
 from pillarbox.core.consumer.handling.handlers import HandlerRegistry
 from pillarbox.core.consumer.handling.unknown_types import UnknownTypes
 from pillarbox.core.consumer.lifecycle import Flag
@@ -44,6 +45,7 @@ class ConsumerContext(ABC):
         self.failures = failures
         self.clock: Clock = SystemClock()
         self.handlers = HandlerRegistry(share_transactions=settings.batch is not None)
+        self.sessions = HandlerSessions()  # Replaced by the application's own whenever the consumer connects.
         self.stats = ConsumerStats()
         self.broker_scheme = scheme
         self.instruments = Instruments(name, scheme)

@@ -170,7 +170,7 @@ class Job(msgspec.Struct, eq=False):
         waits: How often it was postponed because of a deadlock or an internal error.
         problem: The error for which its latest attempt was postponed, if any.
         succeeded_handlers: The IDs of its handlers without a transaction that have succeeded. They are skipped in
-            later attempts, and the IDs are parked with the event. A failure rolls back the other handlers' writes.
+            later attempts, and the IDs are parked with the event.
     """
 
     incoming: IncomingMessage

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core import tracing
 from pillarbox.core.consumer.handling.handlers import DecodedEvent
-from pillarbox.core.consumer.handling.inbox_transaction import BatchResult, DatabaseFailure, Failed
+from pillarbox.core.consumer.handling.inbox_transaction import BatchResult, DatabaseFailure, Failed, PartlyCommitted
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import OCCURRED_AT
 from pillarbox.support.process.background_work import application_work
@@ -50,7 +50,7 @@ class Instruments:
         with start_process_span(self.broker_scheme, self.consumer, [event.calls[0][1] for event in events]) as span:
             results = apply()
             for result in results.values() if isinstance(results, dict) else [results]:
-                if isinstance(result, Failed | DatabaseFailure):
+                if isinstance(result, Failed | PartlyCommitted | DatabaseFailure):
                     # The error message may contain personal data, so record only the exception type.
                     mark_failed(span, type(result.error).__qualname__)
             return results

@@ -27,6 +27,7 @@ from pillarbox.core.consumer.handling.inbox_transaction import (
     Failed,
     FailureCause,
     Held,
+    PartlyCommitted,
     Result,
     apply_events,
 )
@@ -101,6 +102,8 @@ class Processor:
         if parked and parked.is_recorded:
             self._stats.increment("duplicates")
             return _FINISHED
+        if parked and parked.is_partly_committed:
+            return self._failures.after_partial_commit(job, PartlyCommitted.after(None).error)
         if job.failure:
             return Park(job.failure)
         try:
@@ -126,7 +129,8 @@ class Processor:
     # Run the inbox transaction and the handlers
 
     def _apply(self, events: Sequence[DecodedEvent], inbox: InboxConnection) -> BatchResult:
-        return self._context.instruments.observe(events, partial(apply_events, inbox, self._context.name, events))
+        context = self._context
+        return context.instruments.observe(events, partial(apply_events, inbox, context.sessions, context.name, events))
 
     def _apply_batch(self, decoded: Sequence[DecodedJob], inbox: InboxConnection) -> list[JobOutcome]:
         """Apply all events in one transaction. If it fails and an event may be the cause, apply each one separately."""
@@ -138,16 +142,13 @@ class Processor:
                 (first_job, self._choose_outcome(first_job, results, inbox)),
                 *((job, NotAttempted()) for job, _ in others),
             ]
-        if isinstance(results, Failed | DatabaseFailure):
+        if not isinstance(results, dict):
             self._failures.log_failed_batch([job for job, _ in decoded], results.error)
             self._stats.increment("batches_split")
             return self._apply_separately(decoded, inbox)
-        if len(results) == len(decoded) and all(isinstance(result, Applied) for result in results.values()):
+        if all(isinstance(result, Applied) for result in results.values()):
             return self._after_applying([job for job, _ in decoded])
-        return [
-            (job, self._choose_outcome(job, results[index], inbox) if index in results else NotAttempted())
-            for index, (job, _) in enumerate(decoded)
-        ]
+        return [(job, self._choose_outcome(job, results[index], inbox)) for index, (job, _) in enumerate(decoded)]
 
     def _apply_separately(self, decoded: Sequence[DecodedJob], inbox: InboxConnection) -> list[JobOutcome]:
         """Apply each event in its own transaction. After a failure, later events with the same key must wait."""
@@ -191,7 +192,9 @@ class Processor:
                 return Park()
             case Failed(UnknownTaskError() as unknown):
                 return self._context.unknown_types.choose_outcome(job, unknown, inbox)
-            case Failed(error, final):  # final: the handler committed part of its work, so it must not be retried
-                return self._failures.after_handler_failure(job, error, final=final)
+            case Failed(error):
+                return self._failures.after_handler_failure(job, error)
+            case PartlyCommitted(error):
+                return self._failures.after_partial_commit(job, error)
             case DatabaseFailure():
                 return self._failures.after_database_failure(job, result)

@@ -26,9 +26,17 @@ from pillarbox.brokers.options import with_options
 from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
 from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.error_reporting import describe_database_error
+from pillarbox.core.consumer.handling.handler_sessions import DatabaseArgument, resolve_argument
 from pillarbox.core.consumer.handling.handlers import Unhandled, UnknownTaskError, decode_message
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_events
+from pillarbox.core.consumer.handling.inbox_transaction import (
+    Applied,
+    DatabaseFailure,
+    Duplicate,
+    Failed,
+    PartlyCommitted,
+    apply_events,
+)
 from pillarbox.core.consumer.handling.signatures import is_async_function
 from pillarbox.core.consumer.handling.unknown_types import OwnOutbox
 from pillarbox.core.consumer.heartbeat import send_heartbeats
@@ -45,7 +53,7 @@ from pillarbox.core.consumer.settings import FailurePolicy, StartAt
 from pillarbox.core.consumer.shared_connections import SharedConnections, get_default_loop, share_connections
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.inbox.claims import Claimant, read_clock
-from pillarbox.core.inbox.deduplication_sql import find_records, insert_records
+from pillarbox.core.inbox.deduplication_sql import find_applied, insert_records
 from pillarbox.db.connections.consumer_engine import is_async_url
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.engines import is_in_memory
@@ -86,7 +94,7 @@ class ConsumerRuntime(ConsumerContext):
         self,
         name: str,
         *,
-        database: Database | Callable[[], Database],
+        database: DatabaseArgument,
         broker: str | Broker,
         sources: tuple[str, ...],
         settings: ConsumerSettings,
@@ -112,7 +120,7 @@ class ConsumerRuntime(ConsumerContext):
         """Merge the consumer's arguments with the configuration file, the environment and a command's options."""
         application, in_code = self._read_application(), self._settings_in_code
         arguments = {
-            "database": self._database,
+            "database": self.resolve_database if callable(self._database) else self._database,
             "broker": self._broker,
             "consumer": in_code.model_dump(exclude_unset=True, exclude={"workers", *CODE_ONLY_SETTINGS}),
             "retention": application.retention,
@@ -274,14 +282,19 @@ class ConsumerRuntime(ConsumerContext):
                 _log.error(template, self.name, queue, "; ".join(traits.discards))
 
     def _share_connections(self, loop: asyncio.AbstractEventLoop | None) -> AbstractContextManager[SharedConnections]:
-        self._check_early_handlers()
+        database = self._prepare_handlers()
         handler_loop = (loop or get_default_loop()) if self.is_async() else None
-        return share_connections(self.resolve_database(), self.connection_class, handler_loop)
+        return share_connections(database, self.connection_class, handler_loop)
+
+    def _prepare_handlers(self) -> Engine | AsyncEngine | str:
+        """Use the application's current sessionmaker for the handlers, and return its engine or URL."""
+        self._check_early_handlers()
+        database, self.sessions = resolve_argument(self._database)
+        return _render_url(database)
 
     def resolve_database(self) -> Engine | AsyncEngine | str:
         """Return the engine or URL that handlers use, calling the ``database`` function if there is one."""
-        database = self._database() if callable(self._database) else self._database
-        return database.render_as_string(hide_password=False) if isinstance(database, URL) else database
+        return _render_url(resolve_argument(self._database).database)
 
     def database_for_probe(self) -> Database:
         """Return the engine or URL from which the readiness probe and the heartbeat open their own connections."""
@@ -369,10 +382,11 @@ class ConsumerRuntime(ConsumerContext):
         """
         return may_reach(self._broker, destination, self.sources)
 
-    def deliver(self, messages: Iterable[Message]) -> ConsumerStats:
+    def deliver(self, messages: Iterable[Message], test_inbox: InboxConnection | None = None) -> ConsumerStats:
         """Run the handlers for ``messages`` in order, as if the broker had delivered them, and return the counts.
 
         Nothing is retried or dead-lettered. If a handler raises, its event is rolled back and the exception propagates.
+        With ``test_inbox``, the handlers run on the test's own connection, in the caller's thread or greenlet.
 
         Raises:
             DeserializationError: A payload does not match the handler's type (PB-016).
@@ -387,6 +401,10 @@ class ConsumerRuntime(ConsumerContext):
             for message in messages:
                 self._deliver_message(inbox, message, stats)
 
+        if test_inbox is not None:
+            self._prepare_handlers()
+            deliver_all(test_inbox)
+            return stats
         # The caller may block the application's loop. Without a pool, Django's handlers use the test's connection.
         with self._share_connections(loop=None) as connections:
             connections.with_handler_connection(deliver_all, connections.create_inbox(borrower=None))
@@ -402,10 +420,10 @@ class ConsumerRuntime(ConsumerContext):
             stats.unhandled += 1
             return
         ids = [event.event_id]
-        if not event.atomic and inbox.read(partial(find_records, consumer=self.name, event_ids=ids)):
+        if not event.atomic and inbox.read(partial(find_applied, consumer=self.name, event_ids=ids)):
             stats.duplicates += 1
             return
-        results = apply_events(inbox, self.name, (event,))
+        results = apply_events(inbox, self.sessions, self.name, (event,))
         match results[0] if isinstance(results, dict) else results:
             case Succeeded():
                 inbox.write(partial(insert_records, consumer=self.name, event_ids=ids))
@@ -417,8 +435,12 @@ class ConsumerRuntime(ConsumerContext):
             case Failed(UnknownTaskError() as unknown):
                 self.unknown_types.raise_unless_dropped(unknown, incoming.source, inbox)
                 stats.unhandled += 1
-            case Failed(error) | DatabaseFailure(error):
+            case Failed(error) | PartlyCommitted(error) | DatabaseFailure(error):
                 raise error
+
+
+def _render_url(database: Database) -> Engine | AsyncEngine | str:
+    return database.render_as_string(hide_password=False) if isinstance(database, URL) else database
 
 
 def _open_at_latest(source: Source, consumer: str, names: Sequence[str], connections: SharedConnections) -> None:

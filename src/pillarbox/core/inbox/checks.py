@@ -28,6 +28,10 @@ class CheckResult(IntEnum):
     NEW = 3
 
 
+# An event with an unfinished record is parked like a held one. It becomes a dead letter when it is claimed.
+_RESULT_OF_RECORD: Final = f"CASE WHEN applied_at IS NULL THEN {CheckResult.HELD:d} ELSE {CheckResult.RECORDED:d} END"
+
+
 def record_and_check(
     connection: Connection, consumer: str, succeeded: Sequence[str], hashes: Mapping[str, int], lock_wait: int
 ) -> dict[str, CheckResult]:
@@ -49,7 +53,7 @@ def record_and_check(
 def _check(connection: Connection, consumer: str, hashes: Mapping[str, int]) -> dict[str, CheckResult]:
     matches, use_index = f"event_id IN ({placeholders(hashes)})", dialect_of(connection).force_index
     sql = (
-        f"SELECT {CheckResult.RECORDED:d}, event_id, 0 FROM pillarbox_inbox_event{use_index()}"
+        f"SELECT {_RESULT_OF_RECORD}, event_id, 0 FROM pillarbox_inbox_event{use_index()}"
         f" WHERE consumer = ? AND {matches}"
         f" UNION ALL SELECT {CheckResult.PARKED_OR_ERASED:d}, event_id, 0 FROM pillarbox_inbox_parked"
         f" WHERE consumer = ? AND {matches}"
@@ -58,7 +62,7 @@ def _check(connection: Connection, consumer: str, hashes: Mapping[str, int]) -> 
         f" WHERE {match_holds(connection, hashes.values())} LIMIT {4 * len(hashes)}"
     )
     rows = execute(connection, sql, consumer, *hashes, consumer, *hashes, *hashes, consumer).all()
-    holds = {key_hash for result, _, key_hash in rows if result == CheckResult.HELD}
+    holds = {key_hash for _, event_id, key_hash in rows if event_id is None}
     results = {id_: CheckResult.HELD if key_hash in holds else CheckResult.NEW for id_, key_hash in hashes.items()}
     for result, event_id, _ in rows:
         if event_id is not None:
@@ -82,7 +86,7 @@ def _run_on_postgres(
         return {}
     sql = (
         f"WITH recorded AS ({insert}) SELECT id, result FROM (SELECT id, COALESCE("
-        f"(SELECT {CheckResult.RECORDED:d} FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = v.id),"
+        f"(SELECT {_RESULT_OF_RECORD} FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = v.id),"
         f" (SELECT {CheckResult.PARKED_OR_ERASED:d} FROM pillarbox_inbox_parked WHERE consumer = ?"
         " AND event_id = v.id),"
         f" (SELECT {CheckResult.PARKED_OR_ERASED:d} FROM pillarbox_inbox_erasure WHERE event_id = v.id),"

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.core.inbox import parking
-from pillarbox.core.inbox.deduplication_sql import find_records, insert_records
+from pillarbox.core.inbox.deduplication_sql import find_applied, insert_records
 from pillarbox.core.inbox.parking import Failure, Hold, Schedule
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import decode_json, execute, placeholders
@@ -40,6 +40,7 @@ class ParkedEvent(NamedTuple):
         succeeded_handlers: The IDs of the handlers without a transaction that must not run again.
         fingerprint: The fingerprint of its latest `Failure`.
         seconds_early: For an early try, the seconds until the regular retry. Otherwise 0.
+        is_partly_committed: True if the event's inbox record is unfinished, so that it must not run.
     """
 
     event_id: str
@@ -55,6 +56,7 @@ class ParkedEvent(NamedTuple):
     succeeded_handlers: Sequence[str] = ()
     fingerprint: int | None = None
     seconds_early: float = 0.0
+    is_partly_committed: bool = False
 
     @property
     def is_retry(self) -> bool:
@@ -219,7 +221,7 @@ class Claimant:
         """Delete the events that the crashed process has finished. Return the crashes of the next event."""
         key_hash = hold.key_hash
         event_ids = [event_id for (event_id,) in self._select_events(connection, key_hash, "event_id", PAGE_SIZE + 1)]
-        recorded = find_records(connection, self.consumer, event_ids)
+        recorded = find_applied(connection, self.consumer, event_ids)
         parking.delete_events(connection, self.consumer, [*recorded])
         unfinished = [event_id for event_id in event_ids if event_id not in recorded]
         # After a crash, a claim has only one event. If that event is finished, the next one has not started.
@@ -256,7 +258,8 @@ class Claimant:
         return (
             "p.event_id, p.source, p.origin, p.message_key, p.headers, p.payload, p.state, p.attempts,"
             f" {dialect_of(connection).seconds_since('p.parked_at')},"
-            " (SELECT 1 FROM pillarbox_inbox_event AS e WHERE e.consumer = p.consumer AND e.event_id = p.event_id),"
+            " (SELECT e.applied_at IS NOT NULL FROM pillarbox_inbox_event AS e"
+            " WHERE e.consumer = p.consumer AND e.event_id = p.event_id),"
             f" p.succeeded_handlers, p.fingerprint, {dialect_of(connection).seconds_since('p.regular_retry_at')}"
         )
 
@@ -289,7 +292,7 @@ class Claimant:
         own = [each for each in releases if each.key_hash in holds and holds[each.key_hash].claim == self.token]
         finished, failures = [event_id for release in own for event_id in release.finished], {}
         for key_hash, (event_id, failure) in [(release.key_hash, release.failed) for release in own if release.failed]:
-            if find_records(connection, self.consumer, [event_id]):  # Only the response to the commit was lost.
+            if find_applied(connection, self.consumer, [event_id]):  # Only the response to the commit was lost.
                 finished.append(event_id)
             elif parking.record_failure(connection, self.consumer, key_hash, event_id, failure, ascii_only=ascii_only):
                 failures[event_id] = failure
@@ -336,4 +339,7 @@ def _to_event(row: Sequence[Any]) -> ParkedEvent:
     event_id, source, origin, key, headers, body, state, attempts, age, is_recorded, handlers, fingerprint, late = row
     message = (decode_json(key), decode_json(headers), bytes(body))
     retry = (decode_json(handlers) if handlers else (), fingerprint, max(0.0, -float(late or 0)))
-    return ParkedEvent(event_id, source, origin, *message, state, attempts, float(age), bool(is_recorded), *retry)
+    is_partly_committed = is_recorded is not None and not is_recorded  # It is NULL without a record.
+    return ParkedEvent(
+        event_id, source, origin, *message, state, attempts, float(age), bool(is_recorded), *retry, is_partly_committed
+    )

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable
+import re
+from collections.abc import Callable, Collection, Coroutine, Iterable
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from pillarbox.core.inbox.deduplication_sql import insert_record, insert_records
+from pillarbox.core.inbox.deduplication_sql import INBOX_TABLE, find_unfinished, insert_record, insert_records
 from pillarbox.db.application.multi_engine import track_multi_engine_sessions
 from pillarbox.db.application.sessions import (
     ApiClass,
@@ -21,8 +22,8 @@ from pillarbox.db.application.sessions import (
     sync_engine,
 )
 from pillarbox.db.application.transaction_state import begins_implicitly, is_autocommit
-from pillarbox.db.dialects import dialect_of
-from pillarbox.errors import InvalidEventError, NoTransactionError, UnsafeSavepointError
+from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
+from pillarbox.errors import InvalidEventError, NoTransactionError, PartialCommitError, UnsafeSavepointError
 from pillarbox.events.ids import MAX_EVENT_ID
 from pillarbox.events.limits import check_name
 
@@ -34,6 +35,7 @@ BUSINESS_KEY_PREFIX: Final = "\x1f"
 T = TypeVar("T")
 AnyId = TypeVar("AnyId", bound=UUID | str)
 
+_PLAIN_TEXT: Final = re.compile(r"[A-Za-z0-9._~-]{1,100}")
 _SYNC_API: Final = ApiClass("Inbox", "AsyncInbox")
 _ASYNC_API: Final = ApiClass("AsyncInbox", "Inbox")
 
@@ -72,7 +74,8 @@ class Inbox:
         """Record an event in the session's transaction, unless it has been applied before.
 
         Call this before the transaction's other writes. A rollback also removes the record. If another transaction
-        is recording the same event, the call waits until that transaction commits or rolls back.
+        is recording the same event, the call waits until that transaction commits or rolls back. The first commit
+        makes the event count as applied, so commit only once, after all writes.
 
         Args:
             session: The SQLAlchemy session or connection, or the plain psycopg or PyMySQL connection, that applies the
@@ -89,13 +92,14 @@ class Inbox:
             TransactionError: The session is closed (PB-022).
             TransactionError: On SQLite, releasing the current savepoint could commit the record early (PB-024).
             TransactionError: The session is async; use ``AsyncInbox`` (PB-027).
+            ConsumerError: A handler with the same consumer name has committed only part of the event (PB-054).
 
         Example:
             with Session(engine) as session, session.begin():
                 if inbox.once(session, webhook["id"]):
                     session.add(Payment(amount=webhook["amount"]))
         """
-        return self._insert(session, insert_record, _check_event_id(event_id))
+        return self._insert(session, _record_event, check_event_id(event_id))
 
     def once_by_key(self, session: Target, key: str) -> bool:
         """Deduplicate by a business key, such as an invoice number. Use this if duplicates have different event IDs.
@@ -140,8 +144,8 @@ class Inbox:
         """
         ids_by_text: dict[str, AnyId] = {}
         for event_id in event_ids:
-            ids_by_text.setdefault(_check_event_id(event_id), event_id)
-        new_ids = self._insert(session, insert_records, ids_by_text)
+            ids_by_text.setdefault(check_event_id(event_id), event_id)
+        new_ids = self._insert(session, _record_events, ids_by_text)
         return [event_id for text, event_id in ids_by_text.items() if text in new_ids]
 
     def _insert(self, session: Target, insert: Callable[[Connection, str, Any], T], ids: object) -> T:
@@ -256,7 +260,53 @@ class AsyncInbox:
         return run_when_awaited(session, _ASYNC_API, "once_each()", lambda sync: self._inbox.once_each(sync, ids))
 
 
-def _check_event_id(event_id: object) -> str:
+def inbox_connection_of(inbox: Inbox, session: Target) -> Connection:
+    """Return the connection on which ``inbox`` would write a record, or raise the errors of `Inbox.once`."""
+    return inbox._connection(session)
+
+
+def _record_event(connection: Connection, consumer: str, event_id: str) -> bool:
+    is_new = insert_record(connection, consumer, event_id)
+    if not is_new:
+        refuse_unfinished(connection, consumer, [event_id])
+    return is_new
+
+
+def _record_events(connection: Connection, consumer: str, event_ids: Collection[str]) -> set[str]:
+    new_ids = insert_records(connection, consumer, event_ids)
+    refuse_unfinished(connection, consumer, set(event_ids) - new_ids)
+    return new_ids
+
+
+def refuse_unfinished(
+    connection: Connection, consumer: str, event_ids: Collection[str], table: str = INBOX_TABLE
+) -> None:
+    """Raise PartialCommitError (PB-054) if any of these records is unfinished. The error has the SQL to resolve it."""
+    unfinished = sorted(find_unfinished(connection, consumer, event_ids, table))
+    if not unfinished:
+        return
+    ids = ", ".join(_quote(connection, event_id) for event_id in unfinished)
+    condition = f"WHERE consumer = {_quote(connection, consumer)} AND event_id IN ({ids}) AND applied_at IS NULL"
+    delete = f"DELETE FROM {table} {condition}"
+    finish = f"UPDATE {table} SET applied_at = {dialect_of(connection).now} {condition}"
+    raise PartialCommitError(
+        f"A handler of {consumer!r} committed part of its work and did not finish, so {ids} may be partly applied.",
+        fix=f"Check which writes exist. Either undo them, run this SQL, and send the message again: {delete};"
+        f" or complete them, and run: {finish};",
+    )
+
+
+def _quote(connection: Connection, text: str) -> str:
+    """Return a SQL literal for an operator to copy. An event ID is untrusted, so unusual text becomes hexadecimal."""
+    if _PLAIN_TEXT.fullmatch(text):
+        return f"'{text}'"
+    digits, dialect = text.encode().hex(), dialect_of(connection)
+    if dialect is POSTGRES:
+        return f"convert_from(decode('{digits}', 'hex'), 'UTF8')"
+    return f"_utf8mb4 X'{digits}'" if dialect is MYSQL else f"CAST(X'{digits}' AS text)"
+
+
+def check_event_id(event_id: object) -> str:
     if isinstance(event_id, UUID):
         return str(event_id)
     if not isinstance(event_id, str):

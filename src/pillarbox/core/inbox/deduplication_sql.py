@@ -1,5 +1,8 @@
 """The SQL that records that a consumer has applied an event. The inbox's primary key detects duplicates.
 
+Around a handler, the record is written in two steps: `start_records` inserts it *unfinished*, with ``applied_at`` NULL,
+and `finish_records` sets the time. An unfinished record never counts as applied. `insert_records` needs only one step.
+
 ==========  ===========================================  =========================================================
 database    one record                                   many records
 ==========  ===========================================  =========================================================
@@ -16,7 +19,7 @@ enables MySQL's CLIENT_FOUND_ROWS flag, so an existing row is counted too.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final
 
 from sqlalchemy import Connection, CursorResult
@@ -25,12 +28,15 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, Dialect, dialect_of, is_mariadb
 from pillarbox.db.drivers.private_sqlalchemy import get_engine_isolation_level
 from pillarbox.db.errors import ErrorKind, classify_error, sqlstate_of
-from pillarbox.db.raw_sql import array_literal, chunked, fetch, with_paramstyle
-from pillarbox.errors import InvalidEventError
+from pillarbox.db.raw_sql import array_literal, chunked, fetch, placeholders, with_paramstyle
+from pillarbox.errors import HandlerEndedTransactionError, InvalidEventError
 
 ROWS_PER_STATEMENT: Final = 400
 """With two parameters for each row, this stays below the 999 parameters of older SQLite versions."""
 
+INBOX_TABLE: Final = "pillarbox_inbox_event"
+
+_IN_FAILED_TRANSACTION: Final = "25P02"  # PostgreSQL's SQLSTATE
 _INSERT_INTO: Final = "INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at)"
 _SKIP_DUPLICATES: Final = "ON CONFLICT (consumer, event_id) DO NOTHING"
 _UNLESS_HELD: Final = "NOT EXISTS (SELECT 1 FROM pillarbox_inbox_hold WHERE key_hash IN ({}) AND consumer = ?)"
@@ -58,14 +64,21 @@ def insert_records(connection: Connection, consumer: str, event_ids: Iterable[st
     return _INSERTERS[dialect_of(connection)].insert_many(connection, consumer, ids)
 
 
-def insert_records_with_lock_timeout(
+def start_records(connection: Connection, consumer: str, event_ids: Iterable[str]) -> set[str]:
+    """Insert inbox records as ``insert_records`` does, but leave them unfinished."""
+    ids = sorted(set(event_ids))
+    _check_no_trailing_space(consumer, ids)
+    return _UNFINISHED_INSERTERS[dialect_of(connection)].insert_many(connection, consumer, ids)
+
+
+def start_records_with_lock_timeout(
     connection: Connection,
     consumer: str,
     event_ids: Sequence[str],
     idle_timeout: float,
     unless_held: Sequence[int] = (),
 ) -> set[str]:
-    """Insert inbox records as ``insert_records`` does, but raise a lock error instead of waiting for long.
+    """Insert unfinished records as ``start_records`` does, but raise a lock error instead of waiting for long.
 
     Another transaction may have locked the same record. If its process is frozen or its host is unreachable, the lock
     stays until the server ends that transaction. The INSERT itself limits the wait, so no extra round trip is needed.
@@ -81,34 +94,91 @@ def insert_records_with_lock_timeout(
     without them to find out which events are new.
     """
     _check_no_trailing_space(consumer, event_ids)
-    inserter = _INSERTERS[dialect_of(connection)]
+    inserter = _UNFINISHED_INSERTERS[dialect_of(connection)]
     if len(event_ids) > 1:
         return inserter.insert_many_nowait(connection, consumer, sorted(set(event_ids)), idle_timeout, unless_held)
     is_new = inserter.insert_nowait(connection, consumer, event_ids[0], idle_timeout, unless_held or _NO_HASHES)
     return set(event_ids) if is_new else set()
 
 
-def record_exists(connection: Connection, consumer: str, event_id: str) -> bool:
-    """Return whether the record is visible to the connection's transaction."""
-    return bool(find_records(connection, consumer, (event_id,)))
+def finish_records(connection: Connection, consumer: str, event_ids: Sequence[str], table: str = INBOX_TABLE) -> None:
+    """Mark started records as applied. Call this only after their handlers have returned, and commit afterwards.
+
+    ``table`` is the name of the inbox's table, which may include its quoted schema.
+
+    Raises:
+        HandlerEndedTransactionError: A record is gone, because the transaction was rolled back (PB-043).
+    """
+    rolled_back = "The transaction was rolled back while a handler ran, for example after an error that it caught."
+    finish = _finish_on_postgres if dialect_of(connection) is POSTGRES else _finish_with_update
+    try:
+        count = sum(finish(connection, consumer, ids, table) for ids in chunked(event_ids, ROWS_PER_STATEMENT))
+    except DBAPIError as error:
+        if error.orig is not None and sqlstate_of(error.orig) == _IN_FAILED_TRANSACTION:
+            raise HandlerEndedTransactionError(rolled_back) from error
+        raise
+    if count < len(event_ids):
+        raise HandlerEndedTransactionError(rolled_back)
 
 
-def find_records(connection: Connection, consumer: str, event_ids: Sequence[str]) -> set[str]:
-    """Return the IDs whose records are visible to the connection's transaction. Pass at most ``ROWS_PER_STATEMENT``."""
-    if not event_ids:
-        return set()
-    placeholders = ", ".join("?" * len(event_ids))
-    # The explicit LIMIT overrides MySQL's sql_select_limit.
+def _finish_with_update(connection: Connection, consumer: str, event_ids: Sequence[str], table: str) -> int:
+    dialect = dialect_of(connection)
     sql = (
-        "SELECT event_id FROM pillarbox_inbox_event WHERE consumer = ?"
-        f" AND event_id IN ({placeholders}) LIMIT {len(event_ids)}"
+        f"UPDATE {table}{dialect.force_index()} SET applied_at = {dialect.now}"
+        f" WHERE consumer = ? AND event_id IN ({placeholders(event_ids)}) AND applied_at IS NULL"
     )
-    return {row[0] for row in _execute(connection, sql, (consumer, *event_ids))}
+    return _execute(connection, sql, (consumer, *event_ids)).rowcount
 
 
-def delete_record(connection: Connection, consumer: str, event_id: str) -> None:
-    """Delete a record that was committed before its event was fully applied."""
-    _execute(connection, "DELETE FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = ?", (consumer, event_id))
+def _finish_on_postgres(connection: Connection, consumer: str, event_ids: Sequence[str], table: str) -> int:
+    """Use an upsert, which always searches the primary key. A missing record is inserted unfinished, and not counted.
+
+    The server would keep scanning the table for a prepared UPDATE that it had planned while the inbox was empty.
+    """
+    ids: object
+    if len(event_ids) == 1:
+        rows, ids = "VALUES (?, ?)", event_ids[0]
+    else:
+        rows, ids = "SELECT CAST(? AS varchar), unnest(CAST(? AS varchar[]))", list(event_ids)
+    sql = (
+        f"INSERT INTO {table} AS e (consumer, event_id) {rows} ON CONFLICT (consumer, event_id)"
+        " DO UPDATE SET applied_at = clock_timestamp() WHERE e.applied_at IS NULL RETURNING applied_at IS NOT NULL"
+    )
+    results = fetch(connection, with_paramstyle(sql, connection.dialect.paramstyle), (consumer, ids))
+    return sum(is_finished for (is_finished,) in results)
+
+
+def find_applied(connection: Connection, consumer: str, event_ids: Collection[str]) -> set[str]:
+    """Return the IDs whose finished records are visible to the connection's transaction."""
+    return _find_records(connection, consumer, event_ids, "applied_at IS NOT NULL", INBOX_TABLE)
+
+
+def find_unfinished(
+    connection: Connection, consumer: str, event_ids: Collection[str], table: str = INBOX_TABLE
+) -> set[str]:
+    """Return the IDs whose records are unfinished. Unless this transaction started them, a handler committed them."""
+    return _find_records(connection, consumer, event_ids, "applied_at IS NULL", table)
+
+
+def delete_unfinished(connection: Connection, consumer: str, event_ids: Collection[str]) -> None:
+    """Delete the evidence of partial commits. Only an operator's action may cause this."""
+    sql = "DELETE FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = ? AND applied_at IS NULL"
+    for event_id in sorted(find_unfinished(connection, consumer, event_ids)):
+        _execute(connection, sql, (consumer, event_id))
+
+
+def _find_records(
+    connection: Connection, consumer: str, event_ids: Collection[str], condition: str, table: str
+) -> set[str]:
+    found: set[str] = set()
+    for ids in chunked(list(event_ids), ROWS_PER_STATEMENT):
+        # The explicit LIMIT overrides MySQL's sql_select_limit.
+        sql = (
+            f"SELECT event_id FROM {table} WHERE consumer = ? AND event_id IN ({placeholders(ids)})"
+            f" AND {condition} LIMIT {len(ids)}"
+        )
+        found.update(_execute(connection, sql, (consumer, *ids)).scalars())
+    return found
 
 
 def _check_no_trailing_space(consumer: str, event_ids: Iterable[str]) -> None:
@@ -126,11 +196,14 @@ def _execute(connection: Connection, sql: str, parameters: tuple[Any, ...]) -> C
 
 
 class _Inserter(ABC):
-    """Inserts inbox records on one kind of database. By default, it inserts and catches the duplicate key error."""
+    """Inserts inbox records on one kind of database. By default, it inserts and catches the duplicate key error.
 
-    def __init__(self, dialect: Dialect) -> None:
-        self._now = dialect.now
-        self._row = f"(?, ?, {dialect.now})"
+    ``applied_at`` is the SQL for that column. The ``nowait`` methods always insert unfinished records.
+    """
+
+    def __init__(self, dialect: Dialect, applied_at: str) -> None:
+        self._applied_at = applied_at
+        self._row = f"(?, ?, {applied_at})"
         self._insert_values = f"{dialect.no_snapshot_check}{_INSERT_INTO} VALUES"
         self._insert_sql = f"{self._insert_values} {self._row}"
 
@@ -146,7 +219,7 @@ class _Inserter(ABC):
     def insert_nowait(
         self, connection: Connection, consumer: str, event_id: str, _idle_timeout: float, hashes: Sequence[int]
     ) -> bool:
-        sql = f"{_INSERT_INTO} SELECT ?, ?, {self._now} WHERE {_UNLESS_EVENT_HELD}"
+        sql = f"{_INSERT_INTO} SELECT ?, ?, NULL WHERE {_UNLESS_EVENT_HELD}"
         return self._try_insert(connection, sql, (consumer, event_id, *hashes, consumer))
 
     def insert_many_nowait(
@@ -157,7 +230,7 @@ class _Inserter(ABC):
         first_ids, other_ids = ids[:ROWS_PER_STATEMENT], ids[ROWS_PER_STATEMENT:]
         rows = "SELECT ? AS new_id" + " UNION ALL SELECT ?" * (len(first_ids) - 1)
         unless_held = _UNLESS_HELD.format(str([*hashes])[1:-1])
-        sql = f"{_INSERT_INTO} SELECT ?, new_id, {self._now} FROM ({rows}) AS new_ids WHERE {unless_held}"
+        sql = f"{_INSERT_INTO} SELECT ?, new_id, NULL FROM ({rows}) AS new_ids WHERE {unless_held}"
         if not self._try_insert(connection, sql, (consumer, *first_ids, consumer)):
             return set()
         return {*first_ids, *self.insert_many(connection, consumer, other_ids)}
@@ -206,7 +279,7 @@ class _MysqlInserter(_Inserter):
 
     _MARIADB_NOWAIT: Final = (
         f"/*M!100102 SET STATEMENT innodb_lock_wait_timeout = 1 FOR */ {_INSERT_INTO}"
-        f" SELECT ?, ?, UTC_TIMESTAMP(6) FROM DUAL WHERE {_UNLESS_EVENT_HELD}"
+        f" SELECT ?, ?, NULL FROM DUAL WHERE {_UNLESS_EVENT_HELD}"
     )
     # The subquery fails at once if another transaction has locked the record. Only MySQL 8.0.1+ runs the SQL in
     # /*!80001 … */. READ COMMITTED does not lock a missing key, so the subquery cannot cause the gap lock deadlock that
@@ -214,7 +287,7 @@ class _MysqlInserter(_Inserter):
     _MYSQL_NOWAIT: Final = (
         f"{_INSERT_INTO} SELECT ?, ?, /*!80001 COALESCE("
         "(SELECT applied_at FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = ? FOR UPDATE NOWAIT), */"
-        f" UTC_TIMESTAMP(6) /*!80001 ) */ FROM DUAL WHERE {_UNLESS_EVENT_HELD}"
+        f" NULL /*!80001 ) */ FROM DUAL WHERE {_UNLESS_EVENT_HELD}"
     )
 
     def insert_nowait(
@@ -231,7 +304,7 @@ class _MysqlInserter(_Inserter):
             if self._try_insert(connection, *self._build_multi_row_insert(consumer, ids)):
                 return set(ids)
             # Read without locks, because a locking read could scan and wait for unrelated rows of this consumer.
-            existing = find_records(connection, consumer, ids)
+            existing = find_applied(connection, consumer, ids)
             ids = [event_id for event_id in ids if event_id not in existing]
             if not ids:
                 return set()
@@ -264,12 +337,9 @@ class _PostgresInserter(_Inserter):
 
     _UNIQUE_VIOLATION: Final = "23505"
 
-    _INSERT: Final = f"{_INSERT_INTO} VALUES (?, ?, clock_timestamp()) {_SKIP_DUPLICATES} RETURNING 1"
     _INSERT_FROM_ARRAY: Final = (
-        f"{_INSERT_INTO} SELECT CAST(? AS varchar), new_id, clock_timestamp()"
-        " FROM unnest(CAST(? AS varchar[])) AS new_id"
+        f"{_INSERT_INTO} SELECT CAST(? AS varchar), new_id, {{applied_at}} FROM unnest(CAST(? AS varchar[])) AS new_id"
     )
-    _INSERT_MANY: Final = f"{_INSERT_FROM_ARRAY} {_SKIP_DUPLICATES} RETURNING event_id"
 
     # The NOWAIT statements call set_config() inside the INSERT, in a condition that is always true (<> '').
     # A timeout is set only if the session does not have one. After the insert, the lock timeout is reset so that it
@@ -283,12 +353,13 @@ class _PostgresInserter(_Inserter):
     _RESET_LOCK_TIMEOUT: Final = _replace_setting_sql("lock_timeout", "1001ms", "'0'")
     _INSERT_NOWAIT: Final = (
         "INSERT INTO pillarbox_inbox_event (applied_at, consumer, event_id)"
-        f" SELECT CASE WHEN {_SET_TIMEOUTS} <> '' THEN clock_timestamp() END, CAST(? AS varchar), CAST(? AS varchar)"
+        f" SELECT CASE WHEN {_SET_TIMEOUTS} <> '' THEN CAST(NULL AS timestamptz) END,"
+        " CAST(? AS varchar), CAST(? AS varchar)"
         f" WHERE {_UNLESS_HELD.format('CAST(? AS bigint), CAST(? AS bigint)')}"
         f" {_SKIP_DUPLICATES} RETURNING {_RESET_LOCK_TIMEOUT}"
     )
     _INSERT_MANY_NOWAIT: Final = (
-        f"WITH inserted AS ({_INSERT_FROM_ARRAY} WHERE (SELECT {_SET_TIMEOUTS} <> '')"
+        f"WITH inserted AS ({_INSERT_FROM_ARRAY.format(applied_at='NULL')} WHERE (SELECT {_SET_TIMEOUTS} <> '')"
         " AND NOT EXISTS (SELECT 1 FROM pillarbox_inbox_hold WHERE key_hash = ANY(CAST(CAST(? AS text) AS bigint[]))"
         f" AND consumer = ?) {_SKIP_DUPLICATES} RETURNING event_id)"
         f" SELECT ARRAY(SELECT event_id FROM inserted), {_RESET_LOCK_TIMEOUT}"
@@ -296,7 +367,8 @@ class _PostgresInserter(_Inserter):
 
     def insert(self, connection: Connection, consumer: str, event_id: str) -> bool:
         if not self._uses_snapshot_isolation(connection):
-            return _execute(connection, self._INSERT, (consumer, event_id)).first() is not None
+            sql = f"{self._insert_sql} {_SKIP_DUPLICATES} RETURNING 1"
+            return _execute(connection, sql, (consumer, event_id)).first() is not None
         try:
             with connection.begin_nested():
                 _execute(connection, self._insert_sql, (consumer, event_id))
@@ -326,11 +398,12 @@ class _PostgresInserter(_Inserter):
         return new_ids
 
     def _insert_chunk(self, connection: Connection, consumer: str, ids: list[str]) -> set[str]:
+        sql = f"{self._INSERT_FROM_ARRAY.format(applied_at=self._applied_at)} {_SKIP_DUPLICATES} RETURNING event_id"
         if not self._uses_snapshot_isolation(connection):
-            return {row[0] for row in _execute(connection, self._INSERT_MANY, (consumer, ids))}
+            return {row[0] for row in _execute(connection, sql, (consumer, ids))}
         try:
             with connection.begin_nested():
-                return {row[0] for row in _execute(connection, self._INSERT_MANY, (consumer, ids))}
+                return {row[0] for row in _execute(connection, sql, (consumer, ids))}
         except DBAPIError as error:
             if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
                 raise
@@ -353,8 +426,10 @@ class _PostgresInserter(_Inserter):
         return (level or connection.default_isolation_level) in ("REPEATABLE READ", "SERIALIZABLE")
 
 
-_INSERTERS: Final[dict[Dialect, _Inserter]] = {
-    POSTGRES: _PostgresInserter(POSTGRES),
-    MYSQL: _MysqlInserter(MYSQL),
-    SQLITE: _SqliteInserter(SQLITE),
+_INSERTER_CLASSES: Final[dict[Dialect, type[_Inserter]]] = {
+    POSTGRES: _PostgresInserter,
+    MYSQL: _MysqlInserter,
+    SQLITE: _SqliteInserter,
 }
+_INSERTERS: Final = {dialect: cls(dialect, dialect.now) for dialect, cls in _INSERTER_CLASSES.items()}
+_UNFINISHED_INSERTERS: Final = {dialect: cls(dialect, "NULL") for dialect, cls in _INSERTER_CLASSES.items()}

@@ -25,7 +25,7 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 from sqlalchemy import Connection
 
-from pillarbox.core.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_records
+from pillarbox.core.inbox.deduplication_sql import ROWS_PER_STATEMENT, delete_unfinished, insert_records
 from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.raw_sql import chunked, chunked_by_weight, encode_json, execute, placeholders
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_text
@@ -34,7 +34,7 @@ from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, TYPE
 from pillarbox.events.partitions import UNORDERED
 
 ParkedState = Literal["RETRY", "DEAD", "HELD"]
-FailureCause = Literal["no-handler", "effect-in-doubt", "crash-loop"]
+FailureCause = Literal["no-handler", "effect-in-doubt", "crash-loop", "partial-commit"]
 
 STATES: Final[tuple[ParkedState, ...]] = ("DEAD", "HELD", "RETRY")
 
@@ -153,7 +153,8 @@ def park(
 ) -> ParkResult:
     """Store events behind the parked events of their holds, in the order of ``events``.
 
-    An event is not stored if it is already parked, is recorded in the inbox, or was erased.
+    An event is not stored if it is already parked, is applied, or was erased. An event with an unfinished inbox record
+    is stored but not claimed, because its handlers must not start.
 
     Args:
         claims: By event ID, the claim to take if that event becomes the first of a new hold.
@@ -174,18 +175,20 @@ def park(
         if not (first_events := {event.key_hash: event for event in events}):
             return result
     last_positions = read_positions(connection, consumer, first_events, "DESC")
-    known_ids, erased_ids = _find_known(connection, consumer, [event.event_id for event in events])
+    known_ids, erased_ids, unfinished_ids = _find_known(connection, consumer, [event.event_id for event in events])
 
     positions, rows = dict(last_positions), []
     for event in events:
         if event.event_id not in known_ids and event.event_id not in result.stored:
-            if event.key_hash not in last_positions and event is first_events[event.key_hash]:
+            is_first = event.key_hash not in last_positions and event is first_events[event.key_hash]
+            if is_first and event.event_id not in unfinished_ids:
                 result.first.add(event.event_id)
             positions[event.key_hash] = positions.get(event.key_hash, 0) + 1
             rows.append((event, positions[event.key_hash]))
             result.stored.add(event.event_id)
     _insert_events(connection, consumer, rows, ascii_only)
     if erased_ids:
+        delete_unfinished(connection, consumer, erased_ids & unfinished_ids)
         insert_records(connection, consumer, erased_ids)
 
     # A new hold was scheduled for its first event. Correct the holds whose first event was not stored after all.
@@ -218,21 +221,20 @@ def insert_holds(connection: Connection, consumer: str, holds: Mapping[int, tupl
         execute(connection, f"{insert} VALUES {', '.join(rows)}{lock}", *parameters)
 
 
-def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str]) -> tuple[set[str], set[str]]:
-    """Return the IDs that are parked, recorded or erased, and separately the erased ones."""
-    known_ids, erased_ids = set[str](), set[str]()
+def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str]) -> tuple[set[str], set[str], set[str]]:
+    """Return the IDs that are parked, applied or erased, then only the erased ones, and then the unfinished ones."""
+    found: dict[str, set[str]] = {"known": set(), "erased": set(), "unfinished": set()}
     for ids in chunked(event_ids, ROWS_PER_STATEMENT):
         matches = f"event_id IN ({placeholders(ids)})"
         sql = (
-            f"SELECT event_id, 0 FROM pillarbox_inbox_event WHERE consumer = ? AND {matches}"
-            f" UNION ALL SELECT event_id, 0 FROM pillarbox_inbox_parked WHERE consumer = ? AND {matches}"
-            f" UNION ALL SELECT event_id, 1 FROM pillarbox_inbox_erasure WHERE {matches} LIMIT {3 * len(ids)}"
+            "SELECT event_id, CASE WHEN applied_at IS NULL THEN 'unfinished' ELSE 'known' END"
+            f" FROM pillarbox_inbox_event WHERE consumer = ? AND {matches}"
+            f" UNION ALL SELECT event_id, 'known' FROM pillarbox_inbox_parked WHERE consumer = ? AND {matches}"
+            f" UNION ALL SELECT event_id, 'erased' FROM pillarbox_inbox_erasure WHERE {matches} LIMIT {3 * len(ids)}"
         )
-        for event_id, is_erased in execute(connection, sql, consumer, *ids, consumer, *ids, *ids):
-            known_ids.add(event_id)
-            if is_erased:
-                erased_ids.add(event_id)
-    return known_ids, erased_ids
+        for event_id, kind in execute(connection, sql, consumer, *ids, consumer, *ids, *ids):
+            found[kind].add(event_id)
+    return found["known"] | found["erased"], found["erased"], found["unfinished"]
 
 
 def find_erased(connection: Connection, event_ids: Sequence[str]) -> list[str]:

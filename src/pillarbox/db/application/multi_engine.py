@@ -93,6 +93,11 @@ def engines_written_to(session: Session) -> Sequence[Engine]:
     return [branch.engine for branch in branches if branch.wrote_business_data]
 
 
+def writes_business_data(statement: str) -> bool:
+    """Return False if a statement looks like a read, or writes an event or an inbox record."""
+    return not _READS.match(statement) and not _PILLARBOX_TABLES.search(statement)
+
+
 def _after_session_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     if not transaction.nested:
         track_session(session, just_begun=connection)

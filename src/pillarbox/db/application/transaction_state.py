@@ -18,7 +18,6 @@ from pillarbox.db.drivers.private_sqlalchemy import get_engine_isolation_level
 _MYSQL_STATUS_IN_TRANS: Final = 1
 _PQTRANS_IDLE: Final = 0
 _PQTRANS_ACTIVE: Final = 1
-_PQTRANS_INERROR: Final = 3
 _SQLITE_LEGACY_TRANSACTION_CONTROL: Final = -1  # The sqlite3 module has this constant from Python 3.12.
 
 
@@ -28,13 +27,11 @@ class Driver(NamedTuple):
     Attributes:
         autocommits: Whether each statement commits by itself.
         in_transaction: Whether the server has an open transaction, or None if the driver does not report that.
-        failed: Whether an error has aborted the transaction. False if the driver does not report that.
         busy: Whether the driver is still waiting for a result, and so cannot run another statement.
     """
 
     autocommits: Callable[[Connection], bool]
     in_transaction: Callable[[Connection], bool | None] = lambda _connection: None
-    failed: Callable[[Connection], bool] = lambda _connection: False
     busy: Callable[[Connection], bool] = lambda _connection: False
 
 
@@ -104,7 +101,6 @@ _SQLITE: Final = Driver(_sqlite_autocommits, lambda connection: bool(_driver_con
 _LIBPQ: Final = Driver(
     _postgres_autocommits,
     in_transaction=lambda connection: _libpq_status(connection) != _PQTRANS_IDLE,
-    failed=lambda connection: _libpq_status(connection) == _PQTRANS_INERROR,
     busy=lambda connection: _libpq_status(connection) == _PQTRANS_ACTIVE,
 )
 

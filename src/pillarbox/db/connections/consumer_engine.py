@@ -14,7 +14,7 @@ from sqlalchemy import URL, Engine, create_engine
 from sqlalchemy.exc import ArgumentError
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from pillarbox.db.connections.credentials import SYNC_EQUIVALENTS
+from pillarbox.db.connections.credentials import SYNC_EQUIVALENTS, Database, url_of
 from pillarbox.db.connections.engines import sqlite_engine, use_explicit_begin, with_default_driver
 from pillarbox.db.connections.pooler import support_poolers
 from pillarbox.db.connections.tls import enforce_tls
@@ -85,3 +85,7 @@ def is_async_url(url: str) -> bool:
     (True, False)
     """
     return url.partition("://")[0].partition("+")[2] in SYNC_EQUIVALENTS
+
+
+def is_async_database(database: Database) -> bool:
+    return isinstance(database, AsyncEngine) or is_async_url(str(url_of(database)))

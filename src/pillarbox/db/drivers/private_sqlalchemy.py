@@ -13,7 +13,7 @@ from functools import partial
 from inspect import getclosurevars, isfunction
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import ClauseElement, Connection, Dialect, Engine, NullPool, event
+from sqlalchemy import ClauseElement, Connection, Dialect, Engine, NullPool, Transaction, event
 from sqlalchemy.engine import base
 from sqlalchemy.pool import ConnectionPoolEntry
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 _CREDENTIALS: Final = "connect with the application's current credentials"
 _SAME_DATABASE: Final = "write an event to the same database as the business data"
 _COMMIT_GUARD: Final = "refuse the commit of a transaction that has lost an event"
+_DEFERRED_COMMIT: Final = "commit a session only after its handler has finished"
 _TIMEOUTS: Final = "give a consumer's connections their own timeouts"
 
 _listen_lock = threading.Lock()
@@ -143,6 +144,19 @@ def get_session_binds(session: Session) -> list[Engine | Connection]:
 def get_session_connections(transaction: SessionTransaction) -> list[Connection]:
     """Return the connections on which a session's transaction has begun, without opening any."""
     return list(dict.fromkeys(entry[0] for entry in vars(transaction)["_connections"].values()))
+
+
+@private_api("SQLAlchemy", _DEFERRED_COMMIT)
+def get_transactions_to_commit(transaction: SessionTransaction) -> list[Transaction]:
+    """Return the transactions that a session's commit would commit, one for each connection."""
+    entries = dict.fromkeys(vars(transaction)["_connections"].values())
+    return [connection_transaction for _, connection_transaction, should_commit, _ in entries if should_commit]
+
+
+@private_api("SQLAlchemy", _DEFERRED_COMMIT)
+def get_session_listeners(session: Session, name: str) -> list[Callable[..., object]]:
+    """Return the listeners of a session event, including those of the session's class and sessionmaker."""
+    return list(getattr(session.dispatch, name))
 
 
 @private_api("SQLAlchemy", _SAME_DATABASE)

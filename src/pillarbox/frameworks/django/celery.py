@@ -9,12 +9,12 @@ from typing import Any
 
 from django.db import connections, transaction
 
-from pillarbox.core.consumer.handling.once import Function, check_function
+from pillarbox.core.consumer.handling.once import Function, OnceRecords, check_function
 from pillarbox.core.inbox.deduplication import Inbox
 from pillarbox.errors import HandlerEndedTransactionError
 from pillarbox.frameworks.celery.tasks import make_signature, run_once, submit
-from pillarbox.frameworks.django import conf, inbox, outbox
-from pillarbox.frameworks.django.transactions import require_atomic
+from pillarbox.frameworks.django import conf, outbox
+from pillarbox.frameworks.django.transactions import borrow_connection, require_atomic
 from pillarbox.support import faultpoints
 from pillarbox.support.introspection import signature_of
 
@@ -121,15 +121,17 @@ def once(consumer: str, *, using: conf.Using = None) -> Callable[[Function], Fun
 
 @contextmanager
 def _inbox_transaction(consumer: str, alias: str, ids: list[str]) -> Iterator[list[str]]:
-    with transaction.atomic(alias):
-        new_ids = [task_id for task_id in ids if inbox.once(consumer, task_id, using=alias)]
-        yield new_ids
-        # If the task caught a database error, Django or the database may roll back silently. To detect that, insert
-        # the inbox records again: `inbox.once` returns True only if the first insert was rolled back.
-        if connections[alias].needs_rollback or any(inbox.once(consumer, task_id, using=alias) for task_id in new_ids):
+    records = OnceRecords(consumer, ids)
+    with records.report_partial_commit(lambda: borrow_connection(alias)), transaction.atomic(alias):
+        with borrow_connection(alias) as connection:
+            records.start(connection)
+        yield records.new_ids
+        if connections[alias].needs_rollback:  # Django would roll back without an error.
             raise HandlerEndedTransactionError(
                 "The task returned, but its transaction was broken or closed.",
                 fix="Catch database errors around an inner transaction.atomic(), and leave the connection open.",
             )
+        with borrow_connection(alias) as connection:
+            records.finish(connection)
         faultpoints.reach("consumer.after-handler")
     faultpoints.reach("consumer.after-commit")

@@ -16,10 +16,9 @@ from django.utils import timezone, translation
 from django.utils.functional import SimpleLazyObject
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import Session
 
 from pillarbox.core.consumer.handling.connection_pool import Borrower, OpenConnection
-from pillarbox.core.consumer.handling.handler_calls import EXIT_ERRORS
+from pillarbox.core.consumer.handling.handler_calls import EXIT_ERRORS, HandlerTransaction
 from pillarbox.core.consumer.handling.handler_timeout import HandlerWatchdog
 from pillarbox.core.consumer.handling.handlers import Handler, HandlerArgument
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
@@ -100,9 +99,9 @@ class DjangoInboxConnection(InboxConnection):
         """Use a transaction, because Django controls the connection's autocommit mode."""
         return self.write(work)
 
-    def end(self, session: Session) -> None:
+    def end(self) -> None:
         """End the transaction, and return connections to other databases to their pools, for other workers to use."""
-        super().end(session)
+        super().end()
         self._statement_error = None
         if not self._db.in_atomic_block:
             for other in connections.all(initialized_only=True):
@@ -221,19 +220,21 @@ class DjangoInboxConnection(InboxConnection):
             connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
         super()._prepare_write(connection, opened)
 
-    def _call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
+    def _call(
+        self, handler: Handler, events: Sequence[HandlerArgument], transaction: HandlerTransaction | None
+    ) -> None:
         if self._watchdog is not None:  # Before asgiref 3.8, these belong to the thread, not to context variables.
             translation.deactivate()
             timezone.deactivate()
-        if session is None:
-            super()._call(handler, events, session)
+        if transaction is None:
+            super()._call(handler, events, transaction)
             return
         db = self._db
         self._statement_error = None
         depth, callback_count = len(db.atomic_blocks), len(db.run_on_commit)
         try:
             with db.execute_wrapper(self._execute_guarded):
-                super()._call(handler, events, session)
+                super()._call(handler, events, transaction)
         finally:
             if db.closed_in_transaction:
                 raise HandlerEndedTransactionError(

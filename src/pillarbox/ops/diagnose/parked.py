@@ -21,6 +21,9 @@ MIN_PARKED_IN_A_ROW: Final = 5
 CAUSES_QUOTING_HANDLERS: Final = ("consumer-failing", "consumer-held-keys", "consumer-dead-letters", "consumer-retries")
 """The evidence of these findings consists of handlers' errors, which can contain payloads."""
 
+_UNDO_PARTIAL_COMMIT: Final = gettext(
+    "A handler has committed part of its work. Undo those writes before you replay the event."
+)
 _RESOLVE_EFFECT: Final = gettext("Resolve the external effect if it is still in doubt, then replay the events.")
 
 
@@ -64,6 +67,8 @@ def _report_failing(parked: ParkedFacts, facts: Facts) -> Finding:
     advice = gettext("Fix the handler or the service that it calls, then run the events again.")
     if _has_effect_in_doubt(parked) and not parked.count("RETRY"):
         advice = _RESOLVE_EFFECT
+    elif parked.causes.get("DEAD") == "partial-commit":
+        advice = _UNDO_PARTIAL_COMMIT
     return Finding(
         "consumer-failing",
         "critical",
@@ -124,6 +129,8 @@ def _build_finding(
     """Build a finding about the `affected` events, whose cause is the failed events in `state`."""
     if state == "DEAD" and _has_effect_in_doubt(parked):
         advice = _RESOLVE_EFFECT
+    elif parked.causes.get(state) == "partial-commit":
+        advice = _UNDO_PARTIAL_COMMIT
     return Finding(
         cause,
         severity,

@@ -33,6 +33,7 @@ HOLD_CONSUMER: Final[ColumnElement[str]] = inbox_hold.c.consumer + func.substr(i
 
 _SAMPLE_SIZE: Final = 1_000
 _record: Final = inbox_event.c
+_IS_APPLIED: Final = _record.applied_at.is_not(None)
 _effect: Final = inbox_effect.c
 
 
@@ -73,7 +74,7 @@ def list_consumers(connection: Connection, *, optional: bool) -> list[str] | Non
 def read_applied_times(connection: Connection, event_id: str, consumers: Sequence[str]) -> dict[str, datetime]:
     """Return when each of these consumers applied the event. Consumers that have not applied it are omitted."""
     query = select(_record.consumer, _record.applied_at).where(
-        _record.consumer.in_(consumers), _record.event_id == event_id
+        _record.consumer.in_(consumers), _record.event_id == event_id, _IS_APPLIED
     )
     return {consumer: aware(applied_at) for consumer, applied_at in connection.execute(query)}
 
@@ -90,7 +91,7 @@ def resolve_producer_id(connection: Connection, event_id: str) -> str:
 
 
 def has_applied_any(connection: Connection, consumer: str, event_ids: Sequence[str]) -> bool:
-    query = select(_record.event_id).where(_record.consumer == consumer, _record.event_id.in_(event_ids))
+    query = select(_record.event_id).where(_record.consumer == consumer, _record.event_id.in_(event_ids), _IS_APPLIED)
     return connection.scalar(query.limit(1)) is not None
 
 
@@ -101,7 +102,7 @@ def find_received(connection: Connection, consumer: str, event_ids: Sequence[str
         select(table.c.event_id).where(table.c.consumer == consumer, table.c.event_id.in_(event_ids))
         for table in (inbox_event, inbox_parked)
     )
-    return set(connection.scalars(applied.union_all(parked)))
+    return set(connection.scalars(applied.where(_IS_APPLIED).union_all(parked)))
 
 
 def is_read_only(connection: Connection) -> bool:
@@ -121,7 +122,7 @@ def read_latest_applied(connection: Connection, consumer: str, now: datetime) ->
     # IDs that are not UUIDv7 may sort after the newest event. To skip them, ignore IDs that start with a future time.
     future_id_prefix = f"{int(now.timestamp() + 3_600) * 1000:012x}"[:8]
     query = with_index(select(_record.event_id, _record.applied_at), inbox_event).where(
-        _record.consumer == consumer, _record.event_id < future_id_prefix
+        _record.consumer == consumer, _record.event_id < future_id_prefix, _IS_APPLIED
     )
     row = connection.execute(query.order_by(_record.event_id.desc()).limit(1)).first()
     if row is None or not (timestamp := re.match(r"([0-9a-f]{8})-([0-9a-f]{4})-7", row.event_id)):

@@ -107,9 +107,9 @@ def test_a_shared_connection_gets_the_idle_timeout_of_the_consumer_that_uses_it(
     with closing(ConnectionPool(1)) as pool:
         for handler_timeout in (None, 3600, None):
             inbox = InboxConnection(engine, HandlerWatchdog("stock", handler_timeout, lambda: None), Borrower(pool))
-            session = inbox.begin()
-            timeouts.append(session.connection().exec_driver_sql(sql).scalar())
-            inbox.end(session)
+            connection = inbox.begin()
+            timeouts.append(connection.exec_driver_sql(sql).scalar())
+            inbox.end()
     assert timeouts == [600, 7200, 600]
 
 
@@ -237,7 +237,7 @@ def test_the_schema_map_of_a_handler_does_not_reach_the_next_transaction(databas
     with closing(ConnectionPool(1)) as pool:
         for tenant in ("acme", "globex"):
             with closing(InboxConnection(engine, None, Borrower(pool))) as inbox:
-                session = inbox.begin()
-                assert session.connection().get_execution_options()["schema_translate_map"] == default
-                session.connection().execution_options(schema_translate_map={"tenant": tenant})
-                inbox.end(session)
+                connection = inbox.begin()
+                assert connection.get_execution_options()["schema_translate_map"] == default
+                connection.execution_options(schema_translate_map={"tenant": tenant})
+                inbox.end()

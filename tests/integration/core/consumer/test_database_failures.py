@@ -19,8 +19,7 @@ from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.core.consumer.handling import inbox_connection
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.handling.transaction_guard import TransactionGuard
-from pillarbox.core.inbox.deduplication_sql import insert_record, insert_records_with_lock_timeout
+from pillarbox.core.inbox.deduplication_sql import insert_record, start_records_with_lock_timeout
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, InvalidConsumerError, TablesMissingError
@@ -411,69 +410,6 @@ def test_handler_that_ends_the_transaction_does_not_affect_the_rest_of_its_batch
     )
 
 
-def test_commit_that_cannot_be_intercepted_is_detected(direct: Engine) -> None:
-    """The event is dead-lettered without retries, and its inbox record is removed."""
-    harness = ConsumerHarness(InMemory(), direct)
-    consumer = harness.consumer()
-
-    @consumer.on("thing.happened")
-    def handle(event: Received[Thing], session: Session) -> None:
-        write_effect(session, event.id, "before")
-        session.execute(text("/*! COMMIT */" if direct.dialect.name == "mysql" else "SELECT 1; COMMIT"))
-        write_effect(session, event.id, "after")
-
-    harness.send(harness.message())
-    with consumer.start() as running:
-        harness.wait_until_finished(running, consumer, 1)
-    (dead,) = harness.dead_letters(consumer)
-    assert "PB-043" in dead.error
-    assert "may have been committed" in dead.error
-    assert (dead.attempts, harness.notes(), harness.inbox_count(consumer)) == (1, ["before"], 0)
-
-
-@pytest.mark.parametrize("next_step", ["raise", "write", "rollback", "commit"])
-@pytest.mark.parametrize("driver_call", ["commit", "rollback"])
-def test_no_event_is_lost_whatever_a_handler_does_after_the_driver_has_ended_its_transaction(
-    direct: Engine, driver_call: str, next_step: str
-) -> None:
-    """A commit includes the inbox records of the batch's later events. A rollback undoes its earlier events."""
-    harness = ConsumerHarness(InMemory(), direct)
-    consumer = harness.consumer(batch=3, workers=1, retry=QUICK_RETRY)
-
-    @consumer.on("thing.happened")
-    def handle(event: Received[Thing], session: Session) -> None:
-        write_effect(session, event.id, str(event.payload.n))
-        if event.payload.n != 1:
-            return
-        getattr(session.connection().connection, driver_call)()
-        if next_step == "raise":
-            raise ValueError("out of stock")
-        if next_step == "write":
-            write_effect(session, event.id, "in a new transaction")
-        else:
-            getattr(session, next_step)()
-
-    harness.send(*[harness.message(n, key=f"k{n}") for n in range(3)])
-    with consumer.start() as running:
-        harness.wait_until_finished(running, consumer, 3)
-    assert sorted(harness.notes()) == (["0", "1", "2"] if driver_call == "commit" else ["0", "2"])
-    assert harness.inbox_count(consumer) == 2
-    (dead,) = harness.dead_letters(consumer)
-    assert dead.attempts == (1 if driver_call == "commit" else QUICK_RETRY.max_attempts)
-    assert "PB-043" in dead.error or driver_call == "rollback"
-
-
-def test_handler_is_not_blamed_when_sqlite_rolls_back_by_itself(sqlite_url: str) -> None:
-    engine = consumer_engine(sqlite_url)
-    with engine.connect() as connection, Session(connection) as session:
-        guard = TransactionGuard(connection)
-        session.execute(text("CREATE TABLE stock (amount INTEGER NOT NULL)"))
-        with pytest.raises(SQLAlchemyError, match="NOT NULL"), guard.protect(session):
-            session.execute(text("INSERT OR ROLLBACK INTO stock VALUES (NULL)"))
-    engine.dispose()
-    assert not guard.ended_on_server
-
-
 def test_autocommit_engine_is_used_transactionally_or_rejected(direct: Engine, sqlite_url: str) -> None:
     engine = create_engine(direct.url, isolation_level="AUTOCOMMIT")
     harness = ConsumerHarness(InMemory(), engine)
@@ -529,9 +465,7 @@ def test_the_server_ends_the_transaction_of_a_frozen_consumer(direct: Engine, mo
     consumer, message = harness.recording_consumer(), harness.message()
     frozen, idle = InboxConnection(direct), InboxConnection(direct)
     assert idle.write(lambda connection: insert_record(connection, consumer.name, "before"))
-    insert_records_with_lock_timeout(
-        frozen.begin().connection(), consumer.name, [message.event_id], frozen.idle_timeout
-    )
+    start_records_with_lock_timeout(frozen.begin(), consumer.name, [message.event_id], frozen.idle_timeout)
     harness.send(message)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied == 1, WAIT)

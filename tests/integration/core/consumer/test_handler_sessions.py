@@ -1,94 +1,416 @@
-"""The session that a handler receives: custom session classes, and application code that calls `commit()`."""
+"""Code that was written for a request's session works in a handler, or fails loudly."""
 
-from __future__ import annotations
-
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Callable
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any
 
 import pytest
-from sqlalchemy import Engine
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session
+import sqlmodel
+from sqlalchemy import Engine, NullPool, create_engine, func, select, text, update
+from sqlalchemy.event import listen, listens_for
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker, with_loader_criteria
 
-from pillarbox import Received
-from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_in_memory import InMemory
+from pillarbox import Consumer, Event, Inbox, Outbox, Pillarbox, PillarboxError, Received, after_commit
+from pillarbox.core.consumer.handling.once import OnceHandler
+from pillarbox.db.schema import outbox_event
+from pillarbox.errors import PillarboxWarning
+from pillarbox.testing import OutboxRecorder
+from pillarbox_lab.conformance.consumer_harness import Thing, effect, write_effect
+from tests.integration.core.consumer import any_driver
+from tests.integration.core.consumer.any_driver import Service
+from tests.servers import unique
+
+driver, database, service = any_driver.driver, any_driver.database, any_driver.service
+
+SYNC_DRIVERS = ["sqlite+pysqlite", "postgres+psycopg", "mysql+pymysql"]
+ASYNC_DRIVERS = ["postgres+asyncpg", "mysql+asyncmy"]
+on_sync_drivers = pytest.mark.parametrize("driver", SYNC_DRIVERS, indirect=True)
+on_async_drivers = pytest.mark.parametrize("driver", ASYNC_DRIVERS, indirect=True)
+on_main_drivers = pytest.mark.parametrize("driver", [*SYNC_DRIVERS, *ASYNC_DRIVERS], indirect=True)
 
 
-@pytest.fixture(scope="module", params=["sqlite", "postgres", "mysql"])
-def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    with shared_database(request, request.param, tmp_path_factory) as engine:
-        yield engine
+class Base(DeclarativeBase):
+    pass
 
 
-class CustomSession(Session):
-    def record_effect(self, event_id: str) -> None:
-        write_effect(self, event_id)
+class Note(Base):
+    __table__ = effect
 
 
-class CustomAsyncSession(AsyncSession):
-    sync_session_class = CustomSession
-
-
-def application_function(session: Session, event_id: str, error: Exception | None = None) -> None:
-    """Commit and roll back several times, like code that was written for a web request."""
-    write_effect(session, event_id, "first")
+def save(session: Session, note: str) -> Any:
+    row = Note(event_id="", note=note)
+    session.add(row)
     session.commit()
-    write_effect(session, event_id, "undone")
+    session.refresh(row)
+    return row
+
+
+def count_events(database: Engine, topic: str) -> int:
+    with database.connect() as connection:
+        return connection.execute(select(func.count()).where(outbox_event.c.destination == topic)).scalar_one()
+
+
+# commit()
+
+
+@on_main_drivers
+@pytest.mark.matrix("each_case_and_database")
+def test_commits_and_later_changes_take_effect_once_after_the_handler(service: Service, database: Engine) -> None:
+    topic, visible = unique("follow-ups"), list[str]()
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        row = save(session, "saved")
+        visible.extend(service.harness.notes())
+        Outbox().add(session, Event({"id": row.seq}, type="note.saved"), to=topic)
+        row.note = "changed"
+        if event.attempt == 1:
+            raise TimeoutError("after the commit")
+
+    service.consume(service.consumer(work, database=service.engine), 10)
+    assert (service.harness.notes(), count_events(database, topic)) == (["changed"] * 10, 10)
+    assert "saved" not in visible
+
+
+def commit_in_a_savepoint(session: Session) -> None:
+    session.begin_nested()
+    session.commit()
+    assert not session.in_nested_transaction()
+
+
+COMMITS: dict[str, Callable[[Any], object]] = {
+    "class": Session.commit,
+    "transaction": lambda session: session.get_transaction().commit(),
+    "connection": lambda session: session.connection().commit(),
+    "savepoint": commit_in_a_savepoint,
+}
+
+
+@on_main_drivers
+@pytest.mark.parametrize("commit", COMMITS)
+def test_other_ways_to_commit_are_deferred_too(service: Service, commit: str) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        write_effect(session, event.id, str(event.attempt))
+        COMMITS[commit](session)
+        assert event.attempt == 2
+
+    service.consume(service.consumer(work))
+    assert service.harness.notes() == ["2"]
+
+
+@on_async_drivers
+def test_async_session_and_connection_can_commit(service: Service) -> None:
+    consumer = service.harness.consumer(database=service.sessions)
+
+    @consumer.on("thing.happened")
+    async def first(event: Received[Thing], session: AsyncSession) -> None:
+        session.add(Note(event_id="", note="session"))
+        await session.commit()
+
+    @consumer.on("thing.happened")
+    async def second(event: Received[Thing], connection: AsyncConnection) -> None:
+        await connection.execute(effect.insert().values(event_id="", note="connection"))
+        await connection.commit()
+        assert event.attempt == 2
+
+    service.consume(consumer)
+    assert service.harness.notes() == ["session", "connection"]
+
+
+@on_main_drivers
+@pytest.mark.parametrize("expires", [True, False])
+def test_commit_expires_objects_as_the_session_is_configured(service: Service, expires: bool) -> None:
+    service.sessions.configure(expire_on_commit=expires)
+    seen = []
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        row = save(session, "old")
+        session.execute(update(effect).values(note="new"))
+        session.commit()
+        seen.append(row.note)
+
+    service.consume(service.consumer(work))
+    assert seen == ["new" if expires else "old"]
+
+
+def roll_back_and_begin(session: Session) -> None:
     session.rollback()
-    write_effect(session, event_id, "second")
-    session.commit()
-    if error is not None:
-        raise error
+    with session.begin():
+        write_effect(session, "", "in a new transaction")
 
 
-def test_handler_receives_the_session_class_of_its_annotation(database: Engine) -> None:
-    harness = ConsumerHarness(InMemory(), database)
-    consumer = harness.consumer()
-
-    @consumer.on("thing.happened")
-    def handle(event: Received[Thing], session: CustomSession) -> None:
-        session.record_effect(event.id)
-
-    @consumer.on("thing.happened")
-    def second_handler(event: Received[Thing], session: Session) -> None:
-        assert isinstance(session, CustomSession)
-
-    harness.send(harness.message())
-    with consumer.start() as running:
-        harness.wait_until_finished(running, consumer, 1)
-    assert (consumer.stats.applied, len(harness.effects()), harness.inbox_count(consumer)) == (1, 1, 1)
+def close_and_save(session: Session) -> None:
+    session.close()
+    save(session, "in a new transaction")
 
 
-@pytest.mark.parametrize("database", ["postgres"], indirect=True)
-def test_async_handler_receives_the_session_class_of_its_annotation(database: Engine) -> None:
-    harness = ConsumerHarness(InMemory(), database)
-    consumer = harness.consumer(database=create_async_engine(database.url))
-
-    @consumer.on("thing.happened")
-    async def handle(event: Received[Thing], session: CustomAsyncSession) -> None:
-        await session.run_sync(lambda sync: sync.record_effect(event.id))  # type: ignore[attr-defined]
-
-    harness.send(harness.message())
-    with consumer.start() as running:
-        harness.wait_until_finished(running, consumer, 1)
-    assert (consumer.stats.applied, len(harness.effects())) == (1, 1)
+REFUSED: dict[str, Callable[[Any], object]] = {
+    "rollback": roll_back_and_begin,
+    "close": close_and_save,
+    "begin": lambda session: session.begin(),
+    "begin on the connection": lambda session: session.connection().begin(),
+    "rollback on the connection": lambda session: session.connection().rollback(),
+    "real commit": lambda session: session.connection().get_transaction().commit(),
+    "statement": lambda session: session.execute(text("COMMIT")),
+}
 
 
-@pytest.mark.parametrize("fails", [False, True], ids=["succeeds", "fails"])
-def test_commits_inside_a_savepoint_session_take_effect_only_if_the_handler_succeeds(
-    database: Engine, fails: bool
+@on_main_drivers
+@pytest.mark.parametrize("call", REFUSED)
+def test_refused_call_fails_the_attempt_even_if_the_handler_catches_the_error(service: Service, call: str) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        write_effect(session, event.id)
+        with suppress(Exception):
+            REFUSED[call](session)
+
+    (dead,) = service.harness.dead_letters(service.consume(service.consumer(work)))
+    assert ("PB-043" in dead.error, service.harness.notes()) == (True, [])
+
+
+@on_sync_drivers
+@pytest.mark.parametrize("call", REFUSED)
+def test_once_refuses_the_same_calls_and_defers_a_commit(service: Service, call: str) -> None:
+    handler = OnceHandler(Inbox(unique("tasks")), save)
+
+    def run_task(last_step: Callable[[Session], object]) -> None:
+        with service.sessions() as session, handler.transaction(session, ["t-1"]):
+            save(session, "saved")
+            last_step(session)
+
+    with pytest.raises(PillarboxError, match="PB-043"):
+        run_task(REFUSED[call])
+    assert service.harness.notes() == []
+    run_task(Session.commit)
+    assert service.harness.notes() == ["saved"]
+
+
+@on_sync_drivers
+def test_handler_that_rolls_back_and_raises_keeps_its_own_error(service: Service) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        write_effect(session, event.id)
+        session.rollback()
+        raise LookupError("no such order")
+
+    (dead,) = service.harness.dead_letters(service.consume(service.consumer(work)))
+    assert dead.error == "LookupError: no such order"
+
+
+# The sessionmaker
+
+
+@on_main_drivers
+@pytest.mark.matrix("each_case_and_database")
+def test_listeners_of_the_sessionmaker_add_events_and_hide_rows(service: Service, database: Engine) -> None:
+    topic, read = unique("audit"), list[str]()
+    with database.begin() as connection:
+        connection.execute(effect.insert().values(event_id="", note="deleted"))
+
+    @listens_for(service.session_class, "before_commit")
+    def add_events(session: Session) -> None:
+        for row in session.new:
+            Outbox().add(session, Event({"note": row.note}, type="note.saved"), to=topic)
+
+    @listens_for(service.session_class, "do_orm_execute")
+    def hide_deleted(state: Any) -> None:
+        state.statement = state.statement.options(with_loader_criteria(Note, effect.c.note != "deleted"))
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        save(session, "committed")
+        read.extend(row.note for row in session.scalars(select(Note)))
+        session.add(Note(event_id="", note="left pending"))
+
+    service.consume(service.consumer(work))
+    assert (read, count_events(database, topic)) == (["committed"], 2)
+
+
+@on_main_drivers
+@pytest.mark.parametrize("batch", [1, 3])
+def test_after_commit_listeners_get_the_changes_and_context_of_each_committed_call(
+    service: Service, batch: int
 ) -> None:
-    harness = ConsumerHarness(InMemory(), database)
-    consumer = harness.consumer()
+    """This is the usual way to keep a search index up to date."""
+    tenant, began, indexed, undone = ContextVar[str]("tenant"), set[str](), list[object](), list[object]()
+    failures = iter([True])
+    listen(service.session_class, "after_begin", lambda *_: began.add(tenant.get()))
+    listen(service.session_class, "before_commit", lambda session: session.info.update(new=list(session.new)))
+    listen(service.session_class, "after_rollback", undone.append)
+
+    @listens_for(service.session_class, "after_commit")
+    def index(session: Session) -> None:
+        indexed.extend((row.note, tenant.get(), row.note in service.harness.notes()) for row in session.info["new"])
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        session.add(Note(event_id="", note=event.key))
+        after_commit(session, lambda: indexed.append(event.key))
+        session.commit()
+        assert not next(failures, False)
+
+    @contextmanager
+    def use_tenant(call: Any) -> Any:
+        token = tenant.set(call.event.key)
+        yield
+        tenant.reset(token)
+
+    consumer = service.consumer(work, batch=batch)
+    consumer.add_middleware(use_tenant)
+    service.consume(consumer, 3)
+    service.consume(consumer, 3)
+    keys = ["k0", "k1", "k2"] * 2
+    assert sorted(indexed, key=str) == sorted([*keys, *((key, key, True) for key in keys)], key=str)
+    assert (began, len(undone)) == (set(keys), 1)
+
+
+@on_sync_drivers
+def test_listeners_that_may_rely_on_taking_turns_cause_a_warning_at_the_second_commit(service: Service) -> None:
+    calls = []
+    listen(service.sessions, "before_commit", lambda session: calls.append("before"))
+    listen(service.sessions, "after_commit", lambda session: calls.append("after"))
+    with pytest.warns(PillarboxWarning, match="commits more than once"):
+        service.consume(service.consumer(lambda session, event: (save(session, "1"), save(session, "2"))))
+    assert calls == ["before", "before", "after"]
+
+
+@on_main_drivers
+def test_error_in_an_after_commit_listener_is_logged(service: Service, caplog: pytest.LogCaptureFixture) -> None:
+    listen(service.session_class, "after_commit", lambda session: 1 / 0)
+    consumer = service.consume(service.consumer(lambda session, event: save(session, "saved")))
+    assert (service.harness.notes(), consumer.stats.applied, consumer.stats.retried) == (["saved"], 1, 0)
+    assert "ZeroDivisionError" in caplog.text
+
+
+@on_sync_drivers
+@pytest.mark.parametrize("route", ["binds", "get_bind", "argument"])
+@pytest.mark.parametrize("target", ["own engine", "other engine", "other options"])
+def test_session_can_choose_only_the_consumers_engine(service: Service, route: str, target: str) -> None:
+    engine: Any = service.engine
+    chosen = {
+        "own engine": engine,
+        "other engine": create_engine(engine.url, poolclass=NullPool),
+        "other options": engine.execution_options(schema_translate_map={None: "acme"}),
+    }[target]
+    if route == "binds":
+        service.sessions.configure(binds={effect: chosen})
+    elif route == "get_bind":
+        service.session_class.get_bind = lambda *_args, **_kwargs: chosen
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        with suppress(PillarboxError):
+            write_effect(session.connection({"bind": chosen}) if route == "argument" else session, event.id, "written")
+            assert session.get_bind() is session.connection()
+        session.commit()
+        assert event.attempt > 1
+
+    errors = [dead.error for dead in service.harness.dead_letters(service.consume(service.consumer(work)))]
+    if target == "own engine":
+        assert (service.harness.notes(), errors) == (["written"], [])
+    else:
+        assert (service.harness.notes(), "PB-021" in errors[0]) == ([], True)
+
+
+@on_sync_drivers
+@pytest.mark.parametrize("given", ["engine", "matching sessionmaker", "other sessionmaker"])
+def test_handler_gets_the_session_class_of_its_annotation_or_an_error(service: Service, given: str) -> None:
+    databases = {
+        "engine": service.engine,
+        "matching sessionmaker": sessionmaker(service.engine, class_=sqlmodel.Session),
+    }
+    consumer = service.harness.consumer(database=databases.get(given, service.sessions))
 
     @consumer.on("thing.happened")
-    def handle(event: Received[Thing], session: Session) -> None:
-        with Session(session.connection(), join_transaction_mode="create_savepoint") as nested:
-            application_function(nested, event.id, ValueError("after its commits") if fails else None)
+    def handle(event: Received[Thing], session: sqlmodel.Session) -> None:
+        assert save(session, "saved") is session.exec(sqlmodel.select(Note)).one()
 
-    harness.send(harness.message())
-    with consumer.start() as running:
-        harness.wait_until_finished(running, consumer, 1)
-    assert harness.notes() == ([] if fails else ["first", "second"])
-    assert (consumer.stats.applied, consumer.stats.dead) == ((0, 1) if fails else (1, 0))
+    errors = [dead.error for dead in service.harness.dead_letters(service.consume(consumer))]
+    if given in databases:
+        assert (service.harness.notes(), errors) == (["saved"], [])
+    else:
+        assert "PB-040" in errors[0]
+
+
+def test_sessionmaker_may_get_its_engine_later_but_a_scoped_session_is_refused() -> None:
+    sessions, engine = sessionmaker(), create_engine("sqlite://")
+    pillarbox = Pillarbox(sessions, broker="database")
+    with pytest.raises(PillarboxError, match="has no engine"):
+        pillarbox.install()
+    sessions.configure(bind=engine)
+    assert pillarbox.database is engine
+    with pytest.raises(PillarboxError, match="not a session or a scoped_session"):
+        Pillarbox(scoped_session(sessions), broker="database").install()
+
+
+@pytest.mark.parametrize("first_is_atomic", [True, False])
+def test_one_event_type_cannot_have_handlers_with_and_without_a_transaction(first_is_atomic: bool) -> None:
+    consumer = Consumer("stock", database="sqlite://", broker="database", sources=["orders"])
+    consumer.on("order.placed", atomic=first_is_atomic)(lambda event: None)
+    consumer.on("order.paid", atomic=not first_is_atomic)(lambda event: None)
+    with pytest.raises(PillarboxError, match=r"PB-040.*follow-up event.*second consumer.*start_at"):
+        consumer.on("order.placed", atomic=not first_is_atomic)(lambda event: None)
+
+
+# Tests that roll back
+
+
+def place_order(session: Session, service: Service) -> None:
+    session.add(Note(event_id="", note="order"))
+    Outbox().add(session, Event({"n": 0}, type="thing.happened"), to=service.harness.source)
+    session.commit()
+
+
+def create_shipping(service: Service) -> Consumer:
+    """The handler fails once, and then adds a follow-up event for itself."""
+    failures = iter([True])
+
+    def ship(session: Session, event: Received[Thing]) -> None:
+        save(session, f"saw {len(session.scalars(select(Note)).all())}")
+        if next(failures, False):
+            raise TimeoutError
+        if event.payload.n == 0:
+            Outbox().add(session, Event({"n": 1}, type="thing.happened"), to=service.harness.source)
+
+    return service.consumer(ship)
+
+
+@pytest.mark.parametrize("driver", SYNC_DRIVERS[1:], indirect=True)
+@pytest.mark.parametrize("mode", ["create_savepoint", "conditional_savepoint"])
+def test_deliver_to_runs_handlers_in_the_tests_transaction(
+    service: Service, pillarbox_outbox: OutboxRecorder, mode: str
+) -> None:
+    consumer = create_shipping(service)
+    with service.engine.connect() as connection:
+        transaction = connection.begin()
+        with service.sessions(bind=connection, join_transaction_mode=mode) as session:
+            place_order(session, service)
+            with pytest.raises(TimeoutError):
+                pillarbox_outbox.deliver_to(consumer)
+            assert pillarbox_outbox.deliver_to(consumer).applied == 1
+            assert session.scalars(select(effect.c.note)).all() == ["order", "saw 1"]
+            stats = pillarbox_outbox.deliver_to(consumer, again=True)
+            assert (stats.duplicates, stats.applied) == (1, 1)
+            session.commit()
+        transaction.rollback()
+    assert (service.harness.notes(), service.harness.inbox_count(consumer)) == ([], 0)
+
+
+@on_async_drivers
+def test_deliver_to_async_runs_handlers_in_the_tests_transaction(
+    service: Service, pillarbox_outbox: OutboxRecorder
+) -> None:
+    consumer = create_shipping(service)
+
+    async def run_test() -> None:
+        async with service.engine.connect() as connection:
+            transaction = await connection.begin()
+            async with service.sessions(bind=connection, join_transaction_mode="create_savepoint") as session:
+                await session.run_sync(place_order, service)
+                with pytest.raises(PillarboxError, match="deliver_to_async"):
+                    pillarbox_outbox.deliver_to(consumer)
+                with pytest.raises(TimeoutError):
+                    await pillarbox_outbox.deliver_to_async(consumer)
+                assert (await pillarbox_outbox.deliver_to_async(consumer)).applied == 1
+                assert (await session.scalars(select(effect.c.note))).all() == ["order", "saw 1"]
+            await transaction.rollback()
+
+    asyncio.run(run_test())
+    assert (service.harness.notes(), service.harness.inbox_count(consumer)) == ([], 0)

@@ -49,9 +49,9 @@ def test_handlers_keep_the_lock_timeout_of_the_application(engine: Engine) -> No
         original = read_lock_timeout(connection)
     with closing(InboxConnection(engine)) as inbox:
         assert inbox.write(read_lock_timeout) == inbox.write(read_lock_timeout) != original
-        session = inbox.begin()
-        assert read_lock_timeout(session.connection()) == original
-        inbox.end(session)
+        connection = inbox.begin()
+        assert read_lock_timeout(connection) == original
+        inbox.end()
         assert inbox.write(read_lock_timeout) != original
     with engine.connect() as connection:
         assert read_lock_timeout(connection) == original

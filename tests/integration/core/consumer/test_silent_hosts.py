@@ -133,7 +133,7 @@ def test_the_applications_timeout_wins_and_a_creator_gets_one_too(direct: Engine
 @on_postgres
 def test_the_server_releases_the_locks_of_a_host_that_vanished_in_a_handler(direct: Engine) -> None:
     vanished = InboxConnection(InboxConnection.prepare_engine(direct))
-    connection = vanished.begin().connection()
+    connection = vanished.begin()
     insert_record(connection, "stock", "vanished")
     silence_client(client_port(connection))
     try:

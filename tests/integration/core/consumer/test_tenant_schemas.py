@@ -1,16 +1,16 @@
 """A handler that selects a tenant's schema does not move the consumer's own reads and writes there."""
 
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import NamedTuple
 
 import pytest
 from sqlalchemy import Engine, NullPool, create_engine, text
-from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from pillarbox import ConsumerSettings, Event, Pillarbox, Received, install
+from pillarbox import ConsumerSettings, Event, Inbox, Pillarbox, Received, install
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.handling.once import OnceHandler
 from pillarbox.core.consumer.handling.unknown_types import OwnOutbox
 from tests.integration.core.consumer.deployments import on_both_databases
 from tests.servers import unique
@@ -60,9 +60,6 @@ def test_later_inbox_records_go_to_the_consumers_own_tables(engine: Engine, tena
     @consumer.on("order.created")
     def select_tenant(event: Received, session: Session) -> None:
         session.execute(text(tenant.select_sql))
-        # After a failed statement, the consumer looks for its record to see whether the transaction has survived.
-        with suppress(DBAPIError), session.begin_nested():
-            session.execute(text("SELECT * FROM no_such_table"))
 
     with engine.begin() as connection:
         pillarbox.add_all(connection, [Event({}, type="order.created", key="7") for _ in range(3)], to="orders")
@@ -72,6 +69,13 @@ def test_later_inbox_records_go_to_the_consumers_own_tables(engine: Engine, tena
         count_rows(engine, "pillarbox_inbox_event"),
         count_rows(engine, f"{tenant.schema}.pillarbox_inbox_event"),
     ) == (3, 0)
+
+
+def test_once_finishes_its_record_in_the_schema_where_it_started(engine: Engine, tenant: Tenant) -> None:
+    with Session(engine) as session, OnceHandler(Inbox("tasks"), count_rows).transaction(session, ["t-1"]):
+        session.execute(text(tenant.select_sql))
+    assert count_rows(engine, "pillarbox_inbox_event WHERE applied_at IS NOT NULL") == 1
+    assert count_rows(engine, f"{tenant.schema}.pillarbox_inbox_event") == 0
 
 
 def test_the_applications_events_are_still_recognized(engine: Engine, tenant: Tenant) -> None:

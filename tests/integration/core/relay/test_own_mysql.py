@@ -130,7 +130,7 @@ def test_sql_select_limit_does_not_truncate_results(
             Outbox().add_all(connection, events, to="orders")
             for event_id in ids:
                 inbox.insert_record(connection, "stock", event_id)
-            assert inbox.find_records(connection, "stock", ids) == set(ids)
+            assert inbox.find_applied(connection, "stock", ids) == set(ids)
         with running_relay(harness.url, broker) as active_relay:
             wait_until(lambda: active_relay.stats.sent == 60)
     finally:

@@ -62,7 +62,7 @@ def test_parameters_are_found_by_annotation_in_any_order_and_under_any_name(cons
     @consumer.on("order.created")
     def second(c: Connection, /, e: Received[dict[str, Any]]) -> None: ...
 
-    @consumer.on(OrderCreated)
+    @consumer.on(OrderCreated, atomic=True)
     def three(*, e: Received) -> None: ...
 
     handlers = runtime_of(consumer).handlers.for_type("order.created")
@@ -138,31 +138,6 @@ def test_a_return_type_that_exists_only_for_type_checkers_does_not_matter(consum
     assert consumer.event_types == ("order.created",)
 
 
-class RoutingSession(Session):
-    def get_bind(self, *arguments: Any, **options: Any) -> Any: ...
-
-
-class TenantSession(Session):
-    def __init__(self, tenant: str, **options: Any) -> None: ...
-
-
-class OrdersSession(Session): ...
-
-
-class BillingSession(Session): ...
-
-
-def test_handlers_with_unrelated_session_classes_are_rejected(consumer: Consumer) -> None:
-    @consumer.on(OrderCreated)
-    def first(event: Received[OrderCreated], session: OrdersSession) -> None: ...
-
-    expected = r"takes the session class BillingSession, but another handler takes OrdersSession"
-    with pytest.raises(InvalidHandlerError, match=expected):
-
-        @consumer.on(OrderPaid)
-        def second(event: Received[OrderPaid], session: BillingSession) -> None: ...
-
-
 def _missing(event: Received[OrderCreated], other: OnlyForTypeCheckers) -> None: ...
 def _unannotated(event, session) -> None: ...  # type: ignore[no-untyped-def]
 def _no_event(session: Session) -> None: ...
@@ -173,8 +148,6 @@ def _async_session(event: Received[OrderCreated], session: AsyncSession) -> None
 def _unsupported_parameter(event: Received[OrderCreated], name: str) -> None: ...
 def _other_type(event: Received[OrderPaid]) -> None: ...
 def _optional(event: Received[OrderCreated], session: Session | None) -> None: ...
-def _routing(event: Received[OrderCreated], session: RoutingSession) -> None: ...
-def _tenant_session(event: Received[OrderCreated], session: TenantSession) -> None: ...
 async def _async(event: Received[OrderCreated]) -> None: ...
 def _generator(event: Received[OrderCreated]) -> Any:
     yield event
@@ -193,8 +166,6 @@ def _generator(event: Received[OrderCreated]) -> Any:
         (_unsupported_parameter, "'name' of handler '_unsupported_parameter' is annotated str"),
         (_other_type, "registered for 'order.created' but takes a payload of 'order.paid'"),
         (_optional, "'session' of handler '_optional' is annotated"),
-        (_routing, "a RoutingSession, which chooses its engine itself"),
-        (_tenant_session, "a TenantSession, which does not accept the arguments of a Session"),
         (_async, "'_async' is async"),
         (_generator, "is a generator"),
     ],

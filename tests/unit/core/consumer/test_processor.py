@@ -51,10 +51,6 @@ def test_outage_ends_the_separate_attempts_of_a_failed_batch() -> None:
     assert process(Failed(ValueError()), OUTAGE) == [WaitForDatabase, NotAttempted]
 
 
-def test_event_that_its_transaction_left_out_is_not_finished() -> None:
-    assert process({0: Applied()}) == [Finished, NotAttempted]
-
-
 def test_steps_stay_in_order_if_a_later_event_cannot_be_decoded() -> None:
     assert process({0: Applied()}, bodies=[b"{}", b"not JSON"]) == [Finished, Park]
 

@@ -24,7 +24,6 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 from sqlalchemy import Engine, StaticPool, create_engine
-from sqlalchemy.orm import Session
 
 from pillarbox import FailurePolicy
 from pillarbox.brokers.consuming import IncomingMessage
@@ -37,7 +36,7 @@ from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.core.consumer.scheduling.worker_limits import Limits
 from pillarbox.core.consumer.work_queue import WorkQueue
 from pillarbox.core.inbox.claims import Claimant
-from pillarbox.core.inbox.deduplication_sql import insert_records, record_exists
+from pillarbox.core.inbox.deduplication_sql import find_applied, insert_records
 from pillarbox.core.inbox.parking import Failure, find_holds
 from pillarbox.db import schema
 from tests.unit.core.consumer.test_work_queue import create_context
@@ -57,10 +56,10 @@ def create_database() -> Engine:
 class PausingConnection(InboxConnection):
     """Returns control to the test before and after each transaction. The test may then raise an error here."""
 
-    def write_in_session(self, work: Callable[[Session], Any], session_class: Any = None) -> Any:
+    def write(self, work: Callable[..., Any]) -> Any:
         getcurrent().parent.switch()
-        with Session(self.engine) as session, session.begin():
-            result = work(session)
+        with self.engine.begin() as connection:
+            result = work(connection)
         getcurrent().parent.switch()
         return result
 
@@ -165,7 +164,7 @@ class QueueStateMachine(RuleBasedStateMachine):
         with self.engine.connect() as connection:
             if job.atomic and job.claim is None and find_holds(connection, "stock", [job.key_hash]):
                 return Park()
-            if job.atomic and record_exists(connection, "stock", job.event_id):
+            if job.atomic and find_applied(connection, "stock", [job.event_id]):
                 return Finished()
         is_record_locked = job.atomic and any(other.event_id == job.event_id for other in self.running)
         return Park(Failure("locked", job.attempts, 0.0)) if is_record_locked else None

@@ -12,7 +12,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack
 from contextvars import copy_context
 from dataclasses import dataclass
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
+
+from sqlalchemy.util import greenlet_spawn
 
 from pillarbox.core.consumer.handling.decoding import Received
 
@@ -33,7 +35,7 @@ class HandlerCall:
     Attributes:
         handler: The qualified name of the handler's function.
         events: The events that the handler receives. There is exactly one, unless it is a batch handler.
-        session: The ``Session`` or ``AsyncSession`` of the transaction, or None if the handler runs without one.
+        session: The handler's ``Session`` or ``AsyncSession``, or None if the handler runs without a transaction.
 
     Example:
         def tenant_context(call: HandlerCall):
@@ -53,6 +55,34 @@ class HandlerCall:
 Middleware = Callable[[HandlerCall], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 
 
+class HandlerTransaction(NamedTuple):
+    """The session and the connection that a handler can take. Both are async for an async handler."""
+
+    session: Any
+    connection: Any
+    write_pending_changes: Callable[[], None]
+
+
+def run_in_session(handler: Callable[[], object], transaction: HandlerTransaction, *, connect: bool) -> object:
+    """Call a handler, and write its changes. With ``connect``, run the session's ``after_begin`` listeners first."""
+    if connect:
+        transaction.session.connection()
+    result = handler()
+    transaction.write_pending_changes()
+    return result
+
+
+async def run_async_in_session(
+    handler: Callable[[], Awaitable[object]], transaction: HandlerTransaction, *, connect: bool
+) -> object:
+    """Do the same as `run_in_session` for an async handler."""
+    if connect:
+        await transaction.session.connection()
+    result = await handler()
+    await greenlet_spawn(transaction.write_pending_changes)
+    return result
+
+
 def run_in_middleware(middleware: Sequence[Middleware], call: HandlerCall, handler: Callable[[], object]) -> object:
     """Call a handler inside the middleware. Its exception propagates even if a middleware suppresses it."""
     failure: BaseException = RuntimeError(_SUPPRESSED)
@@ -64,8 +94,6 @@ def run_in_middleware(middleware: Sequence[Middleware], call: HandlerCall, handl
             stack.enter_context(context)
         try:
             result = handler()
-            if call.session is not None:
-                call.session.flush()  # Hooks that run during the flush may need the middleware's context.
         except BaseException as error:
             failure = error
             raise
@@ -87,8 +115,6 @@ async def run_async_in_middleware(
                 stack.enter_context(context)
         try:
             result = await handler()
-            if call.session is not None:
-                await call.session.flush()
         except BaseException as error:
             failure = error
             raise

@@ -17,10 +17,13 @@ from pillarbox.core.consumer.handling.decoding import FailedEvent, MalformedMess
 from pillarbox.core.consumer.handling.handler_calls import (
     EXIT_ERRORS,
     HandlerCall,
+    HandlerTransaction,
     Middleware,
     await_without_exit,
     run_async_in_middleware,
+    run_async_in_session,
     run_in_middleware,
+    run_in_session,
     to_handler_error,
 )
 from pillarbox.core.consumer.handling.parsing import MessageParser
@@ -69,28 +72,25 @@ class Handler(NamedTuple):
         return f"{self.name!r} (event {events[0].id}{more})"
 
     def call(
-        self,
-        events: Sequence[Any],
-        session: Any,
-        get_connection: Callable[[], object],
-        *,
-        asynchronous: bool = False,
+        self, events: Sequence[Any], transaction: HandlerTransaction | None, *, asynchronous: bool = False
     ) -> object:
         """Call the function. Unless the handler is batched, ``events`` must contain exactly one event.
 
         With ``asynchronous``, the function returns a coroutine, and so does this method.
         """
+        session = transaction.session if transaction else None
         roles, positional_only = self.signature.roles, self.signature.positional_only
-        values: dict[str, object] = {"session": session}
+        values: dict[str, object] = {"session": session, "connection": transaction.connection if transaction else None}
         if self.batched:
             values["events"] = list(events)
         else:
             (values["event"],) = events
-        if any(role == "connection" for _, role in roles):
-            values["connection"] = get_connection()
         args = [values[role] for name, role in roles if name in positional_only]
         kwargs = {name: values[role] for name, role in roles if name not in positional_only}
         call = partial(self.function, *args, **kwargs)
+        if transaction is not None:  # The session's listeners may need the middleware's context.
+            run_handler: Any = run_async_in_session if asynchronous else run_in_session
+            call = partial(run_handler, call, transaction, connect=self.signature.takes_connection)
         try:
             run: Any = run_async_in_middleware if asynchronous else run_in_middleware
             result = run(self.middleware, HandlerCall(self.name, events, session), call) if self.middleware else call()
@@ -124,13 +124,12 @@ class HandlerRegistry:
         self.ignored: tuple[str, ...] = ()
         self._by_type: dict[str, tuple[Handler, ...]] = {}
         self._payload_classes: dict[EventType, type] = {}
-        self._session_class: type[Any] | None = None
 
     def add(self, handler: Handler) -> None:
-        """Add a handler. If any handler of an event needs a transaction, it stays open while all of them run.
+        """Add a handler.
 
         Raises:
-            InvalidHandlerError: The handler's session class is incompatible with that of other handlers (PB-040).
+            InvalidHandlerError: Only some handlers of the event type would run in a transaction (PB-040).
             DuplicateEventTypeError: Another class has the same event type and version (PB-053). The two classes
                 could have different fields, and different upcasters (functions that convert older payloads).
         """
@@ -142,13 +141,12 @@ class HandlerRegistry:
                     f"Version {declared.version} of {declared.name!r} is already declared by {_full_name(existing)}, "
                     f"but the handler {handler.name!r} takes {_full_name(handler.payload_type)}."
                 )
-        self._update_session_class(handler)
+        self._refuse_mixed_handlers(handler)
         handlers = (*self.for_type(handler.event_type), handler._replace(middleware=self.middleware))
         ids = _identify_handlers([each.function for each in handlers])
         self._by_type[handler.event_type] = tuple(each._replace(id=ids[index]) for index, each in enumerate(handlers))
-        atomic = any(each.atomic for each in handlers)
-        shares_batch = any(each.batched for each in handlers) or (atomic and self._share_transactions)
-        self._modes[handler.event_type] = Mode(atomic, shares_batch)
+        shares_batch = any(each.batched for each in handlers) or (handler.atomic and self._share_transactions)
+        self._modes[handler.event_type] = Mode(handler.atomic, shares_batch)
         self.any_batched |= handler.batched
         modes = set(self._modes.values())
         self.all_atomic = all(mode.atomic for mode in modes)
@@ -169,19 +167,17 @@ class HandlerRegistry:
         event_type = incoming.headers.get(TYPE) or to_plain(incoming.headers).get(TYPE, "")
         return self._modes.get(event_type, _ATOMIC)
 
-    def _update_session_class(self, handler: Handler) -> None:
-        """Keep the most specific Session subclass that any handler requires, because handlers share their session."""
-        current, required = self._session_class, handler.signature.session_class
-        if current is None or required is None:
-            self._session_class = current or required
-        elif issubclass(required, current):
-            self._session_class = required
-        elif not issubclass(current, required):
-            raise InvalidHandlerError(
-                f"The handler {handler.name!r} takes the session class {required.__qualname__}, but another handler "
-                f"takes {current.__qualname__}. The handlers of a consumer share their session.",
-                fix="Annotate both with the same class, or with sqlalchemy.orm.Session.",
-            )
+    def _refuse_mixed_handlers(self, handler: Handler) -> None:
+        for other in self.for_type(handler.event_type):
+            if other.atomic != handler.atomic:
+                inside, outside = (handler, other) if handler.atomic else (other, handler)
+                raise InvalidHandlerError(
+                    f"The handler {inside.name!r} of {handler.event_type!r} runs in a transaction, but {outside.name!r}"
+                    " does not. It would run before that transaction commits, and wait for its locks.",
+                    fix=f"If {outside.name!r} needs the committed data, add a follow-up event in {inside.name!r}, and"
+                    " handle that event instead. Otherwise, register it on a second consumer. A new consumer also"
+                    " handles the broker's old events, unless you pass start_at='latest'.",
+                )
 
     def for_type(self, event_type: str) -> tuple[Handler, ...]:
         return self._by_type.get(event_type, ())

@@ -12,12 +12,14 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Any, Final, Self, TypeVar
 
-from sqlalchemy.engine import Connection, Engine
+from sqlalchemy.engine import Connection, Engine, Transaction
 from sqlalchemy.exc import DBAPIError, OperationalError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
-from sqlalchemy.orm import Session
 
 from pillarbox.core.consumer.handling.connection_pool import Borrower, OpenConnection
+from pillarbox.core.consumer.handling.deferred_commit import DeferredCommit
+from pillarbox.core.consumer.handling.handler_calls import HandlerTransaction
+from pillarbox.core.consumer.handling.handler_sessions import HandlerSessions
 from pillarbox.core.consumer.handling.handler_timeout import (
     HandlerWatchdog,
     Interrupter,
@@ -84,6 +86,8 @@ class InboxConnection:
         self._watchdog = watchdog
         self._borrower = borrower
         self._opened: OpenConnection | None = None
+        self._transaction: Transaction | None = None
+        self._deferred_commits: list[DeferredCommit] = []  # one for each call of a handler in that transaction
         self._must_reconnect = self._server_failed = False
 
     @property
@@ -156,11 +160,15 @@ class InboxConnection:
             self._connect()
         return self
 
-    def begin(self, session_class: type[Any] | None = None) -> Session:
-        """Return a new session on the connection, connecting first if necessary. Raises SQLAlchemy's errors."""
+    def begin(self) -> Connection:
+        """Begin a transaction for handlers. Always call `end` afterwards. Raises SQLAlchemy's errors."""
         opened = self._connect()
         self._restore_timeouts(opened, self.idle_timeout)
-        return self._make_session(opened.connection, session_class)
+        self._transaction = self._begin_transaction(opened.connection)
+        return opened.connection
+
+    def _begin_transaction(self, connection: Connection) -> Transaction:
+        return connection.begin()
 
     def _restore_timeouts(self, opened: OpenConnection, idle_timeout: float | None) -> None:
         """Replace the timeouts that the connection's previous user has set, if they are not those of this handler."""
@@ -184,14 +192,10 @@ class InboxConnection:
         The transaction is READ COMMITTED, has the idle timeout, and waits at most `LOCK_WAIT_SECONDS` for each lock.
         On SQLite, the engine's busy timeout limits the wait.
         """
-        return self.write_in_session(lambda session: work(session.connection()))
-
-    def write_in_session(self, work: Callable[[Session], T], session_class: type[Any] | None = None) -> T:
-        """Like `write`, but pass a session that `call` accepts."""
         opened = self._connect()
-        with self._transaction(opened.connection, session_class) as session:
-            self._prepare_write(session.connection(), opened)
-            return work(session)
+        with self._own_transaction(opened.connection):
+            self._prepare_write(opened.connection, opened)
+            return work(opened.connection)
 
     def write_in_one_round_trip(self, work: Callable[[Connection], T]) -> T:
         """Like `write`, but in autocommit mode on PostgreSQL. There, ``work`` must limit its own wait for locks."""
@@ -219,40 +223,60 @@ class InboxConnection:
         if not self.dialect.has_row_locks:  # Do not take SQLite's write lock, and discard this option afterwards.
             connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
             self.require_reconnect()
-        with self._transaction(connection) as session:
-            return work(session.connection())
+        with self._own_transaction(connection):
+            return work(connection)
 
     @contextmanager
-    def _transaction(self, connection: Connection, session_class: type[Any] | None = None) -> Iterator[Session]:
-        session = self._make_session(connection, session_class)
+    def _own_transaction(self, connection: Connection) -> Iterator[None]:
         try:
-            yield session
-            session.commit()  # Also after a read, because psycopg discards its prepared statements after a rollback.
+            self._transaction = self._begin_transaction(connection)
+            yield
+            self.commit()  # Also after a read, because psycopg discards its prepared statements after a rollback.
         except (SQLAlchemyError, OSError) as error:
             if (kind := classify_error(error)) is not ErrorKind.LOCK_CONFLICT:
                 self.require_reconnect(after_failover=kind is ErrorKind.READ_ONLY)
             raise
         finally:
-            self.end(session)
+            self.end()
 
     def _prepare_write(self, connection: Connection, opened: OpenConnection) -> None:
         if self._write_timeouts is not None and opened.restore_timeouts_sql is None:
             connection.exec_driver_sql(self._write_timeouts.apply)
             opened.restore_timeouts_sql = self._write_timeouts.restore
 
-    def _make_session(self, connection: Connection, session_class: type[Any] | None) -> Session:
-        # close_resets_only=False makes a closed session unusable. Otherwise a thread that a handler left running could
-        # write into the next event's transaction.
-        session: Session = (session_class or Session)(bind=connection, close_resets_only=False)
-        return session
+    def call(self, handler: Handler, events: Sequence[HandlerArgument], sessions: HandlerSessions) -> None:
+        """Run a handler. If it is atomic, give it a new session in the open transaction.
 
-    def call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
-        """Run a handler in the session's transaction, or without one. It may raise HandlerTimeoutError (PB-049)."""
+        Raises:
+            HandlerEndedTransactionError: The handler has tried to end the transaction (PB-043).
+            HandlerTimeoutError: The handler has run for too long (PB-049).
+        """
+        if not handler.atomic:
+            with sessions.around_call(None):
+                self._call_with_timeout(handler, events, None)
+            return
+        connection = self._get_handler_connection()
+        session = sessions.create(handler, connection)
+        sync_session = session.sync_session if isinstance(session, AsyncSession) else session
+        with sessions.around_call(sync_session):
+            sessions.join_transaction(sync_session, self.guard)
+            commit = DeferredCommit(sync_session, self.guard, handler.name, sessions.around_listeners)
+            self._deferred_commits.append(commit)
+            with commit.protect():
+                transaction = HandlerTransaction(session, connection, commit.write_pending_changes)
+                self._call_with_timeout(handler, events, transaction)
+
+    def _get_handler_connection(self) -> Connection | AsyncConnection:
+        return self.guard.connection
+
+    def _call_with_timeout(
+        self, handler: Handler, events: Sequence[HandlerArgument], transaction: HandlerTransaction | None
+    ) -> None:
         if self._watchdog is None:
-            self._call(handler, events, session)
+            self._call(handler, events, transaction)
         else:
             interrupter = create_interrupter(self._cancel_statement)
-            self._run_with_watchdog(handler, events, lambda: self._call(handler, events, session), interrupter)
+            self._run_with_watchdog(handler, events, lambda: self._call(handler, events, transaction), interrupter)
 
     @contextmanager
     def without_transaction(self) -> Iterator[None]:
@@ -271,28 +295,64 @@ class InboxConnection:
             self.require_reconnect()  # the interrupt may have left the driver in an inconsistent state
             raise
 
-    def _call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
-        result = handler.call(events, session, lambda: session and session.connection())
+    def _call(
+        self, handler: Handler, events: Sequence[HandlerArgument], transaction: HandlerTransaction | None
+    ) -> None:
+        result = handler.call(events, transaction)
         if hasattr(result, "__await__"):
             raise TypeError(f"The handler {handler.name!r} returned an awaitable, which will never be awaited.")
 
     def _cancel_statement(self) -> None:
-        if self._connection is not None and self.guard.in_statement:
+        if self._connection is not None and self.guard.has_unfinished_statement:
             cancel_statement(self._connection)
 
-    def end(self, session: Session) -> None:
-        """Roll back uncommitted work, and release the connection."""
-        connection = self._connection
+    def commit(self) -> None:
+        """Commit the transaction, and then run the ``after_commit`` listeners of its handlers' sessions."""
+        assert self._transaction is not None, "call begin() first"
         try:
-            session.close()
-            if connection is not None and not connection.closed:
-                if self.guard.left_open and not connection.invalidated:
-                    connection.connection.rollback()
-                connection.rollback()
-        except SQLAlchemyError as error:
-            _log.debug("rolling back failed: %s", error)
-            self.require_reconnect()
+            self._transaction.commit()
+        except BaseException:
+            self.require_reconnect()  # The transaction may still be open, although SQLAlchemy considers it finished.
+            raise
+        self._end_sessions(committed=True)
+        self._commit_listeners_writes(self._transaction.connection)
+
+    def _commit_listeners_writes(self, connection: Connection) -> None:
+        """An ``after_commit`` listener can begin another transaction, and write through ``session.get_bind()``."""
+        if connection.in_transaction():
+            try:
+                connection.commit()
+            except Exception:  # noqa: BLE001 - the event is already committed
+                _log.exception("could not commit the statements of an after_commit listener")
+                self.require_reconnect()
+
+    def end(self) -> None:
+        """Roll back uncommitted work, and release the connection. Calling this again has no effect."""
+        self._try_to_roll_back()
+        if self._deferred_commits:
+            self._end_sessions(committed=False)
+            self._try_to_roll_back()  # A listener may have begun another transaction.
+        self._transaction = None
         self.release()
+
+    def _end_sessions(self, *, committed: bool) -> None:
+        commits, self._deferred_commits = self._deferred_commits, []
+        for commit in commits:
+            commit.end(committed=committed)
+            commit.session.close()
+
+    def _try_to_roll_back(self) -> None:
+        if self._connection is not None and not self._connection.closed:
+            try:
+                self._roll_back(self._connection)
+            except SQLAlchemyError as error:
+                _log.debug("rolling back failed: %s", error)
+                self.require_reconnect()
+
+    def _roll_back(self, connection: Connection) -> None:
+        if self.guard.left_open and not connection.invalidated:
+            connection.connection.rollback()
+        connection.rollback()
 
     def release(self) -> None:
         """Give the connection back to its pool, if it has one. Close it instead if it may be in a bad state."""
@@ -391,8 +451,6 @@ class InboxConnection:
 class AsyncInboxConnection(InboxConnection):
     """Gives async handlers an AsyncSession or AsyncConnection. Its methods must be called from a greenlet."""
 
-    _async_wrappers: tuple[AsyncConnection, AsyncSession] | None = None
-
     @staticmethod
     def prepare_engine(engine: Engine) -> Engine:
         """Return a copy without a pool, also on SQLite. The pooled connections may belong to another event loop."""
@@ -402,16 +460,14 @@ class AsyncInboxConnection(InboxConnection):
     def _async_engine(self) -> AsyncEngine:
         return AsyncEngine(self.engine)
 
-    def _make_session(self, connection: Connection, session_class: type[Any] | None) -> Session:
-        async_connection = AsyncConnection(self._async_engine, connection)
-        session: AsyncSession = (session_class or AsyncSession)(bind=async_connection, close_resets_only=False)
-        self._async_wrappers = (async_connection, session)
-        return session.sync_session
+    def _get_handler_connection(self) -> AsyncConnection:
+        return AsyncConnection(self._async_engine, self.guard.connection)
 
-    def call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
+    def _call_with_timeout(
+        self, handler: Handler, events: Sequence[HandlerArgument], transaction: HandlerTransaction | None
+    ) -> None:
         """Run an async handler to completion, in a separate task so that it can be cancelled."""
-        connection, async_session = self._async_wrappers if session and self._async_wrappers else (None, None)
-        coroutine: Any = handler.call(events, async_session, lambda: connection, asynchronous=True)
+        coroutine: Any = handler.call(events, transaction, asynchronous=True)
         interrupter = TaskInterrupter(asyncio.ensure_future(coroutine))
         if self._watchdog is None:
             interrupter.wait()

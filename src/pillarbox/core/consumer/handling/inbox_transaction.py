@@ -1,37 +1,47 @@
 """The transaction that applies events exactly once: inbox records and handlers' writes commit together.
 
-``inbox.guard`` detects when a handler commits or rolls back this transaction, and when a handler catches an error that
-may have aborted the transaction.
+A record is inserted unfinished, and only a statement after the handlers finishes it. A handler can end the transaction
+in ways that no guard sees, for example in a stored procedure. The record then shows what has happened:
+
+* After a rollback, no record is left to finish, so the attempt fails.
+* A record that is committed but unfinished proves a *partial commit*, also after a crash. The event becomes a dead
+  letter, because a retry could repeat the committed writes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from enum import Enum
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
-from sqlalchemy.orm import Session
 
+from pillarbox.core.consumer.error_reporting import describe_database_error
 from pillarbox.core.consumer.handling.handler_calls import run_isolated
+from pillarbox.core.consumer.handling.handler_sessions import HandlerSessions
 from pillarbox.core.consumer.handling.handlers import DecodedEvent
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.jobs import Succeeded
 from pillarbox.core.inbox.deduplication_sql import (
-    delete_record,
-    insert_records,
-    insert_records_with_lock_timeout,
-    record_exists,
+    INBOX_TABLE,
+    find_unfinished,
+    finish_records,
+    start_records,
+    start_records_with_lock_timeout,
 )
 from pillarbox.core.inbox.parking import find_holds
 from pillarbox.db.dialects import MYSQL
 from pillarbox.db.errors import ErrorKind, classify_error
-from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError
+from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError, PartialCommitError
 from pillarbox.support import faultpoints
+from pillarbox.support.text.logs import get_logger
 
 T = TypeVar("T")
+
+_log = get_logger("pillarbox.consumer")
 
 
 class Applied(NamedTuple):
@@ -43,13 +53,25 @@ class Duplicate(NamedTuple):
 
 
 class Failed(NamedTuple):
-    """The event or its handler caused an error, and the transaction was rolled back.
-
-    ``final`` means that the handler committed part of its work, so a retry could apply that part twice.
-    """
+    """The event or its handler caused an error, and the transaction was rolled back."""
 
     error: Exception
-    final: bool = False
+
+
+class PartlyCommitted(NamedTuple):
+    """A handler has committed part of its work and has not finished, in this attempt or in an earlier one."""
+
+    error: PartialCommitError
+
+    @classmethod
+    def after(cls, cause: Exception | None) -> PartlyCommitted:
+        """``cause`` is the handler's own error, if it is known."""
+        message = "A handler committed part of its work and did not finish, so the event may be partly applied."
+        if cause is not None:
+            message += f" It failed with {describe_database_error(cause).rstrip('.')}."
+        error = PartialCommitError(message)
+        error.__cause__ = cause
+        return cls(error)
 
 
 class Held(NamedTuple):
@@ -79,86 +101,103 @@ class DatabaseFailure(NamedTuple):
     lock_holder: str = ""
 
 
-Result = Applied | Succeeded | Duplicate | Held | Failed | DatabaseFailure
+Result = Applied | Succeeded | Duplicate | Held | Failed | PartlyCommitted | DatabaseFailure
 
-BatchResult = dict[int, Result] | Failed | DatabaseFailure
-"""One failure for the whole batch, or the results by index. An event whose index is missing was not attempted."""
+BatchResult = dict[int, Result] | Failed | PartlyCommitted | DatabaseFailure
+"""The results by index, or one failure that any event of the batch may have caused."""
 
 
-def apply_events(inbox: InboxConnection, consumer: str, events: Sequence[DecodedEvent]) -> BatchResult:
+def apply_events(
+    inbox: InboxConnection, sessions: HandlerSessions, consumer: str, events: Sequence[DecodedEvent]
+) -> BatchResult:
     """Apply all events that are neither duplicates nor held, in one transaction.
 
     If an event occurs twice in the batch, the second occurrence is a duplicate. A handler's exception is returned as
     ``Failed``. Interrupts such as KeyboardInterrupt roll back and propagate.
     """
     if not events[0].atomic:
-        return _run_without_transaction(inbox, events)
-    hashes = [key_hash for event in events for key_hash in event.hold_hashes]
-    holds: set[int] | None = None if hashes else set()
+        return _run_without_transaction(inbox, sessions, events)
     try:
-        # Above READ COMMITTED, a check inside the transaction would lock gaps on MySQL and block other keys' parking.
-        if hashes and not inbox.connect().reads_committed:
-            holds = inbox.read(partial(find_holds, consumer=consumer, hashes=hashes))
-        session = inbox.begin(_session_class(events))
-    except SQLAlchemyError as error:
-        return _handle_database_error(inbox, error)
-    try:
-        return _apply_in_session(inbox, session, consumer, events, holds)
+        return _apply_in_transaction(inbox, sessions, consumer, events)
     finally:
-        inbox.end(session)
+        inbox.end()
 
 
-def _apply_in_session(
-    inbox: InboxConnection, session: Session, consumer: str, events: Sequence[DecodedEvent], holds: set[int] | None
+def _apply_in_transaction(
+    inbox: InboxConnection, sessions: HandlerSessions, consumer: str, events: Sequence[DecodedEvent]
 ) -> BatchResult:
-    """Insert the records, run the handlers of the new events, and commit both together."""
-    # 1. Insert the inbox records first, so that a duplicate is detected before its handlers run.
+    """Start the records, run the handlers of the new events, finish their records, and commit everything together."""
+    # 1. Insert unfinished records, so that a duplicate is detected before its handlers run.
     try:
-        new_ids, holds = _insert_records(inbox, session, consumer, events, holds)
+        holds = _read_holds_in_advance(inbox, consumer, events)
+        connection = inbox.begin()
+        new_ids, holds = _start_records(inbox, connection, consumer, events, holds)
+        existing_ids = {event.event_id for event in events if holds.isdisjoint(event.hold_hashes)} - new_ids
+        if existing_ids and find_unfinished(connection, consumer, existing_ids):
+            return PartlyCommitted.after(None)
     except SQLAlchemyError as error:
-        return _handle_insert_error(inbox, session, error)
-    new_indexes, skipped = _separate_new_events(events, new_ids, holds)
+        return _handle_insert_error(inbox, error)
+    new_indexes, skipped = _separate_new_events(events, set(new_ids), holds)
     if not new_indexes:
         return skipped
 
-    # 2. Run the handlers. After an error, the caller rolls back their writes and the records.
-    groups, completed_count = _plan_groups(events, new_indexes), 0
+    # 2. Run the handlers, and only then finish the records.
+    groups = _plan_groups(events, new_indexes)
+    result: Result
     try:
-        with inbox.guard.protect(session):
+        with _require_one_transaction(connection) if len(groups) > 1 else nullcontext():
             for group in groups:
-                _run_handlers(inbox, session, [events[index] for index in group])
-                completed_count += 1
-        if inbox.guard.statement_failed:
-            check_transaction_survived(session, consumer, events[new_indexes[0]].event_id)
+                _run_handlers(inbox, sessions, [events[index] for index in group])
+            finish_records(connection, consumer, sorted(new_ids))
     except Exception as error:  # noqa: BLE001 - any exception from the user's code fails the events
-        if inbox.guard.ended_on_server:
-            return _recover_from_early_commit(inbox, session, consumer, events, skipped, groups, completed_count, error)
-        return _handle_handler_error(inbox, error)
-    faultpoints.reach("consumer.after-handler")
+        result = _handle_handler_error(inbox, error)
+    else:
+        # 3. Commit.
+        faultpoints.reach("consumer.after-handler")
+        result = _commit(inbox)
 
-    # 3. Commit.
-    result = _commit(inbox, session)
-    return skipped | dict.fromkeys(new_indexes, result) if isinstance(result, Applied) else result
+    if isinstance(result, Failed):
+        result = _detect_partial_commit(inbox, consumer, new_ids, result)
+    if isinstance(result, Failed | DatabaseFailure):
+        return result
+    return skipped | dict.fromkeys(new_indexes, result)
 
 
-def _insert_records(
-    inbox: InboxConnection, session: Session, consumer: str, events: Sequence[DecodedEvent], holds: set[int] | None
+def _read_holds_in_advance(inbox: InboxConnection, consumer: str, events: Sequence[DecodedEvent]) -> set[int] | None:
+    """Return the hashes that have a hold, or None if the handlers' transaction can check that itself."""
+    hashes = [key_hash for event in events for key_hash in event.hold_hashes]
+    if not hashes:
+        return set()
+    if inbox.connect().reads_committed:
+        return None
+    # Above READ COMMITTED, a check inside the transaction would lock gaps on MySQL and block other keys' parking.
+    return inbox.read(partial(find_holds, consumer=consumer, hashes=hashes))
+
+
+def _start_records(
+    inbox: InboxConnection,
+    connection: Connection,
+    consumer: str,
+    events: Sequence[DecodedEvent],
+    holds: set[int] | None,
 ) -> tuple[set[str], set[int]]:
     """Insert the records of the events that have no hold. Return the new IDs, and the hashes that have a hold.
 
     If ``holds`` is None, the INSERT itself checks for holds, so that the usual case needs only one statement.
     """
-    insert = partial(insert_records_with_lock_timeout, session.connection(), consumer, idle_timeout=inbox.idle_timeout)
+    insert = partial(start_records_with_lock_timeout, connection, consumer, idle_timeout=inbox.idle_timeout)
     if holds is None:
         hashes = [key_hash for event in events for key_hash in event.hold_hashes]
         if new_ids := insert([event.event_id for event in events], unless_held=hashes):
             return new_ids, set()
-        holds = find_holds(session.connection(), consumer, hashes)
+        holds = find_holds(connection, consumer, hashes)
     event_ids = [event.event_id for event in events if holds.isdisjoint(event.hold_hashes)]
+    if not event_ids:
+        return set(), holds
     if inbox.dialect is MYSQL and not inbox.reads_committed:
         # The subqueries of the NOWAIT statement would lock gaps, and block all other keys until the handler ends.
-        return insert_records(session.connection(), consumer, event_ids), holds
-    return insert(event_ids) if event_ids else set(), holds
+        return start_records(connection, consumer, event_ids), holds
+    return insert(event_ids), holds
 
 
 def _separate_new_events(
@@ -179,10 +218,27 @@ def _separate_new_events(
     return new_indexes, skipped
 
 
-def _commit(inbox: InboxConnection, session: Session) -> Applied | Failed | DatabaseFailure:
+@contextmanager
+def _require_one_transaction(connection: Connection) -> Iterator[None]:
+    """Fail if the transaction has ended inside the block, which also removes its savepoints.
+
+    Otherwise one event of a batch could commit all records, and a second could then roll back the writes of a third.
+    """
+    connection.exec_driver_sql("SAVEPOINT pillarbox_batch")
+    yield
     try:
-        session.commit()
-    except Exception as error:  # noqa: BLE001 - deferred constraints and the user's before_commit hooks
+        connection.exec_driver_sql("RELEASE SAVEPOINT pillarbox_batch")
+    except DBAPIError as error:
+        raise HandlerEndedTransactionError(
+            f"A handler ended the transaction that a batch of events shares: {describe_database_error(error)}.",
+            fix="Do not use batches for handlers that commit in a stored procedure or through the driver.",
+        ) from error
+
+
+def _commit(inbox: InboxConnection) -> Applied | Failed | DatabaseFailure:
+    try:
+        inbox.commit()
+    except Exception as error:  # noqa: BLE001 - deferred constraints and the engine's commit listeners
         if inbox.rejects_writes(error):
             return _handle_database_error(inbox, error, FailureCause.WRITES_REJECTED)
         if inbox.lost or (isinstance(error, DBAPIError) and classify_error(error) is ErrorKind.UNAVAILABLE):
@@ -194,25 +250,18 @@ def _commit(inbox: InboxConnection, session: Session) -> Applied | Failed | Data
 # Running the handlers
 
 
-def _run_without_transaction(inbox: InboxConnection, events: Sequence[DecodedEvent]) -> BatchResult:
+def _run_without_transaction(
+    inbox: InboxConnection, sessions: HandlerSessions, events: Sequence[DecodedEvent]
+) -> BatchResult:
     """Run the handlers of events that the caller has claimed. The caller also writes their inbox records."""
     try:
         with inbox.without_transaction():
             for group in _plan_groups(events, range(len(events))):
-                _run_handlers(inbox, None, [events[index] for index in group])
+                _run_handlers(inbox, sessions, [events[index] for index in group])
     except Exception as error:  # noqa: BLE001 - any exception from the user's code fails the events
         return Failed(error)
     faultpoints.reach("consumer.after-handler")
     return dict.fromkeys(range(len(events)), Succeeded())
-
-
-def _session_class(events: Sequence[DecodedEvent]) -> type[Any] | None:
-    """Return the most specific session class that any handler requires.
-
-    Registration has checked that this class is compatible with all handlers.
-    """
-    classes = {handler.signature.session_class for event in events for handler, _ in event.calls} - {None}
-    return max(classes, key=lambda cls: len(cls.__mro__)) if classes else None  # type: ignore[union-attr]
 
 
 def _plan_groups(events: Sequence[DecodedEvent], indexes: Sequence[int]) -> list[list[int]]:
@@ -250,51 +299,32 @@ def group_by_type(
     return groups
 
 
-def _run_handlers(inbox: InboxConnection, session: Session | None, events: Sequence[DecodedEvent]) -> None:
+def _run_handlers(inbox: InboxConnection, sessions: HandlerSessions, events: Sequence[DecodedEvent]) -> None:
     """Run all handlers for events of one type: event by event, or handler by handler if any handler is batched."""
     if not any(handler.batched for handler, _ in events[0].calls):
         for event in events:
             for position, (handler, _) in enumerate(event.calls):
                 if handler.id not in event.succeeded_handlers:
-                    run_isolated(_run_handler, inbox, session, position, (event,))
+                    run_isolated(_run_handler, inbox, sessions, position, (event,))
         return
     for position, (handler, _) in enumerate(events[0].calls):
         if pending := [event for event in events if handler.id not in event.succeeded_handlers]:
             for batch in [pending] if handler.batched else [[event] for event in pending]:
-                run_isolated(_run_handler, inbox, session, position, batch)
+                run_isolated(_run_handler, inbox, sessions, position, batch)
 
 
 def _run_handler(
-    inbox: InboxConnection, session: Session | None, position: int, events: Sequence[DecodedEvent]
+    inbox: InboxConnection, sessions: HandlerSessions, position: int, events: Sequence[DecodedEvent]
 ) -> None:
     """Make one call of the handler at this position in the events' ``calls``."""
     handler, arguments = events[0].calls[position][0], [event.calls[position][1] for event in events]
-    if handler.atomic and session is not None:
-        inbox.call(handler, arguments, session)
-        inbox.guard.check(handler.name)
-        session.flush()  # a constraint violation then fails this handler, and the next one sees the new rows
-        return
-    # Not even middleware gets the session. A rollback would undo its writes, and this call is not repeated.
-    inbox.call(handler, arguments, None)
-    for event in events:
-        event.succeeded_handlers.add(handler.id)
+    inbox.call(handler, arguments, sessions)
+    if not handler.atomic:  # No rollback undoes this call, so a retry must not repeat it.
+        for event in events:
+            event.succeeded_handlers.add(handler.id)
 
 
 # Errors
-
-
-def check_transaction_survived(session: Session, consumer: str, event_id: str) -> None:
-    """Raise HandlerEndedTransactionError (PB-043) if an error that a handler caught has aborted the transaction."""
-    aborted = HandlerEndedTransactionError(
-        "A statement in a handler failed, and the database rolled back the whole transaction.",
-        fix="Do not catch the error, or run the statement in a savepoint (session.begin_nested(), Django's atomic()).",
-    )
-    try:
-        survived = record_exists(session.connection(), consumer, event_id)
-    except DBAPIError as error:
-        raise aborted from error
-    if not survived:
-        raise aborted
 
 
 def _handle_database_error(
@@ -305,13 +335,13 @@ def _handle_database_error(
     return DatabaseFailure(error, cause)
 
 
-def _handle_insert_error(inbox: InboxConnection, session: Session, error: SQLAlchemyError) -> DatabaseFailure:
+def _handle_insert_error(inbox: InboxConnection, error: SQLAlchemyError) -> DatabaseFailure:
     """No handler has run yet. The connection was lost, a table is missing, or another worker has locked the record."""
     if classify_error(error) is not ErrorKind.LOCK_CONFLICT or not inbox.dialect.has_row_locks:
         return _handle_database_error(inbox, error)
+    inbox.end()
     try:
-        session.rollback()
-        lock_holder = inbox.dialect.describe_lock_holder(session.connection(), "pillarbox_inbox_event")
+        lock_holder = inbox.read(lambda connection: inbox.dialect.describe_lock_holder(connection, INBOX_TABLE))
     except SQLAlchemyError as lookup_error:
         lock_holder = f"another session, which could not be identified ({lookup_error})"
     return DatabaseFailure(error, FailureCause.RECORD_LOCKED, lock_holder)
@@ -321,51 +351,24 @@ def _handle_handler_error(inbox: InboxConnection, error: Exception) -> Failed | 
     if isinstance(error, HandlerTimeoutError):
         return Failed(error)
     if inbox.rejects_writes(error):  # The error may also come from another database that the handler uses.
-        is_own = inbox.guard.statement_failed
+        is_own = inbox.guard.has_unfinished_statement
         return _handle_database_error(inbox, error, FailureCause.WRITES_REJECTED) if is_own else Failed(error)
     if inbox.is_outage(error):
         return _handle_database_error(inbox, error, FailureCause.CONNECTION_LOST)
     return Failed(error)
 
 
-def _recover_from_early_commit(
-    inbox: InboxConnection,
-    session: Session,
-    consumer: str,
-    events: Sequence[DecodedEvent],
-    duplicates: dict[int, Result],
-    groups: Sequence[Sequence[int]],
-    completed_count: int,
-    error: Exception,
-) -> BatchResult:
-    """Correct the inbox after a handler has ended the transaction on the server.
+def _detect_partial_commit(
+    inbox: InboxConnection, consumer: str, event_ids: set[str], failed: Failed
+) -> Failed | PartlyCommitted | DatabaseFailure:
+    """Roll back, and check whether the records are still there.
 
-    ``groups`` are lists of indexes into ``events``, in the order of processing. If the handler committed, the first
-    ``completed_count`` groups are fully applied. The current group may be partly applied and must not be retried.
-    Later groups were not attempted. However, the commit included the inbox records of all groups. Delete the records of
-    the current and later groups, so that their events do not count as applied.
+    The next attempt would find them too, but the failure policy may drop the event or allow no further attempt.
     """
-
-    def delete_unfinished_records(connection: Connection) -> bool:
-        if not all(record_exists(connection, consumer, events[index].event_id) for group in groups for index in group):
-            return False
-        for group in groups[completed_count:]:
-            for index in group:
-                delete_record(connection, consumer, events[index].event_id)
-        return True
-
-    inbox.require_reconnect()
-    inbox.end(session)
+    inbox.end()
     try:
-        if not inbox.write(delete_unfinished_records):
-            return Failed(error)  # the transaction was rolled back, for example after a deadlock
-    except SQLAlchemyError as database_error:
-        return _handle_database_error(inbox, database_error)
-    if not isinstance(error, HandlerEndedTransactionError):  # The dead letter must say why it was not retried.
-        cause = error
-        error = HandlerEndedTransactionError(
-            f"A handler committed part of its work, then raised {type(cause).__name__}."
-        )
-        error.__cause__ = cause
-    applied = {index: Applied() for group in groups[:completed_count] for index in group}
-    return duplicates | applied | {index: Failed(error, final=True) for index in groups[completed_count]}
+        unfinished_ids = inbox.read(partial(find_unfinished, consumer=consumer, event_ids=event_ids))
+    except SQLAlchemyError as error:
+        _log.debug("consumer %s: cannot check for a partial commit: %s", consumer, describe_database_error(error))
+        return DatabaseFailure(failed.error, FailureCause.CONNECTION_LOST)  # Such an event is never dropped.
+    return PartlyCommitted.after(failed.error) if unfinished_ids == event_ids else failed

@@ -8,21 +8,27 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
 from functools import update_wrapper
 from typing import Any, Final
 
-from sqlalchemy import Engine
+from sqlalchemy import Connection, Engine, TwoPhaseTransaction
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.ext.horizontal_shard import ShardedSession
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, SessionTransaction
 
-from pillarbox.core.consumer.handling.inbox_transaction import check_transaction_survived
+from pillarbox.core.consumer.handling.deferred_commit import DeferredCommit
+from pillarbox.core.consumer.handling.own_schema import find_inbox_table
 from pillarbox.core.consumer.handling.transaction_guard import TransactionGuard
-from pillarbox.core.inbox.deduplication import Inbox
-from pillarbox.errors import InvalidConsumerError, InvalidHandlerError, SessionTypeError
+from pillarbox.core.inbox.deduplication import Inbox, check_event_id, inbox_connection_of, refuse_unfinished
+from pillarbox.core.inbox.deduplication_sql import finish_records, start_records
+from pillarbox.db.drivers.private_sqlalchemy import get_transactions_to_commit
+from pillarbox.errors import InvalidConsumerError, InvalidHandlerError, PartialCommitError, SessionTypeError
 from pillarbox.support import faultpoints
 from pillarbox.support.introspection import signature_of
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
 
 SESSION_PARAMETER: Final = "session"
 
@@ -43,6 +49,49 @@ def check_function(function: Function, *, allow_async: bool = False) -> None:
             f"{function.__name__} is a generator or coroutine, so it would run only after its transaction has ended.",
             fix="Make it a plain function.",
         )
+
+
+class OnceRecords:
+    """The two steps of the inbox records around one call, as in ``inbox_transaction.py``.
+
+    Attributes:
+        new_ids: After `start`, the IDs that are not duplicates, in their original order.
+    """
+
+    def __init__(self, consumer: str, ids: Sequence[str]) -> None:
+        self.new_ids: list[str] = []
+        self._consumer = consumer
+        self._ids = list(dict.fromkeys(map(check_event_id, ids)))
+        self._table = ""
+
+    def start(self, connection: Connection) -> None:
+        """Insert unfinished records. Raise PartialCommitError (PB-054) if an earlier call has left one."""
+        if not self._ids:
+            return
+        new_ids = start_records(connection, self._consumer, self._ids)
+        self._table = find_inbox_table(connection)  # The function may select another schema.
+        refuse_unfinished(connection, self._consumer, set(self._ids) - new_ids, self._table)
+        self.new_ids = [event_id for event_id in self._ids if event_id in new_ids]
+
+    def finish(self, connection: Connection) -> None:
+        finish_records(connection, self._consumer, self.new_ids, self._table)
+
+    @contextmanager
+    def report_partial_commit(self, connect: Callable[[], AbstractContextManager[Connection]]) -> Iterator[None]:
+        """Surround the transaction. If it fails but leaves its records, raise PartialCommitError (PB-054) instead."""
+        try:
+            yield
+        except Exception as error:
+            if not self.new_ids:
+                raise
+            try:
+                with connect() as connection:
+                    refuse_unfinished(connection, self._consumer, self.new_ids, self._table)
+            except PartialCommitError as partial_commit:
+                raise partial_commit from error
+            except Exception as lookup_error:  # noqa: BLE001 - the next attempt checks the records again
+                _log.warning("@once(%r) cannot check for a partial commit: %s", self._consumer, lookup_error)
+            raise
 
 
 class OnceHandler:
@@ -112,30 +161,38 @@ class OnceHandler:
         The transaction is rolled back after an error, or if all IDs are duplicates.
 
         Raises:
-            HandlerEndedTransactionError: The block committed or rolled back the transaction (PB-043).
+            HandlerEndedTransactionError: The block rolled back or tried to end the transaction (PB-043).
+            PartialCommitError: This call or an earlier one has committed only part of its work (PB-054).
         """
         if isinstance(session, ShardedSession):
             raise InvalidConsumerError(
                 f"@once cannot choose a shard for the inbox record of {self._name}.",
                 fix="Pass the sessionmaker of one shard, or call Inbox(consumer, bind=shard_engine).once() yourself.",
             )
-        connection = session.connection()
-        guard = TransactionGuard(connection)  # detects a commit, a rollback or a failed statement in the block
-        try:
-            new_ids = self._inbox.once_each(session, ids)
-            with guard.protect(session):
-                yield new_ids
-                guard.check(self._name)
-                session.flush()
-                if new_ids and guard.statement_failed:
-                    check_transaction_survived(session, self._inbox.consumer, new_ids[0])
-            if new_ids or not ids:  # Commit unless there are IDs and all of them are duplicates.
+        records = OnceRecords(self._inbox.consumer, ids)
+        with records.report_partial_commit(lambda: self._connect(session)), self._connect(session) as connection:
+            records.start(connection)
+            guard = TransactionGuard(connection)
+            commit = DeferredCommit(session, guard, self._name)
+            try:
+                with commit.protect():
+                    yield records.new_ids
+            finally:
+                if guard.left_open:
+                    connection.invalidate()
+            records.finish(connection)
+            if records.new_ids or not ids:  # Commit unless there are IDs and all of them are duplicates.
                 faultpoints.reach("consumer.after-handler")
-                session.commit()
+                _commit_connections(commit.transaction)
+                commit.end(committed=True)
                 faultpoints.reach("consumer.after-commit")
+
+    @contextmanager
+    def _connect(self, session: Session) -> Iterator[Connection]:
+        """Provide the session's connection to the inbox, and roll back its uncommitted work afterwards."""
+        try:
+            yield inbox_connection_of(self._inbox, session)
         finally:
-            if guard.left_open:  # SQLAlchemy considers the transaction finished, but it is still open on the server
-                connection.invalidate()
             session.rollback()
 
     @asynccontextmanager
@@ -149,3 +206,13 @@ class OnceHandler:
             await session.run_sync(lambda _, cause: stack.__exit__(type(cause), cause, cause.__traceback__), error)
             raise
         await session.run_sync(lambda _: stack.close())
+
+
+def _commit_connections(session_transaction: SessionTransaction) -> None:
+    """Commit a session's connections without running its listeners."""
+    transactions = get_transactions_to_commit(session_transaction)
+    for transaction in transactions:
+        if isinstance(transaction, TwoPhaseTransaction):
+            transaction.prepare()
+    for transaction in transactions:
+        transaction.commit()

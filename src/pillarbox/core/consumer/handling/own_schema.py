@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, event
 
+from pillarbox.core.inbox.deduplication_sql import INBOX_TABLE
 from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.naming import MAX_CACHED_SQL_LENGTH
 from pillarbox.db.raw_sql import execute
@@ -51,6 +52,17 @@ def pin_inbox_schema(connection: Connection, is_handler_running: Callable[[], bo
         if is_handler_running():
             return sql, parameters
         return (_qualify_cached if len(sql) <= MAX_CACHED_SQL_LENGTH else _qualify)(sql, qualifier), parameters
+
+
+def find_inbox_table(connection: Connection) -> str:
+    """Return the name of the inbox table that the connection sees now, with its quoted schema on a server."""
+    dialect = dialect_of(connection)
+    if not dialect.has_server:
+        return INBOX_TABLE
+    sql, quote = (_FIND_POSTGRES_SCHEMA, '"') if dialect is POSTGRES else ("SELECT DATABASE()", "`")
+    if (schema := execute(connection, sql).scalar()) is None:
+        return INBOX_TABLE
+    return f"{quote}{schema.replace(quote, 2 * quote)}{quote}.{INBOX_TABLE}"
 
 
 def restore_schema(connection: Connection) -> None:

@@ -58,6 +58,10 @@ class HandlerSignature(NamedTuple):
     positional_only: frozenset[str]
     session_class: type[Any] | None = None
 
+    @property
+    def takes_connection(self) -> bool:
+        return any(role == "connection" for _, role in self.roles)
+
 
 class SignatureReader:
     """Assigns a role to each parameter of a handler, or raises InvalidHandlerError (PB-040)."""
@@ -90,7 +94,7 @@ class SignatureReader:
                 received = get_args(annotation)[0] if role == "events" else annotation
                 payload_type = get_args(received)[0] if get_args(received) else None
             if role == "session" and annotation not in (Session, AsyncSession):
-                session_class = self._check_session_class(annotation)
+                session_class = cast("type[Any]", annotation)
         self._check_role_counts([role for _, role in roles])
         return HandlerSignature(tuple(roles), payload_type, frozenset(positional_only), session_class)
 
@@ -178,25 +182,6 @@ class SignatureReader:
             f"not {self._expected}.",
             fix=self._fix,
         )
-
-    def _check_session_class(self, session_class: Any) -> type[Any]:
-        """Reject a Session subclass that overrides ``get_bind``, because it could bypass the consumer's connection."""
-        fix = "Annotate the parameter with sqlalchemy.orm.Session."
-        try:
-            session = session_class(close_resets_only=False)
-        except TypeError as error:
-            raise InvalidHandlerError(
-                f"The handler {self._name!r} takes a {session_class.__qualname__}, which does not accept the arguments "
-                f"of a Session: {error}.",
-                fix=fix,
-            ) from error
-        if type(getattr(session, "sync_session", session)).get_bind is not Session.get_bind:
-            raise InvalidHandlerError(
-                f"The handler {self._name!r} takes a {session_class.__qualname__}, which chooses its engine itself. "
-                "The handler's writes would not commit together with the inbox record.",
-                fix=fix,
-            )
-        return cast("type[Any]", session_class)
 
     def _check_role_counts(self, roles: list[Role]) -> None:
         event_parameters = roles.count("events" if self._kind.batched else "event")

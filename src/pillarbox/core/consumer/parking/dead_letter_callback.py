@@ -6,12 +6,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol, TypeVar
 
+from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.error_reporting import describe_database_error
 from pillarbox.core.consumer.handling.decoding import FailedEvent
+from pillarbox.core.consumer.handling.handler_sessions import HandlerSessions
 from pillarbox.core.consumer.handling.handlers import Handler
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.inbox.parking import Failure
@@ -42,8 +43,7 @@ class NoConnectionError(Exception):
 
 
 def write_for_callback(
-    callback: Handler,
-    work: Callable[[InboxConnection, Session], T],
+    work: Callable[[InboxConnection, Connection], T],
     parking_inbox: InboxConnection,
     with_handler_connection: WithConnection,
 ) -> T:
@@ -57,7 +57,7 @@ def write_for_callback(
             inbox.connect()
         except SQLAlchemyError as error:
             raise NoConnectionError(describe_database_error(error)) from error
-        return inbox.write_in_session(partial(work, inbox), callback.signature.session_class)
+        return inbox.write(partial(work, inbox))
 
     parking_inbox.close()  # On SQLite, the engine's pool may have no second connection.
     try:
@@ -70,7 +70,7 @@ def write_for_callback(
 def run_callback(
     callback: Handler,
     inbox: InboxConnection,
-    session: Session,
+    sessions: HandlerSessions,
     consumer: str,
     incoming: IncomingMessage,
     event_id: str,
@@ -92,13 +92,11 @@ def run_callback(
     )
     token = dead_letter_being_reported.set(event_id)
     try:
-        with application_work(), inbox.guard.protect(session):
-            inbox.call(callback, (event,), session)
-            inbox.guard.check(callback.name)
-            session.flush()
+        with application_work():
+            inbox.call(callback, (event,), sessions)
         # If the callback caught an error that aborted the transaction, COMMIT would roll back without an error.
         sql = "SELECT 1 FROM pillarbox_inbox_parked WHERE event_id = ? AND consumer = ? AND state = 'DEAD' LIMIT 1"
-        if not execute(session.connection(), sql, event_id, consumer).first():
+        if not execute(inbox.guard.connection, sql, event_id, consumer).first():
             raise HandlerEndedTransactionError(f"The transaction of {callback.name!r} was rolled back.")
     except Exception as error:
         may_be_outage = inbox.is_outage(error) or classify_error(error) is ErrorKind.LOCK_CONFLICT

@@ -43,6 +43,7 @@ from pillarbox.errors import (
     EffectPendingError,
     EffectRefusedError,
     NewerSchemaVersionError,
+    PartialCommitError,
     PillarboxError,
     RetryLaterError,
 )
@@ -106,12 +107,12 @@ class FailureHandler:
             case _:  # for example a payload mismatch, which a new release may fix
                 return self._park_failed(job, error)
 
-    def after_handler_failure(self, job: Job, error: Exception, *, final: bool) -> Outcome:
-        if job.atomic and not final and job.waits < MAX_DEADLOCKS and is_deadlock(error):
+    def after_handler_failure(self, job: Job, error: Exception) -> Outcome:
+        if job.atomic and job.waits < MAX_DEADLOCKS and is_deadlock(error):
             job.waits, job.isolated = job.waits + 1, True
             _log.info("consumer %s: %s conflicted with another transaction, retrying now", self._name, job.incoming)
             return Postpone(_DEADLOCK_RETRY.delay(job.waits, random.random()))
-        action = "dead_letter" if final else choose_error_action(error, self._policy.on_error)
+        action = choose_error_action(error, self._policy.on_error)
         if action == "drop":
             self._stats.increment("dropped")
             _log.warning("consumer %s: %s was dropped: %s", self._name, job.incoming, format_reason(error))
@@ -119,6 +120,10 @@ class FailureHandler:
         # `Effects` raises a DatabaseError. Without a transaction, the handler has its own connections.
         may_be_outage = action == "retry" and (isinstance(error, DatabaseError) or not job.atomic)
         return self._park_failed(job, error, retry=action == "retry", may_be_outage=may_be_outage)
+
+    def after_partial_commit(self, job: Job, error: PartialCommitError) -> Outcome:
+        """Make a dead letter, whatever ``on_error`` says. A retry could repeat writes, and a drop would hide them."""
+        return self._park_failed(job, error, retry=False)
 
     def after_database_failure(self, job: Job, failure: DatabaseFailure) -> Outcome:
         match failure.cause:
@@ -229,7 +234,11 @@ def decide_after_failure(error: BaseException, attempts: int, policy: FailurePol
     # A refused call can never succeed, so the key would wait forever.
     is_refused = delay is None and isinstance(error, EffectRefusedError)
     holds_key = policy.on_failure == "hold" and not is_refused
-    cause: parking.FailureCause | None = "effect-in-doubt" if isinstance(error, EffectInDoubtError) else None
+    cause: parking.FailureCause | None = None
+    if isinstance(error, EffectInDoubtError):
+        cause = "effect-in-doubt"
+    elif isinstance(error, PartialCommitError):
+        cause = "partial-commit"
     return Failure(
         format_reason(error), attempts, delay, format_traceback(error), holds_key, cause=cause, min_delay=min_delay
     )

@@ -14,7 +14,6 @@ from math import inf
 from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
-from sqlalchemy.orm import Session
 
 from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.error_reporting import (
@@ -288,19 +287,20 @@ class ParkingWorker:
 
     def _commit(self, plan: _Plan, inbox: InboxConnection) -> tuple[ParkResult, set[str]]:
         """Write the plan and call the dead-letter callback, in one transaction. See `_write_plan` for the result."""
+        sessions = self._context.sessions
 
-        def write(writer: InboxConnection, session: Session) -> tuple[ParkResult, set[str]]:
-            result, failed_ids = self._write_plan(session.connection(), plan)
+        def write(writer: InboxConnection, connection: Connection) -> tuple[ParkResult, set[str]]:
+            result, failed_ids = self._write_plan(connection, plan)
             if plan.callback:
                 for job, event_id, failure in plan.list_failures():
                     if failure.delay is None and event_id in failed_ids:
-                        run_callback(plan.callback, writer, session, self._name, job.incoming, event_id, failure)
+                        run_callback(plan.callback, writer, sessions, self._name, job.incoming, event_id, failure)
             faultpoints.reach("consumer.before-park-commit")
             return result, failed_ids
 
         if plan.callback is None:
-            return inbox.write_in_session(partial(write, inbox))
-        return write_for_callback(plan.callback, write, inbox, self._with_handler_connection)
+            return inbox.write(partial(write, inbox))
+        return write_for_callback(write, inbox, self._with_handler_connection)
 
     def _write_plan(self, connection: Connection, plan: _Plan) -> tuple[ParkResult, set[str]]:
         """Return the result of parking, and the IDs of all events whose failure was stored."""

@@ -171,7 +171,7 @@ REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
     "relay": dict.fromkeys(outbox_metadata.tables, _WRITE)
     | {"pillarbox_meta": READ, "pillarbox_event": _WRITE - {"INSERT"}},
     "consumer": {
-        "pillarbox_inbox_event": _APPEND | {"DELETE"},
+        "pillarbox_inbox_event": _WRITE,
         "pillarbox_inbox_effect": _WRITE,
         "pillarbox_inbox_consumer": _WRITE,
         "pillarbox_inbox_event_type": _WRITE,

@@ -165,7 +165,7 @@ def newest_inbox_record_ages(connection: Connection) -> dict[str, float]:
     next_consumer = text("SELECT MIN(consumer) FROM pillarbox_inbox_event WHERE consumer > :name")
     newest = text(
         f"SELECT {clock.age(connection, 'applied_at')} FROM pillarbox_inbox_event WHERE consumer = :name"
-        " ORDER BY event_id DESC LIMIT 1"
+        " AND applied_at IS NOT NULL ORDER BY event_id DESC LIMIT 1"
     )
     name = ""
     while len(ages) < _MAX_CONSUMERS and (name := connection.scalar(next_consumer, {"name": name})) is not None:

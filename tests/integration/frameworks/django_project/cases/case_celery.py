@@ -6,11 +6,11 @@ import pytest
 from case_tasks import app, reserve
 from django.db import DatabaseError, connection
 from django.db.transaction import atomic
-from django.test import TestCase
+from django.test import TestCase, TransactionTestCase
 from shop.models import Reservation
 
 from pillarbox import PillarboxError
-from pillarbox.frameworks.django import captured_events
+from pillarbox.frameworks.django import captured_events, clear_tables
 from pillarbox.frameworks.django.celery import delay, delay_using, once
 
 
@@ -56,3 +56,14 @@ class Tasks(TestCase):
             [lambda: connection.cursor().execute("SELECT * FROM nowhere")], task_id="t-1"
         )
         assert result.successful() == Reservation.objects.exists() == (connection.vendor != "postgresql")
+
+
+class PartialCommits(TransactionTestCase):
+    available_apps = ("shop", "pillarbox.frameworks.django")
+
+    def test_a_partly_committed_task_is_neither_skipped_nor_repeated(self):
+        self.addCleanup(clear_tables)
+        for step in (lambda: (connection.connection.commit(), 1 / 0), lambda: None):
+            with pytest.raises(PillarboxError, match="PB-054"):
+                swallow_database_error.apply([step], task_id="t-1", throw=True)
+        assert Reservation.objects.count() == 1

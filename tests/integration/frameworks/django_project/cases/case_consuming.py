@@ -110,6 +110,22 @@ class Consuming(TransactionTestCase):
     def test_a_statement_that_would_end_the_transaction_is_refused(self):
         assert "PB-043" in self.consume(lambda: column("COMMIT"), lambda: column("ROLLBACK"), batch=2)
 
+    def test_a_partial_commit_becomes_a_dead_letter(self):
+        place_order(1)
+        call_command("pillarbox", "relay", "--until-empty", stderr=StringIO())
+        consumer = Consumer("stock", sources=["orders"])
+
+        @consumer.on(OrderPlaced)
+        def reserve(event):
+            Reservation.objects.create(order_id=1)
+            connection.connection.commit()
+            raise TimeoutError("try again")
+
+        with self.assertLogs("pillarbox"), consumer.start() as running:
+            running.wait_until(lambda: running.stats.dead == 1, 30)
+        assert column("SELECT cause FROM pillarbox_inbox_parked") == ["partial-commit"]
+        assert (Reservation.objects.count(), column("SELECT applied_at FROM pillarbox_inbox_event")) == (1, [None])
+
     def test_a_broken_atomic_block_does_not_count_as_applied(self):
         def swallow():
             with suppress(DatabaseError):

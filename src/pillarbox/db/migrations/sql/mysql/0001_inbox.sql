@@ -8,7 +8,7 @@ CREATE TABLE IF NOT EXISTS pillarbox_inbox_revision (
 CREATE TABLE IF NOT EXISTS pillarbox_inbox_event (
     consumer VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     event_id VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
-    applied_at DATETIME(6) NOT NULL,
+    applied_at DATETIME(6),
     PRIMARY KEY (consumer, event_id)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 

@@ -8,7 +8,7 @@ CREATE TABLE IF NOT EXISTS pillarbox_inbox_revision (
 CREATE TABLE IF NOT EXISTS pillarbox_inbox_event (
     consumer VARCHAR(100) COLLATE "C" NOT NULL,
     event_id VARCHAR(100) COLLATE "C" NOT NULL,
-    applied_at TIMESTAMP(6) WITH TIME ZONE NOT NULL,
+    applied_at TIMESTAMP(6) WITH TIME ZONE,
     PRIMARY KEY (consumer, event_id)
 );
 

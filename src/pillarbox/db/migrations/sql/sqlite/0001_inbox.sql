@@ -8,7 +8,7 @@ CREATE TABLE IF NOT EXISTS pillarbox_inbox_revision (
 CREATE TABLE IF NOT EXISTS pillarbox_inbox_event (
     consumer VARCHAR(100) NOT NULL,
     event_id VARCHAR(100) NOT NULL,
-    applied_at DATETIME NOT NULL,
+    applied_at DATETIME,
     PRIMARY KEY (consumer, event_id)
 ) WITHOUT ROWID;
 

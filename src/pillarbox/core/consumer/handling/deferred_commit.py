@@ -1,0 +1,163 @@
+"""Let a handler call ``session.commit()``, although the real commit must wait until the inbox record is finished.
+
+SQLAlchemy's commit has two halves, which this module separates:
+
+1. The handler's call runs the ``before_commit`` listeners, flushes, and expires the objects.
+2. The ``after_commit`` listeners run after the real commit.
+
+The real commit is that of the connection. A second commit of the session would repeat the ``before_commit`` listeners,
+which would then repeat their writes, or replace the changes that they have collected for ``after_commit``.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import Context, copy_context
+from typing import Any, Final
+
+from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm.exc import FlushError
+
+from pillarbox.core.consumer.handling.handler_calls import EXIT_ERRORS
+from pillarbox.core.consumer.handling.transaction_guard import ROLLED_BACK, TransactionGuard, override_attributes
+from pillarbox.db.application.sessions import not_awaited_error
+from pillarbox.db.drivers.private_sqlalchemy import get_session_listeners
+from pillarbox.errors import PillarboxWarning
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+_MAX_FLUSHES: Final = 100  # SQLAlchemy's commit() has the same limit.
+
+
+class DeferredCommit:
+    """The commit of one session, for one call of a handler. Use `protect`, and then `end`.
+
+    Args:
+        session: A session that has begun its transaction.
+        guard: The guard of the connection that has the inbox record.
+        around_listeners: Returns a context manager for the listeners that run after the handler has returned.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        guard: TransactionGuard,
+        handler_name: str,
+        around_listeners: Callable[[Session], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        transaction = session.get_transaction()
+        assert transaction is not None
+        self.session = session
+        self.transaction = transaction
+        self._guard = guard
+        self._handler_name = handler_name
+        self._around_listeners = around_listeners
+        self._commit_context: Context | None = None  # The context variables at the first commit, such as the tenant.
+
+    @contextmanager
+    def protect(self) -> Iterator[None]:
+        """Defer the session's commits until the block ends, and then write the changes that are still pending."""
+        # Every way to commit a session ends in its transaction's commit(), even if a subclass overrides the session's.
+        # Without autobegin, a session that was rolled back or closed cannot continue in another transaction.
+        with (
+            self._guard.protect(self._handler_name),
+            override_attributes(self.transaction, commit=self._commit),
+            override_attributes(self.session, begin=self._begin, autobegin=False),
+        ):
+            try:
+                yield
+            except InvalidRequestError as error:
+                if type(error) is InvalidRequestError:  # It may only say that autobegin is disabled.
+                    self._check()
+                raise
+            self.write_pending_changes()
+
+    def write_pending_changes(self) -> None:
+        """Run the first half of a commit, unless the handler has committed and has changed nothing since then."""
+        self._check()
+        if (error := not_awaited_error(self.session.info)) is not None:
+            raise error
+        while (savepoint := self.session.get_nested_transaction()) is not None:
+            savepoint.commit()
+        if self._commit_context is None or self._guard.has_written or self._has_pending_objects():
+            self._run_listeners_and_flush()
+
+    def end(self, *, committed: bool) -> None:
+        """Run the listeners that follow the real commit or rollback, and end the session's transaction.
+
+        Their errors are only logged, because they cannot change the result.
+        """
+        if self.session.get_transaction() is not self.transaction:
+            return  # The handler has rolled back or closed the session, so SQLAlchemy has run the listeners.
+        context = copy_context() if self._commit_context is None else self._commit_context
+        try:
+            context.run(self._end, committed)
+        except (Exception, *EXIT_ERRORS):  # noqa: BLE001 - the listeners are the application's code
+            result = "commit" if committed else "rollback"
+            _log.exception("a session listener failed after the %s of the handler %r", result, self._handler_name)
+
+    def _end(self, committed: bool) -> None:
+        session = self.session
+        with self._around_listeners(session):
+            try:
+                if committed:
+                    self._run_listeners("after_commit")
+                else:
+                    if self.transaction.is_active:  # Otherwise a failed flush has already run these listeners.
+                        self._run_listeners("after_rollback")
+                    self._run_listeners("after_soft_rollback", self.transaction)
+            finally:
+                while (savepoint := session.get_nested_transaction()) is not None:
+                    savepoint.close()
+                self.transaction.close()
+
+    def _commit(self, **_options: Any) -> None:
+        self._check()
+        self._run_listeners_and_flush()
+        if self.session.expire_on_commit:
+            self.session.expire_all()
+
+    def _begin(self, nested: bool = False) -> SessionTransaction:
+        self._check()
+        if not nested:
+            self._guard.refuse_begin()
+        return type(self.session).begin(self.session, nested=True)
+
+    def _check(self) -> None:
+        self._guard.check()
+        if not self.transaction.is_active:
+            self._guard.refuse(ROLLED_BACK)
+
+    def _run_listeners_and_flush(self) -> None:
+        if self._commit_context is None:
+            self._commit_context = copy_context()
+        elif self._application_listens_for("before_commit") and self._application_listens_for("after_commit"):
+            warnings.warn(
+                f"The handler {self._handler_name!r} commits more than once, or writes after its commit(). The"
+                " session's before_commit listeners run each time, but its after_commit listeners run only once."
+                " Check that they do not rely on being called in turns.",
+                PillarboxWarning,
+                stacklevel=1,
+            )
+        self._run_listeners("before_commit")
+        for _ in range(_MAX_FLUSHES):  # A flush listener can make new changes.
+            if not self._has_pending_objects():
+                self._guard.has_written = False
+                return
+            self.session.flush()
+        raise FlushError(f"The session still has changes after {_MAX_FLUSHES} flushes. Check its flush listeners.")
+
+    def _has_pending_objects(self) -> bool:
+        return bool(self.session.new or self.session.dirty or self.session.deleted)
+
+    def _run_listeners(self, name: str, *arguments: object) -> None:
+        for listener in get_session_listeners(self.session, name):
+            listener(self.session, *arguments)
+
+    def _application_listens_for(self, name: str) -> bool:
+        modules = (getattr(listener, "__module__", None) for listener in get_session_listeners(self.session, name))
+        return any(not str(module).startswith("pillarbox.") for module in modules)

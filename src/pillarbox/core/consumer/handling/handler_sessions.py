@@ -1,0 +1,146 @@
+"""Give each call of a handler a new session of the application's own kind, on the consumer's connection."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NamedTuple, TypeAlias
+
+from sqlalchemy import URL, Connection, Engine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
+
+from pillarbox.core.consumer.handling.handlers import Handler
+from pillarbox.core.consumer.handling.transaction_guard import TransactionGuard
+from pillarbox.core.outbox.after_commit import COMMIT_IS_FINAL
+from pillarbox.db.application.sessions import same_engine
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.errors import mask_database_url
+from pillarbox.errors import ConfigError, EngineMismatchError, InvalidHandlerError
+
+SessionMaker = sessionmaker[Any] | async_sessionmaker[Any]
+
+DatabaseArgument: TypeAlias = "Database | SessionMaker | Callable[[], Database | SessionMaker | HandlerDatabase]"
+"""The ``database`` argument of ``Pillarbox`` and ``Consumer``. `HandlerDatabase` is for internal use."""
+
+
+class HandlerSessions:
+    """Creates the sessions of one consumer's handlers. The Flask integration overrides the two ``around_`` methods.
+
+    Args:
+        factory: The application's sessionmaker. Without one, a handler gets the class in its annotation.
+        configured: The application's database. In test mode, the consumer's connection can belong to another engine.
+    """
+
+    def __init__(self, factory: SessionMaker | None = None, configured: Database | None = None) -> None:
+        self.factory = factory
+        self._configured = configured.sync_engine if isinstance(configured, AsyncEngine) else configured
+
+    def around_call(self, session: Session | None) -> AbstractContextManager[object]:
+        """Return a context manager for a handler and its middleware. Without a transaction, ``session`` is None."""
+        return nullcontext()
+
+    def around_listeners(self, session: Session) -> AbstractContextManager[object]:
+        """Return a context manager for the session's listeners that follow the commit or rollback."""
+        return nullcontext()
+
+    def create(self, handler: Handler, connection: Connection | AsyncConnection) -> Any:
+        """Return a new session, or raise InvalidHandlerError (PB-040) if the handler needs another class."""
+        session_class = handler.signature.session_class
+        if session_class is None:
+            session_class = Session if isinstance(connection, Connection) else AsyncSession
+        factory: Callable[..., Any] = session_class if self.factory is None else self.factory
+        # close_resets_only=False makes a closed session unusable. Otherwise a thread that a handler left running could
+        # write into the next event's transaction.
+        session = factory(bind=connection, close_resets_only=False)
+        if not isinstance(session, session_class):
+            raise InvalidHandlerError(
+                f"The handler {handler.name!r} takes a {session_class.__module__}.{session_class.__qualname__}, but"
+                " the application's sessionmaker creates another class.",
+                fix="Change the annotation, or pass that class to the sessionmaker as class_.",
+            )
+        return session
+
+    def join_transaction(self, session: Session, guard: TransactionGuard) -> None:
+        """Make a new session use the open transaction of the guarded connection, and no other.
+
+        The session takes the connection on first use, so that its ``after_begin`` listeners run inside the middleware.
+        """
+        session.join_transaction_mode = "rollback_only"
+        session.twophase = False
+        session.info[COMMIT_IS_FINAL] = True
+        choose_bind, get_connection = session.get_bind, session.connection
+
+        def get_bind(*args: Any, **kwargs: Any) -> Connection:
+            return self._replace_bind(choose_bind(*args, **kwargs), guard)
+
+        def connection(bind_arguments: dict[str, Any] | None = None, *args: Any, **kwargs: Any) -> Connection:
+            if bind_arguments and bind_arguments.get("bind") is not None:  # SQLAlchemy would not call get_bind().
+                bind_arguments = {"bind": self._replace_bind(bind_arguments["bind"], guard)}
+            return get_connection(bind_arguments, *args, **kwargs)
+
+        vars(session).update(get_bind=get_bind, connection=connection)
+        if not session.in_transaction():
+            session.begin()
+
+    def _replace_bind(self, chosen: Engine | Connection, guard: TransactionGuard) -> Connection:
+        """Return the handler's connection instead of the consumer's engine. Any other engine fails the attempt."""
+        connection = guard.connection
+        if chosen is connection:
+            return connection
+        own_engines = [engine for engine in (connection.engine, self._configured) if isinstance(engine, Engine)]
+        if not any(_is_equivalent(chosen.engine, engine) for engine in own_engines):
+            guard.refuse(
+                f"has a session that chose another engine ({mask_database_url(chosen.engine.url)}) or other execution"
+                " options than the consumer's, so its statements would not run in the transaction of the inbox record",
+                "Give the consumer the engine object that the session uses, and read from the primary in handlers."
+                " For another database, open a second session.",
+                EngineMismatchError,
+            )
+        return connection
+
+
+def _is_equivalent(first: Engine, second: Engine) -> bool:
+    """Compare the options too, because ``schema_translate_map`` can select another tenant."""
+    return same_engine(first, second) and first.get_execution_options() == second.get_execution_options()
+
+
+class HandlerDatabase(NamedTuple):
+    """The engine or URL that a consumer connects to, and the source of its handlers' sessions."""
+
+    database: Database
+    sessions: HandlerSessions
+
+
+def resolve_argument(argument: DatabaseArgument) -> HandlerDatabase:
+    """Call the argument if it is a function, and separate a sessionmaker from its engine.
+
+    Raises:
+        ConfigError: The argument has the wrong type, or is a sessionmaker without an engine (PB-001).
+    """
+    value: object = argument
+    if callable(value) and not isinstance(value, sessionmaker | async_sessionmaker):
+        value = value()
+    if isinstance(value, HandlerDatabase):
+        return value
+    if isinstance(value, sessionmaker | async_sessionmaker):
+        engine = _engine_of(value)
+        return HandlerDatabase(engine, HandlerSessions(value, engine))
+    if isinstance(value, Engine | AsyncEngine | URL | str):
+        return HandlerDatabase(value, HandlerSessions(None, value))
+    raise ConfigError(
+        f"Pillarbox takes a sessionmaker, an Engine, an AsyncEngine or a URL, got {type(value).__name__}.",
+        fix="Pass the sessionmaker itself, not a session or a scoped_session. Convert a Pydantic URL with str().",
+    )
+
+
+def _engine_of(factory: SessionMaker) -> Engine | AsyncEngine:
+    bind = factory.kw.get("bind")
+    if isinstance(bind, Connection | AsyncConnection):  # A test has bound the sessionmaker to its own transaction.
+        return bind.engine
+    if isinstance(bind, Engine | AsyncEngine):
+        return bind
+    raise ConfigError(
+        "The sessionmaker has no engine.",
+        fix="Pass bind=engine to the sessionmaker or to its configure(), with the engine of Pillarbox's tables.",
+    )
