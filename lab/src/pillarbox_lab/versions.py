@@ -10,7 +10,7 @@ from importlib.metadata import PackageNotFoundError, version
 from typing import Final
 
 _DISTRIBUTIONS: Final = (
-    *("pillarbox", "SQLAlchemy", "alembic", "msgspec"),
+    *("pillarbox", "SQLAlchemy", "msgspec"),
     *("psycopg", "psycopg2-binary", "psycopg2", "PyMySQL", "mysqlclient", "confluent-kafka", "pika"),
 )
 

@@ -1,0 +1,54 @@
+"""The real tables behind the placeholders that `pillarbox.tables` adds to an application's metadata."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from sqlalchemy import Connection, MetaData, Table
+
+from pillarbox.db.migrations.install import install
+from pillarbox.db.migrations.scripts import REVISION_TABLES
+from pillarbox.db.naming import Naming
+from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
+
+TABLE_NAMES: Final = frozenset(
+    {*outbox_metadata.tables, *inbox_metadata.tables, *archive_metadata.tables, *REVISION_TABLES.values()}
+)
+
+
+INFO_KEY: Final = "pillarbox"
+"""The key in ``Table.info`` under which a placeholder table stores its `Installation`."""
+
+
+class Installation:
+    """The outbox and the inbox that one call to `tables` has added to the metadata."""
+
+    def __init__(self, naming: Naming) -> None:
+        self.naming = naming
+        self.table_names = {naming.name(name) for name in TABLE_NAMES}
+        arguments = {"table_prefix": naming.prefix, "schema": naming.schema}
+        self.arguments: dict[str, Any] = {name: value for name, value in arguments.items() if value}
+
+    def after_create(self, _metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
+        """Install the real tables if ``create_all`` found that any were missing."""
+        if self._has_placeholder_in(tables):
+            install(connection, **self.arguments)
+
+    def before_drop(self, metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
+        """Drop those of Pillarbox's tables that ``drop_all`` does not find in the metadata."""
+        if not self._has_placeholder_in(tables):
+            return
+        quote = connection.dialect.identifier_preparer.quote_identifier
+        qualifier = f"{quote(self.naming.schema)}." if self.naming.schema else ""
+        for name in sorted(self.table_names - {table.name for table in metadata.tables.values()}):
+            connection.exec_driver_sql(f"DROP TABLE IF EXISTS {qualifier}{name}")
+
+    def _has_placeholder_in(self, tables: Sequence[Table]) -> bool:
+        return any(table.info.get(INFO_KEY) is self for table in tables)
+
+
+def find_installations(metadata: MetaData | Sequence[MetaData] | None) -> list[Installation]:
+    all_metadata = [metadata] if isinstance(metadata, MetaData) else metadata or ()
+    all_tables = (table for collection in all_metadata for table in collection.tables.values())
+    return list(dict.fromkeys(table.info[INFO_KEY] for table in all_tables if INFO_KEY in table.info))
