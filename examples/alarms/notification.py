@@ -1,8 +1,10 @@
 """Notify the person on call once per alarm, grouping up to hundreds of alarms into one text.
 
-Run it with ``python -m examples.alarms.notification``. Grouping and sending are separate steps because batch boundaries
-change on redelivery. An idempotency key derived from a batch would change too, and the text would be sent twice. The
-group is therefore committed as an event first, and that event's ID is the idempotency key.
+Run it with ``pillarbox --app examples.alarms.notification:pillarbox run``.
+
+Grouping and sending are separate steps because batch boundaries change on redelivery. An idempotency key derived from a
+batch would change too, and the text would be sent twice. The group is therefore committed as an event first, and that
+event's ID is the idempotency key.
 """
 
 from urllib.request import Request, urlopen
@@ -10,7 +12,7 @@ from urllib.request import Request, urlopen
 import msgspec
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, ConsumerSettings, Event, FailurePolicy, Outbox, Received, relay_for
+from pillarbox import ConsumerSettings, Event, FailurePolicy, Pillarbox, Received
 
 from . import settings
 from .events import AlarmChanged, AlarmEscalated, SmsRequested
@@ -18,20 +20,21 @@ from .events import AlarmChanged, AlarmEscalated, SmsRequested
 MAX_LISTED = 2
 """The number of alarms that a text lists by name. The others are only counted."""
 
-engine = settings.engine()
-outbox = Outbox(bind=engine, table_prefix="sms_", routes={SmsRequested: settings.named("sms")})
-grouper = Consumer(
-    settings.named("notification"),
-    database=engine,
+pillarbox = Pillarbox(
+    settings.engine(),
     broker=settings.kafka(),
+    relay_settings=settings.RELAY,
+    table_prefix="sms_",
+    routes={SmsRequested: settings.named("sms")},
+)
+grouper = pillarbox.consumer(
+    settings.named("notification"),
     sources=[settings.named("alarms"), settings.named("escalations")],
     broker_options=settings.STATIC_MEMBER,
     settings=ConsumerSettings(batch=500, workers=1),  # Each further worker would send its own texts.
 )
-sender = Consumer(
+sender = pillarbox.consumer(
     settings.named("sender"),
-    database=engine,
-    broker=settings.kafka(),
     sources=[settings.named("sms")],
     broker_options=settings.STATIC_MEMBER,
     failures=FailurePolicy(retry=settings.LONG_RETRY),
@@ -53,7 +56,7 @@ def group_escalations(events: list[Received[AlarmEscalated]], session: Session) 
 def _request_text(session: Session, lines: dict[str, str]) -> None:
     more = f" and {len(lines) - MAX_LISTED} more" if len(lines) > MAX_LISTED else ""
     text = ", ".join(list(lines.values())[:MAX_LISTED]) + more
-    outbox.add(session, Event(SmsRequested(text, about=list(lines)), key="on-call"))  # One key keeps texts in order.
+    pillarbox.add(session, Event(SmsRequested(text, about=list(lines)), key="on-call"))  # One key keeps texts in order.
 
 
 @sender.on(SmsRequested)
@@ -61,14 +64,3 @@ def send(event: Received[SmsRequested]) -> None:
     """Send a text. Without a session, a handler runs at least once, so the gateway uses the key to ignore repeats."""
     headers = {"Idempotency-Key": event.id, "Content-Type": "application/json"}
     urlopen(Request(settings.sms(), msgspec.json.encode(event.payload), headers), timeout=5).close()
-
-
-def main() -> None:
-    """Run until SIGTERM."""
-    relay = relay_for(engine, settings.kafka(), settings.RELAY, table_prefix="sms_")
-    with relay.started(), grouper.start(timeout=0):  # Both run on background threads.
-        sender.run()
-
-
-if __name__ == "__main__":
-    main()

@@ -1,6 +1,8 @@
 """The rule engine: escalate, through its own outbox, when a device raises a second alarm within a minute.
 
-Run it with ``python -m examples.alarms.rules``. Without the inbox, a redelivered alarm would count as a second alarm.
+Run it with ``pillarbox --app examples.alarms.rules:pillarbox run``.
+
+Without the inbox, a redelivered alarm would count as a second alarm.
 """
 
 from uuid import UUID, uuid5
@@ -8,7 +10,7 @@ from uuid import UUID, uuid5
 from sqlalchemy import func, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, ConsumerSettings, Event, Outbox, Received, relay_for
+from pillarbox import ConsumerSettings, Event, Pillarbox, Received
 
 from . import settings
 from .events import AlarmChanged, AlarmEscalated
@@ -16,12 +18,15 @@ from .tables import decisions
 
 WINDOW_SECONDS = 60
 
-engine = settings.engine()
-outbox = Outbox(bind=engine, table_prefix="rules_", routes={AlarmEscalated: settings.named("escalations")})
-consumer = Consumer(
-    settings.named("rules"),
-    database=engine,
+pillarbox = Pillarbox(
+    settings.engine(),
     broker=settings.kafka(),
+    relay_settings=settings.RELAY,
+    table_prefix="rules_",
+    routes={AlarmEscalated: settings.named("escalations")},
+)
+consumer = pillarbox.consumer(
+    settings.named("rules"),
     sources=[settings.named("alarms")],
     broker_options=settings.STATIC_MEMBER,
     settings=ConsumerSettings(batch=500),
@@ -48,19 +53,9 @@ def escalate(events: list[Received[AlarmChanged]], session: Session) -> None:
             escalations.append(Event(AlarmEscalated(alarm.device), id=event_id, aggregate=("device", alarm.device)))
     session.execute(insert(decisions), rows)
     if escalations:
-        outbox.add_all(session, escalations)
+        pillarbox.add_all(session, escalations)
 
 
 def _last_raised(session: Session, devices: set[int]) -> dict[int, float]:
     query = select(decisions.c.device, func.max(decisions.c.at)).where(decisions.c.device.in_(devices))
     return {device: float(at) for device, at in session.execute(query.group_by(decisions.c.device))}
-
-
-def main() -> None:
-    """Run until SIGTERM."""
-    with relay_for(engine, settings.kafka(), settings.RELAY, table_prefix="rules_").started():
-        consumer.run()
-
-
-if __name__ == "__main__":
-    main()

@@ -1,20 +1,19 @@
-"""Count alarms by device, in batches: ``pillarbox consume examples.alarms.statistics:consumer``."""
+"""Count alarms by device, in batches: ``pillarbox --app examples.alarms.statistics:pillarbox consume``."""
 
 from collections import Counter
 
 from sqlalchemy.dialects.mysql import insert
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, ConsumerSettings, Received
+from pillarbox import ConsumerSettings, Pillarbox, Received
 
 from . import settings
 from .events import AlarmChanged
 from .tables import totals
 
-consumer = Consumer(
+pillarbox = Pillarbox(settings.engine(), broker=settings.kafka())
+consumer = pillarbox.consumer(
     settings.named("statistics"),
-    database=settings.engine(),
-    broker=settings.kafka(),
     sources=[settings.named("alarms")],
     broker_options=settings.STATIC_MEMBER,
     settings=ConsumerSettings(batch=500),

@@ -1,12 +1,10 @@
 """The order service: accept orders over HTTP, publish them, and apply the stock service's decisions.
 
 It has two processes. ``uvicorn examples.orders.orders:app`` runs the API with an embedded relay, and
-``pillarbox consume examples.orders.orders:consumer`` consumes the decisions. The API keeps accepting orders while the
-broker is unavailable.
+``pillarbox --app examples.orders.orders:pillarbox consume`` consumes the decisions. The API keeps accepting orders
+while the broker is unavailable.
 """
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Annotated
 
 from fastapi import FastAPI, HTTPException
@@ -15,7 +13,7 @@ from sqlalchemy import String, create_engine, update
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from pillarbox import Consumer, Event, Outbox, Received, relay_for
+from pillarbox import Event, Pillarbox, Received
 
 from . import settings
 from .events import OrderPlaced, StockRefused, StockReserved
@@ -53,11 +51,11 @@ class OrderRequest(BaseModel):
 
 
 engine = create_engine(settings.orders_database(), pool_pre_ping=True)
-outbox = Outbox(bind=engine, routes={"order.placed": "orders"})
+pillarbox = Pillarbox(engine, broker=settings.broker(), routes={OrderPlaced: "orders"}, relay_settings=settings.RELAY)
 
 # Consumer of the stock service's decisions
 
-consumer = Consumer("orders", database=engine, broker=settings.broker(), sources=[settings.DECIDED_QUEUE])
+consumer = pillarbox.consumer("orders", sources=[settings.DECIDED_QUEUE])
 
 
 @consumer.on(StockReserved)
@@ -78,15 +76,7 @@ def cancel(event: Received[StockRefused], session: Session) -> None:
 
 # HTTP API
 
-
-@asynccontextmanager
-async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    """Run the relay while the server runs. On shutdown, the relay finishes its in-flight batches."""
-    with relay_for(settings.orders_database(), settings.broker(), settings.RELAY).started():
-        yield
-
-
-app = FastAPI(lifespan=lifespan)
+app = FastAPI(lifespan=pillarbox.lifespan)  # The relay runs while the server runs.
 
 
 @app.put("/orders/{number}", status_code=201)
@@ -104,7 +94,7 @@ def place(number: str, request: OrderRequest) -> dict[str, str]:
             session.add(Order(number=number, item=request.item, quantity=request.quantity, state="placed"))
             session.flush()
             placed = OrderPlaced(number, request.item, request.quantity)
-            outbox.add(session, Event(placed, aggregate=("order", number)))
+            pillarbox.add(session, Event(placed, aggregate=("order", number)))
             if request.voucher is not None:
                 session.add(Voucher(code=request.voucher, number=number))
             session.commit()

@@ -3,8 +3,6 @@
 import pika
 from sqlalchemy.orm import Session
 
-from pillarbox import install
-
 from . import settings
 
 EXCHANGES = {"orders": settings.PLACED_QUEUE, "stock": settings.DECIDED_QUEUE}
@@ -16,7 +14,7 @@ def prepare(shelves: dict[str, int]) -> None:
 
     for service in (orders, stock):
         service.Base.metadata.create_all(service.engine)
-        install(service.engine)
+        service.pillarbox.install()
     with Session(stock.engine) as session, session.begin():
         for item, free in shelves.items():
             if session.get(stock.Shelf, item) is None:

@@ -1,12 +1,12 @@
 """The stock service: consume orders, reserve the goods or refuse, and publish the decision.
 
-``python -m examples.orders.stock`` runs a relay and a consumer.
+``pillarbox --app examples.orders.stock:pillarbox run`` runs a relay and a consumer.
 """
 
 from sqlalchemy import ForeignKey, String, create_engine, update
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from pillarbox import Consumer, Event, Outbox, Received, relay_for
+from pillarbox import Event, Pillarbox, Received
 
 from . import settings
 from .events import OrderPlaced, StockRefused, StockReserved
@@ -35,8 +35,13 @@ class Reservation(Base):
 
 
 engine = create_engine(settings.stock_database(), pool_pre_ping=True)
-outbox = Outbox(bind=engine, routes={"stock.reserved": "stock", "stock.refused": "stock"})
-consumer = Consumer("stock", database=engine, broker=settings.broker(), sources=[settings.PLACED_QUEUE])
+pillarbox = Pillarbox(
+    engine,
+    broker=settings.broker(),
+    routes={StockReserved: "stock", StockRefused: "stock"},
+    relay_settings=settings.RELAY,
+)
+consumer = pillarbox.consumer("stock", sources=[settings.PLACED_QUEUE])
 
 
 @consumer.on(OrderPlaced)
@@ -52,14 +57,4 @@ def reserve(event: Received[OrderPlaced], session: Session) -> None:
         decision = StockReserved(order.number)
     else:
         decision = StockRefused(order.number, f"not enough of {order.item}")
-    outbox.add(session, Event(decision, aggregate=("order", order.number)))
-
-
-def main() -> None:
-    """Run until SIGTERM."""
-    with relay_for(settings.stock_database(), settings.broker(), settings.RELAY).started():
-        consumer.run()
-
-
-if __name__ == "__main__":
-    main()
+    pillarbox.add(session, Event(decision, aggregate=("order", order.number)))

@@ -14,7 +14,7 @@ from examples.alarms import settings
 from examples.alarms.recorder import record
 from examples.alarms.service import store_reports
 from examples.alarms.tables import devices, metadata
-from pillarbox import Outbox, install
+from pillarbox import Pillarbox, install
 
 GARBAGE = [b"", b"\xff\x00", b"[]", b'{"id":"\xff"}', b'{"x":' + b"[" * 100_000]
 
@@ -38,7 +38,9 @@ def message(**changes: object) -> bytes:
 
 def submit_reports(engine: Engine, *bodies: bytes) -> list[str]:
     with engine.begin() as connection:
-        return store_reports(connection, Outbox(bind=engine, routes={"alarm.changed": "alarms"}), bodies)
+        return store_reports(
+            connection, Pillarbox(engine, broker="database", routes={"alarm.changed": "alarms"}), bodies
+        )
 
 
 def rows(engine: Engine, sql: str) -> list[Any]:

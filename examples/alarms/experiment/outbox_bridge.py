@@ -6,7 +6,7 @@ readings per transaction and uses no ordering key and no inbox.
 
 import time
 
-from pillarbox import Event, Outbox
+from pillarbox import Event, Pillarbox
 
 from .. import settings
 from ..bridge import LINGER_SECONDS
@@ -19,12 +19,12 @@ BINARY = "application/octet-stream"
 def main() -> None:
     """Run until killed."""
     engine, mqtt = settings.engine(), Mqtt(settings.named("outbox_bridge"), properties=False)
-    outbox = Outbox(bind=engine, routes={"reading": settings.named("readings")})
+    pillarbox = Pillarbox(engine, broker=settings.kafka(), routes={"reading": settings.named("readings")})
     while True:
         if messages := mqtt.receive(BATCH):
             events = [Event(message.payload, type="reading", content_type=BINARY) for message in messages]
             with engine.begin() as connection:
-                outbox.add_all(connection, events)
+                pillarbox.add_all(connection, events)
         if len(messages) < BATCH:
             time.sleep(LINGER_SECONDS)
 
