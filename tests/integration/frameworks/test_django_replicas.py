@@ -1,0 +1,58 @@
+"""The Django guide's router, with a replica that never catches up."""
+
+from pathlib import Path
+
+from sqlalchemy import NullPool, create_engine, make_url
+
+from tests.docs.guides import write_files
+from tests.integration.frameworks.serving import count
+from tests.integration.frameworks.test_django import Project, database
+from tests.servers import fresh_database
+
+PAY_EACH_ORDER_TEN_TIMES = """
+import django
+from django.core.management import call_command
+from django.db import transaction
+
+django.setup()
+from pillarbox import Event
+from pillarbox.frameworks.django import Consumer, outbox
+from shop.models import Order
+
+ledger = Consumer("ledger", sources=["payments"])
+
+@ledger.on("paid")
+def credit(event):
+    order = Order.objects.get(pk=event.key)
+    order.total += 1
+    order.save()
+
+@ledger.on("paid.slowly", atomic=False)
+def credit_without_a_transaction(event):
+    with transaction.atomic():
+        credit(event)
+
+with transaction.atomic():
+    for _ in range(10):
+        outbox.add(Event({}, type="paid", key="1"), to="payments")
+        outbox.add(Event({}, type="paid.slowly", key="2"), to="payments")
+call_command("pillarbox", "relay", "--until-empty")
+with ledger.start() as running:
+    running.wait_until(lambda: running.stats.applied == 20, 60)
+assert Order.objects.get(pk=1).total == 0, "Other code should still read from the replica."
+"""
+
+
+def test_handlers_lose_no_update_with_the_guides_router(postgres_url: str, tmp_path: Path) -> None:
+    write_files("django", tmp_path)
+    project = Project(tmp_path, postgres_url)
+    project.migrate()
+    with create_engine(postgres_url, poolclass=NullPool).begin() as connection:
+        connection.exec_driver_sql("INSERT INTO shop_order (id, total) VALUES (1, 0), (2, 0)")
+
+    with fresh_database(postgres_url, template=make_url(postgres_url).database) as replica_url:
+        project.settings["DATABASES"]["replica"] = database(replica_url)
+        project.settings["DATABASE_ROUTERS"] = ["routers.ReplicaRouter"]
+        project.run("-c", PAY_EACH_ORDER_TEN_TIMES)
+
+    assert count(postgres_url, "shop_order WHERE total = 10") == 2
