@@ -299,7 +299,7 @@ class SessionClosedError(TransactionError, code="PB-022"):
 
 
 class ImplicitCommitError(TransactionError, code="PB-023"):
-    """The server committed in the middle of the transaction, as MySQL does for DDL and LOCK TABLES."""
+    """A statement would commit a transaction's events early, as DDL does on MySQL, or it has already committed them."""
 
     fix = "Keep DDL and other implicitly committing statements out of the transaction that adds events."
 

@@ -4,11 +4,12 @@ The rows are inserted on the caller's own connection, so the database provides t
 cases in which that connection has no real transaction, or in which the transaction has ended unnoticed:
 
 * `write` checks the transaction before it inserts the rows.
-* `_after_statement` detects MySQL's implicit commits.
+* `_before_statement` refuses the statements that are known to commit on MySQL, such as DDL.
+* `_after_statement` reports MySQL's other commits, such as one in a stored procedure, if the driver reveals them.
 * `_before_commit` refuses the commit if an event was only partly written, or the server has ended the transaction.
 
-The last two are SQLAlchemy event listeners, which are never removed. All their state is in ``Connection.info``, so they
-keep no reference to an Outbox.
+The last three are SQLAlchemy event listeners, which are never removed. All their state is in ``Connection.info``, so
+they keep no reference to an Outbox.
 """
 
 from __future__ import annotations
@@ -26,7 +27,14 @@ from pillarbox.core.outbox.drafts import Limits, total_size
 from pillarbox.core.outbox.sql.insert import ConnectionExecutor, Row, find_stored_ids, insert_with
 from pillarbox.core.outbox.sql.tables import TableInfo, translate_insert_error
 from pillarbox.db.application import sessions
-from pillarbox.db.application.transaction_state import DRIVERS, Driver, begins_implicitly, driver_of, is_autocommit
+from pillarbox.db.application.transaction_state import (
+    Driver,
+    begins_implicitly,
+    calls_procedure,
+    driver_of,
+    ends_transaction,
+    is_autocommit,
+)
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry, get_root_engine, listen_while_in_use
 from pillarbox.db.errors import ErrorKind, classify_error, is_mysql_rollback_error, sqlstate_of
@@ -67,8 +75,8 @@ class TransactionState:
             publishing. Also set if the failure aborted the transaction (on PostgreSQL, or on SQLite with a full disk).
         ended_by: A description of the statement after which the server reported that no transaction was open.
         was_still_open: The server reported the transaction as ended, but it was open until Pillarbox rolled it back.
-        maybe_aborted: A statement failed in a way that may have aborted the transaction: any error on PostgreSQL, or a
-            lock conflict on MySQL.
+        maybe_aborted: A statement may have aborted the transaction: any error on PostgreSQL, or a lock conflict or a
+            stored procedure on MySQL.
         rolled_back_by_server: MySQL rolled the transaction back and silently continues in a new one.
         unsafe_savepoint: On SQLite, a SAVEPOINT was set before BEGIN, so releasing it would commit.
         savepoints: The state at each open savepoint, starting with the oldest.
@@ -270,7 +278,8 @@ def install_listeners(engine: Engine) -> None:
     """Install the listeners on an engine and its ``execution_options()`` copies, unless they are already installed."""
     engine = get_root_engine(engine)
     listeners = dict(_LISTENERS)
-    if not dialect_of(engine).has_transactional_ddl and engine.dialect.driver in DRIVERS:
+    if not dialect_of(engine).has_transactional_ddl:
+        listeners["before_cursor_execute"] = _before_statement
         listeners["after_cursor_execute"] = _after_statement
     for name, listener in listeners.items():
         listen_while_in_use(engine, name, listener)
@@ -312,16 +321,17 @@ def _before_commit(connection: Connection, *_xid: object) -> None:
 
 
 def _check_events_exist(connection: Connection, state: TransactionState) -> None:
-    """Check that the events still exist after a database error that the caller caught."""
+    """Check that the events still exist after a stored procedure, or after a database error that the caller caught."""
     try:
         lost_count = len(state.event_ids) - len(state.find_stored_events(connection))
     except DBAPIError:  # In an aborted transaction, PostgreSQL rejects all queries and turns COMMIT into ROLLBACK.
         lost_count = len(state.event_ids)
     if lost_count:
         raise TransactionAbortedError(
-            f"A statement failed in this transaction and its error was caught. The server has rolled back {lost_count} "
-            "event(s) and the data that was written with them.",
-            fix="Let that error end the transaction, or wrap the statement in session.begin_nested().",
+            "A statement failed in this transaction and its error was caught, or a stored procedure ran ROLLBACK. "
+            f"The server has rolled back {lost_count} event(s) and the data that was written with them.",
+            fix="Let that error end the transaction, or wrap the statement in session.begin_nested(). "
+            "Call such a procedure in a separate transaction.",
         )
 
 
@@ -371,14 +381,31 @@ def _on_release_savepoint(connection: Connection, _name: str, _context: None) ->
         state.savepoints.pop()
 
 
+def _before_statement(connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
+    """On MySQL, refuse a statement that would commit the events before the rest of their transaction."""
+    state = find_transaction_state(connection)
+    if state is None or not (state.event_ids or state.partially_written):
+        return
+    if ends_transaction(statement, connection.dialect.name):
+        raise ImplicitCommitError(
+            f"{_first_words(statement)} was not run, because it would end a transaction that has events."
+        )
+    state.maybe_aborted |= calls_procedure(statement)
+
+
 def _after_statement(connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
     """On MySQL, detect implicit commits from the status flag in the server's response."""
     state = find_transaction_state(connection)
     if state is None or not state.has_pending_events or _has_transaction(connection):
         return
-    state.roll_back_and_mark_ended(" ".join(statement.split()[:2]), connection)
+    state.roll_back_and_mark_ended(_first_words(statement), connection)
     if (error := state.find_error()) is not None:
         raise error
+
+
+def _first_words(statement: str) -> str:
+    """Name a statement without its values, which can be secret."""
+    return " ".join(statement.split()[:2])
 
 
 def _has_transaction(connection: Connection) -> bool:

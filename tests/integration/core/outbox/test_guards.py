@@ -6,7 +6,7 @@ import asyncio
 import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 from uuid import uuid4
 
@@ -46,6 +46,7 @@ from tests.integration.shop import (
     order_created,
     unique_order_name,
 )
+from tests.servers import unique
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
@@ -233,25 +234,72 @@ def test_another_schema_version_or_hash_is_refused_and_the_check_runs_once(datab
 
 
 drivers_with_transaction_flag = on_drivers("mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql", "mariadb102-pymysql")
+mysql_drivers = on_drivers("mysql-pymysql", "mysql-mysqldb", "mysql57-pymysql", "mariadb-pymysql")
+COMMITTING_STATEMENTS = (
+    "TRUNCATE scratch",
+    "DROP TABLE IF EXISTS nothing",
+    "COMMIT",
+    "START TRANSACTION",
+    "# why\nANALYZE LOCAL TABLE scratch",
+    "/*!40000 ALTER TABLE scratch DISABLE KEYS */",
+    "SET autocommit = 1",
+)
+
+
+def create_procedure(engine: Engine, body: str) -> str:
+    """Create a stored procedure, and return the statement that calls it."""
+    name = unique("procedure")
+    with engine.begin() as connection:
+        connection.execute(text(f"CREATE PROCEDURE {name}() BEGIN {body}; END"))
+    return f"CALL {name}()"
+
+
+@mysql_drivers
+@pytest.mark.parametrize("statement", COMMITTING_STATEMENTS)
+def test_a_statement_that_would_commit_an_event_without_its_order_does_not_run(engine: Engine, statement: str) -> None:
+    name = unique_order_name()
+    with engine.connect() as connection:
+        connection.execute(text("CREATE TABLE IF NOT EXISTS scratch (a INT)"))
+        Outbox(engine).add(connection, order_created(name), to="orders")
+        with pytest.raises(ImplicitCommitError):
+            connection.execute(text(statement))
+        assert count_events(engine, name) == 0
+
+        insert_order(connection, name)
+        connection.commit()
+    assert (count_orders(engine, name), count_events(engine, name)) == (1, 1)
+
+
+@mysql_drivers
+@pytest.mark.parametrize(("body", "expected"), [("ROLLBACK; START TRANSACTION", 0), ("SET @x = 1", 1)])
+def test_an_order_commits_only_if_a_procedure_has_not_rolled_back_its_event(
+    engine: Engine, body: str, expected: int
+) -> None:
+    name, call = unique_order_name(), create_procedure(engine, body)
+    with engine.connect() as connection:
+        Outbox(engine).add(connection, order_created(name), to="orders")
+        connection.execute(text(call))
+        insert_order(connection, name)
+        with nullcontext() if expected else pytest.raises(TransactionAbortedError, match="procedure"):
+            connection.commit()
+    assert (count_orders(engine, name), count_events(engine, name)) == (expected, expected)
 
 
 @drivers_with_transaction_flag
-@pytest.mark.parametrize("statement", ["CREATE TABLE made_inside (a INT)", "DROP TABLE IF EXISTS nothing", "COMMIT"])
-def test_an_implicit_commit_is_reported_by_the_statement_that_did_it(engine: Engine, statement: str) -> None:
-    name, later = unique_order_name(), unique_order_name()
+@pytest.mark.parametrize("body", ["DROP TABLE IF EXISTS nothing", "COMMIT"])
+def test_a_commit_in_a_procedure_is_reported_by_its_call(engine: Engine, body: str) -> None:
+    name, later, statement = unique_order_name(), unique_order_name(), create_procedure(engine, body)
     outbox = Outbox(engine)
     with Session(engine) as session:
         insert_order(session.connection(), name)
         queued = outbox.add(session, order_created(name), to="orders")
-        with pytest.raises(ImplicitCommitError, match=rf"PB-023.*{statement[:6]}.*are committed.*1 event.*{queued.id}"):
+        with pytest.raises(ImplicitCommitError, match=rf"PB-023.*CALL.*are committed.*1 event.*{queued.id}"):
             session.execute(text(statement))
         with pytest.raises(ImplicitCommitError):
             outbox.add(session, order_created(later), to="orders")
         insert_order(session.connection(), later)
         with pytest.raises(ImplicitCommitError):
             session.commit()
-        session.rollback()
-        session.execute(text("DROP TABLE IF EXISTS made_inside"))
     assert (count_orders(engine, name), count_events(engine, name)) == (1, 1)
     assert (count_orders(engine, later), count_events(engine, later)) == (0, 0)
 
@@ -299,15 +347,30 @@ def test_ddl_before_the_first_add_and_temporary_tables_are_allowed(engine: Engin
     assert count_events(engine, name) == 1
 
 
-@on_drivers("mysql-aiomysql", "mariadb102-aiomysql", fixture="async_engine")
-def test_an_implicit_commit_is_reported_through_aiomysql(async_engine: AsyncEngine, reader: Engine) -> None:
+@on_drivers("mysql-aiomysql", "mysql-asyncmy", fixture="async_engine")
+def test_ddl_after_an_async_add_does_not_run(async_engine: AsyncEngine, reader: Engine) -> None:
     name = unique_order_name()
 
     async def scenario() -> None:
         async with AsyncSession(async_engine) as session:
             await AsyncOutbox(async_engine).add(session, order_created(name), to="orders")
+            with pytest.raises(ImplicitCommitError, match=r"DROP TABLE.*was not run"):
+                await session.execute(text("DROP TABLE IF EXISTS nothing"))
+        await async_engine.dispose()
+
+    asyncio.run(scenario())
+    assert count_events(reader, name) == 0
+
+
+@on_drivers("mysql-aiomysql", "mariadb102-aiomysql", fixture="async_engine")
+def test_an_implicit_commit_is_reported_through_aiomysql(async_engine: AsyncEngine, reader: Engine) -> None:
+    name, call = unique_order_name(), create_procedure(reader, "COMMIT")
+
+    async def scenario() -> None:
+        async with AsyncSession(async_engine) as session:
+            await AsyncOutbox(async_engine).add(session, order_created(name), to="orders")
             with pytest.raises(ImplicitCommitError):
-                await session.execute(text("CREATE TABLE made_async (a INT)"))
+                await session.execute(text(call))
             with pytest.raises(ImplicitCommitError):
                 await session.commit()
         await async_engine.dispose()

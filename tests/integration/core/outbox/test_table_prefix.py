@@ -182,8 +182,9 @@ def test_an_implicit_commit_reports_the_events_of_both_outboxes(engine: Engine) 
     with engine.connect() as connection:
         SHOP.add(connection, make_event("a"), to="things")
         BILLING.add(connection, make_event("b"), to="things")
+        connection.execute(text("PREPARE hidden FROM 'DROP TABLE IF EXISTS nothing'"))
         with pytest.raises(ImplicitCommitError, match="2 event"):
-            connection.execute(text("CREATE TABLE IF NOT EXISTS other (id INT)"))
+            connection.execute(text("EXECUTE hidden"))
     assert len(stored_ids(engine, "shop_") + stored_ids(engine, "billing_")) == 2
 
 

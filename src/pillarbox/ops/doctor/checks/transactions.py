@@ -183,8 +183,8 @@ def small_transactions(context: CheckContext) -> Iterator[Evidence]:
     why=gettext("On MySQL, DDL and LOCK TABLES commit the open transaction, even if it would later be rolled back."),
 )
 def no_implicit_commit(_context: CheckContext) -> Iterator[Evidence]:
-    """Pillarbox detects these commits (PB-023), unless your code inserts events without `add`."""
-    yield built_in("a transaction with events fails with PB-023 if a statement commits it early")
+    """After `add`, Pillarbox refuses these statements (PB-023) in SQLAlchemy and Django, but not in a procedure."""
+    yield built_in("after add(), SQLAlchemy and Django refuse a statement that is known to commit (PB-023)")
 
 
 @check(
