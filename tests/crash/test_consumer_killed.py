@@ -128,12 +128,29 @@ def test_kafka_consumer_killed_at_a_fault_point_applies_each_event_once(
         name=unique("stock"),
         options={"config": {"group.instance.id": "stock-1", "session.timeout.ms": 6000}},
     )
+    assert_recovers_on_kafka(harness, script, point)
 
+
+@pytest.mark.long
+@pytest.mark.timeout(240)
+def test_a_killed_consumer_is_replaced_with_kafkas_new_group_protocol(
+    mysql: Engine, kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic, tmp_path: Path
+) -> None:
+    """The successor waits for the broker's session timeout of 45 s, which a client cannot change."""
+    harness = ConsumerHarness(Kafka(kafka_url, kafka_admin, make_topic), mysql)
+    database, broker = mysql.url.render_as_string(hide_password=False), f"{kafka_url}?group.protocol=consumer"
+    script = ConsumerScript(tmp_path, database, broker, harness.source, "workers=3", name=unique("stock"))
+
+    assert_recovers_on_kafka(harness, script, "consumer.after-commit")
+    assert kafka_admin.describe_consumer_groups([script.name])[script.name].result(30).type.name == "CONSUMER"
+
+
+def assert_recovers_on_kafka(harness: ConsumerHarness, script: ConsumerScript, point: str) -> None:
     def start_successor() -> subprocess.Popen[str]:
         # An offset commit of the killed process may still be in flight, so the remaining count is not reliable.
         successor = script.start_successor(None)
         try:
-            wait_until(lambda: kafka.unacknowledged(harness.source, script.name) == 0)
+            wait_until(lambda: harness.under_test.unacknowledged(harness.source, script.name) == 0, 100)
             successor.terminate()
         except BaseException:
             successor.kill()

@@ -15,11 +15,10 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka.cimpl import Consumer
 
 from pillarbox.brokers.consuming import warn_about_deleted_history
+from pillarbox.brokers.kafka.offsets import REBALANCING
 from pillarbox.brokers.kafka.reader import fetch_offset_ranges
 
-_NOT_A_MEMBER: Final = frozenset(
-    {KafkaError.UNKNOWN_MEMBER_ID, KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION}
-)
+_NOT_A_MEMBER: Final = REBALANCING | {KafkaError.UNKNOWN_MEMBER_ID}
 _JOIN_SECONDS: Final = 60.0
 _POLL_SECONDS: Final = 0.1
 

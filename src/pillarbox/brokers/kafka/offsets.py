@@ -22,7 +22,10 @@ _log = get_logger("pillarbox.brokers.kafka")
 COMMIT_RETRY_SECONDS: Final = 1.0
 """The pause before retrying a commit that was rejected, for example during a rebalance."""
 
-_REBALANCING: Final = frozenset({KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION})
+REBALANCING: Final = frozenset(
+    {KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION, KafkaError.STALE_MEMBER_EPOCH}
+)
+"""The errors of a commit during a rebalance. The last one belongs to ``group.protocol=consumer``."""
 _REBALANCE_POLL_SECONDS: Final = 0.1
 _TOPIC_ID_PREFIX: Final = "topic-id="
 
@@ -205,7 +208,7 @@ class OffsetCommits:
         while offsets := self._in_flight | self._pending:
             self._in_flight, self._pending = {}, {}
             errors = self._commit(client, offsets)
-            if self._monotonic() >= deadline or not any(error.code() in _REBALANCING for error in errors.values()):
+            if self._monotonic() >= deadline or not any(error.code() in REBALANCING for error in errors.values()):
                 self._log_errors(errors)
                 return
             # A rebalance finishes only if the client polls. The rebalance callbacks remove the partitions that move to

@@ -19,12 +19,14 @@ from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from tests.conformance.test_consumer_kafka import Kafka
+from tests.servers import unique
 from tests.services_fixtures import MakeTopic
 from tests.waiting import wait_until
 
 QUICK_GROUP = {"config": {"session.timeout.ms": 6000, "heartbeat.interval.ms": 500, "max.poll.interval.ms": 6000}}
 STABLE_GROUP = {"config": {"session.timeout.ms": 45_000, "heartbeat.interval.ms": 500}}
 """For tests in which no member should be removed from the group, even if its process stalls."""
+NEW_PROTOCOL = {"config": {"group.protocol": "consumer"}}
 
 
 @pytest.fixture
@@ -46,11 +48,13 @@ def add_recording_handler(consumer: Consumer, seen: dict[str | None, list[int]],
         seen[event.key].append(event.payload.n)
 
 
+@pytest.mark.parametrize("options", [STABLE_GROUP, NEW_PROTOCOL], ids=["classic", "new-protocol"])
 def test_rebalance_to_a_second_member_loses_duplicates_and_reorders_nothing(
-    harness: ConsumerHarness,
+    harness: ConsumerHarness, options: dict[str, object]
 ) -> None:
     seen: dict[str | None, list[int]] = defaultdict(list)
-    first, second = (harness.consumer("shared", broker_options=STABLE_GROUP) for _ in range(2))
+    name = unique("shared")
+    first, second = (harness.consumer(name, broker_options=options) for _ in range(2))
     for consumer in (first, second):
         add_recording_handler(consumer, seen, pause=0.002)
     numbers = count()

@@ -115,7 +115,11 @@ def test_a_kafka_partition_that_is_added_later_is_read_from_its_beginning(broker
 
 @pytest.mark.long
 @pytest.mark.parametrize("broker", ["kafka"], indirect=True)
-def test_a_running_kafka_group_can_start_at_the_end_of_another_topic(broker: Any, database: Engine) -> None:
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+def test_a_running_kafka_group_can_start_at_the_end_of_another_topic(
+    broker: Any, database: Engine, protocol: str
+) -> None:
+    broker.broker += f"?group.protocol={protocol}"
     old, new = ConsumerHarness(broker, database), SourceHarness(broker)
     old.send(old.message())
     new.send(new.message())
