@@ -549,3 +549,14 @@ def test_a_message_that_exceeds_max_allowed_packet_is_rejected(broker: Broker) -
     assert isinstance(fits, Confirmed)
     assert isinstance(too_large, Rejected)
     assert "max_allowed_packet" in too_large.reason
+
+
+@on_postgres
+def test_a_new_topic_names_a_sequence_that_was_not_copied_with_its_table(broker: Broker) -> None:
+    broker.send("first")
+    broker.sql("ALTER TABLE pillarbox_broker_partition ALTER id RESTART")
+    with (
+        closing(make_source(broker.url, "stock", ["refunds"], {})) as member,
+        pytest.raises(BrokerMisconfiguredError, match="sequence-cache"),
+    ):
+        member.open()

@@ -91,6 +91,18 @@ def test_idle_transaction_is_reported_and_its_fix_ends_it(doctor: DoctorHarness)
         connection.invalidate()
 
 
+def test_each_sequence_that_was_not_copied_with_its_table_is_detected_and_fixed(postgres_url: str) -> None:
+    doctor = DoctorHarness(postgres_url, "a_")
+    copied_topic = "INSERT INTO pillarbox_a_broker_partition (id, topic, partition_no) VALUES (1, 'orders', 0)"
+    doctor.assert_detects_and_fixes("sequence-cache", "fail", copied_topic)
+    doctor.execute("INSERT INTO pillarbox_a_broker_partition (topic, partition_no) VALUES ('refunds', 0)")
+
+    report = str(doctor.assert_verdict("sequence-cache", "pass").evidence)
+    with doctor.engine.connect() as connection:
+        sequences = connection.exec_driver_sql("SELECT sequencename FROM pg_sequences WHERE sequencename ~ 'pillarbox'")
+        assert {f"{name} is ahead" in report for name in sequences.scalars()} == {True}
+
+
 def test_changes_to_prefixed_postgres_tables_are_detected_and_fixed(postgres_url: str) -> None:
     doctor = DoctorHarness(postgres_url, "a_")
     doctor.assert_detects_and_fixes(
@@ -224,8 +236,9 @@ def test_pruning_is_unknown_until_there_is_evidence_of_a_pruner(doctor: DoctorHa
 def test_check_without_privileges_is_unknown_until_the_suggested_grant_is_run(doctor: DoctorHarness) -> None:
     since = doctor.binlog_options()
     doctor.order(1)
+    own_checks = ("sequence-cache",) if doctor.postgres else ("atomic-writes", "fencing")
     with doctor.user() as (_, doctor.settings["database"]):
-        for check in ("unique-event-id", "idle-locks", *(() if doctor.postgres else ("atomic-writes", "fencing"))):
+        for check in ("unique-event-id", "idle-locks", *own_checks):
             doctor.apply_fix(doctor.assert_verdict(check, "unknown", **since))
             doctor.assert_verdict(check, "pass", **since)
 

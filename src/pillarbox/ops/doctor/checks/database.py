@@ -145,19 +145,47 @@ def _synchronous_replication_fix(database: Database, standby_names: tuple[str, .
 
 @check(
     title=gettext("Row IDs increase over time"),
-    why=gettext("If sessions cache IDs, a later event can get a lower ID and be published before an earlier event."),
+    why=gettext("A sequence that caches IDs can reorder events. One that is behind its table also makes inserts fail."),
 )
 def sequence_cache(context: CheckContext) -> Iterator[Evidence]:
-    """On PostgreSQL, verify that the sequence of `pillarbox_event` has `CACHE 1`."""
-    if context.outbox.dialect != "postgresql":
+    """On PostgreSQL, verify that no sequence is behind its table, and that the one of `pillarbox_event` has `CACHE 1`.
+
+    Logical replication copies rows without their sequences, so new rows would get IDs that exist.
+    """
+    outbox, inbox = context.outbox, context.inbox
+    if "postgresql" not in (outbox.dialect, inbox.dialect):
         raise NotApplicableError("applies only to PostgreSQL")
-    sequence = context.outbox.query_tables(read_sequence)
+    if outbox.dialect == "postgresql" and not outbox.is_inbox_only:
+        yield _check_event_sequence_cache(outbox)
+        yield from _check_sequence_positions(outbox, [*outbox_metadata.tables])
+    if inbox.dialect == "postgresql":
+        yield from _check_sequence_positions(inbox, [*inbox_metadata.tables])
+
+
+def _check_sequence_positions(database: Database, table_names: list[str]) -> Iterator[Evidence]:
+    for sequence in database.query(tables.find_sequences, table_names):
+        name, table, column = sequence
+        try:
+            is_behind = database.query(tables.is_behind_table, sequence, privilege=f"SELECT ON {table}, {name}")
+        except CannotCheckError as error:  # Continue, so that one run prints all missing privileges.
+            yield error.evidence
+            continue
+        if is_behind:
+            # With nextval(), the statement cannot move back a sequence that has caught up in the meantime.
+            fix = f"SELECT setval('{name}', greatest(max({column}), nextval('{name}'))) FROM {table};"
+            yield failed(f"{name} is behind its table, so it will generate IDs that exist", fix)
+        else:
+            yield passed(f"{name} is ahead of its table")
+
+
+def _check_event_sequence_cache(outbox: Database) -> Evidence:
+    sequence = outbox.query_tables(read_sequence)
     if sequence is None:
-        column = f"{context.outbox.table_name('pillarbox_event')}.id"
+        column = f"{outbox.table_name('pillarbox_event')}.id"
         raise CannotCheckError(f"no sequence is owned by {column}", f"ALTER SEQUENCE NAME OWNED BY {column};")
     name, cache = sequence
     text = f"{name} has CACHE {cache}"
-    yield passed(text) if cache == 1 else failed(text, f"ALTER SEQUENCE {name} CACHE 1;")
+    return passed(text) if cache == 1 else failed(text, f"ALTER SEQUENCE {name} CACHE 1;")
 
 
 @check(

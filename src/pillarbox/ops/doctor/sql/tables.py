@@ -22,6 +22,38 @@ SAMPLE_SIZE: Final = 1_000
 
 _MAX_CONSUMERS: Final = 20
 
+# PostgreSQL's sequences
+
+
+class OwnedSequence(NamedTuple):
+    """A sequence, and the column whose values it generates. The names are quoted for SQL."""
+
+    name: str
+    table: str
+    column: str
+
+
+def find_sequences(connection: Connection, tables: Collection[str]) -> list[OwnedSequence]:
+    """Return the sequences of those of the tables that exist."""
+    sql = (
+        "SELECT sequence, attrelid::regclass::text, quote_ident(attname)"
+        " FROM unnest(CAST(:tables AS text[])) name"
+        " JOIN pg_attribute ON attrelid = to_regclass(name) AND attnum > 0 AND NOT attisdropped,"
+        " pg_get_serial_sequence(name, attname) sequence WHERE sequence IS NOT NULL ORDER BY 1"
+    )
+    names = [naming_of(connection).name(table) for table in tables]
+    return [OwnedSequence(*row) for row in connection.execute(text(sql), {"tables": names})]
+
+
+def is_behind_table(connection: Connection, sequence: OwnedSequence) -> bool:
+    """Return whether the table has an ID that the sequence has yet to generate."""
+    sql = (
+        f"SELECT last_value + CAST(is_called AS int) <= (SELECT max({sequence.column}) FROM {sequence.table})"
+        f" FROM {sequence.name}"
+    )
+    return bool(connection.scalar(text(sql)))
+
+
 # Table definitions
 
 
