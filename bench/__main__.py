@@ -14,6 +14,7 @@ from typing import Any
 
 from bench import machine
 from bench.commands import (
+    batches,
     consume,
     drain,
     figures,
@@ -26,6 +27,7 @@ from bench.commands import (
     orders,
     peers,
     record,
+    scale,
     scenarios,
     shards,
     sizing,
@@ -39,6 +41,8 @@ from bench.servers import NoServerError
 COMMANDS = (
     peers,
     handlers,
+    scale,
+    batches,
     scenarios,
     drain,
     sources,

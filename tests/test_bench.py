@@ -18,6 +18,7 @@ from bench.commands import peers, sources
 from bench.commands.drain import Task, alternate_sides, format_table, summarize, verify
 from bench.commands.figures import render_charts, render_sections
 from bench.commands.latency import latency_percentiles
+from bench.commands.scale import SETUPS
 from bench.commands.scenarios import SCENARIOS
 from bench.counters import Counters, dedicated_account, difference, per_event
 from bench.fill import fill
@@ -377,6 +378,26 @@ def test_scenario_is_measured(scenario: str, capsys: pytest.CaptureFixture[str])
     summary = json.loads(capsys.readouterr().out)
     assert min(value for values in summary["rounds"].values() for value in values) > 0
     assert render_sections({scenario: summary})["scenarios"].startswith("|")
+
+
+@pytest.mark.usefixtures("postgres_url", "kafka_url", "rabbitmq_url")
+@pytest.mark.parametrize("setup", SETUPS)
+def test_scale_out_is_measured(setup: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["scale", "--setups", setup, "--processes", "1", "2", "--seconds", "1", "--json"]) == 0
+    summary = json.loads(capsys.readouterr().out)
+
+    one, two = summary["results"][setup]
+    assert 0 < one["rate"] <= 10  # Five workers sleep for half a second per event.
+    assert 0 < two["rate"] <= (10 if setup == "rabbitmq" else 20)
+    assert f"| {SETUPS[setup].label} |" in render_sections({"scale": summary})["scale"]
+
+
+@pytest.mark.usefixtures("postgres_url")
+def test_batches_deadlock_unless_they_follow_the_guide(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["batches", "--events", "600", "--rounds", "1", "--json"]) == 0
+    deadlocks = json.loads(capsys.readouterr().out)["deadlocks"]
+
+    assert [variant for variant, count in deadlocks.items() if count] == ["batch=100"]
 
 
 @pytest.mark.usefixtures("mysql_url", "postgres_url", "rabbitmq_url")

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.chart import Bar, bar_chart
-from bench.commands import sizing, sources, web
+from bench.commands import scale, sizing, sources, web
 from bench.commands.record import load_results
 from bench.handlers import report as handlers_report
 from bench.peers import report
@@ -108,6 +108,7 @@ def render_files(results: Results) -> dict[Path, str]:
     pages = {
         PAGE: render_sections(results),
         CHECKOUT / "docs/operations/sizing.md": render_sizing_sections(results),
+        CHECKOUT / "docs/operations/scaling.md": {"capacity": render_capacity(results)},
         CHECKOUT / "README.md": {"speed": render_speed(results, "en")},
         CHECKOUT / "README.zh-CN.md": {"speed": render_speed(results, "zh")},
     }
@@ -178,6 +179,7 @@ def render_sections(results: Results) -> dict[str, str]:
         "hand-written": table("drain", _relays, *comparison),
         "consumers": table("consume", _consumers, *comparison),
         "handlers": table("handlers", handlers_report.rows, *handlers_report.HEADINGS),
+        "scale": _scale(results["scale"]) if "scale" in results else NOT_RECORDED,
         "scenarios": table("scenarios", _scenarios, "Situation", "Measurement", "Result"),
         "shards": table("shards", _shards, "", "One outbox", "32 outboxes"),
         "orders": table("orders", _orders, "Measurement", "Result"),
@@ -200,6 +202,14 @@ def render_sizing_sections(results: Results) -> dict[str, str]:
     return sections
 
 
+def render_capacity(results: Results) -> str:
+    """Return the scaling guide's sentence about the rate of one process."""
+    if "handlers-session" not in results:
+        return NOT_RECORDED
+    rate = handlers_report.read_figures(results["handlers-session"])["Pillarbox, sync"].value
+    return f"With one INSERT per event, a process handles **{rate:,.0f} events per second**."
+
+
 def _of_kind(results: Results, kind: str) -> list[Summary]:
     return [summary for summary in results.values() if summary["bench"] == kind]
 
@@ -215,6 +225,10 @@ def _link_charts(descriptions: Mapping[str, str]) -> str:
 def _peers(summary: Summary) -> str:
     table = recorded_table((_route(summary), "Pillarbox", *summary["peers"]), [summary], report.rows)
     return f"{_link_charts(report.CHARTS)}{table}\n\n{report.describe_run(summary)}"
+
+
+def _scale(summary: Summary) -> str:
+    return recorded_table(scale.headings(summary), [summary], scale.rows)
 
 
 def _web(summary: Summary) -> str:

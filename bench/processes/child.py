@@ -42,6 +42,11 @@ class Child:
         """The process ID."""
         return self._process.pid
 
+    def check_running(self) -> None:
+        """Raise RuntimeError if the child has exited."""
+        if (status := self._process.poll()) is not None:
+            raise RuntimeError(f"the {self._role} process exited with status {status}")
+
     def receive(self, seconds: float) -> Any:
         """Return the child's next line. Raise RuntimeError if it exits or does not reply in time."""
         try:
