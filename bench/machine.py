@@ -54,11 +54,6 @@ def rss_mib(pid: int | str = "self", *, peak: bool = False) -> float:
     return round(int(value.split()[0]) / 1024, 1) if value else 0.0
 
 
-def reset_peak(pid: int) -> None:
-    """Reset a process's peak resident memory (Linux only)."""
-    Path(f"/proc/{pid}/clear_refs").write_text("5")
-
-
 def _read_field(path: str, name: str) -> str:
     try:
         lines = Path(path).read_text().splitlines()

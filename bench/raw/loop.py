@@ -36,19 +36,6 @@ headers, content_type, payload, destination, routing_key, and any further column
 """
 
 
-def headers_of(row: Row) -> dict[str, str]:
-    """Return the headers that describe the row's event."""
-    return {
-        "id": row[2],
-        "eventType": row[3],
-        "schemaVersion": str(row[4]),
-        "occurredAt": row[8],
-        "contentType": row[10],
-        "aggregateType": row[5],
-        "aggregateId": row[6],
-    }
-
-
 class RawDatabase(Protocol):
     """The database operations of the raw loop."""
 

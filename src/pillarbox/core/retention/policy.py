@@ -85,11 +85,6 @@ class Throttle:
         self._seconds_per_event: deque[float] = deque(maxlen=_MAX_SAMPLES)
         self._backoff = 0.0
 
-    @property
-    def backing_off(self) -> bool:
-        """True while the database appears to be busy."""
-        return self._backoff > 0
-
     def record_batch(self, events: int, seconds: float) -> float:
         """Record the size and duration of a batch, and return the seconds to pause."""
         cost = seconds / (events + _BATCH_OVERHEAD)

@@ -28,10 +28,10 @@ def test_throttle_backs_off_when_batches_take_much_longer_than_usual() -> None:
     throttle = Throttle(batch=400)
     record_normal_batches(throttle)
     assert throttle.record_batch(400, seconds=0.1) == pytest.approx(0.1)  # twice as long is normal variation
-    assert not throttle.backing_off
+    assert throttle.batch == 400
     pauses = [throttle.record_batch(throttle.batch, seconds=0.5) for _ in range(3)]
     assert pauses == [0.5, 0.5, 1.0]
-    assert (throttle.backing_off, throttle.batch) == (True, 50)
+    assert throttle.batch == 50
 
 
 def test_batch_size_recovers_when_the_database_is_fast_again() -> None:
@@ -41,7 +41,8 @@ def test_batch_size_recovers_when_the_database_is_fast_again() -> None:
         throttle.record_batch(throttle.batch, seconds=0.5)
     for _ in range(8):
         throttle.record_batch(throttle.batch, seconds=0.01)
-    assert (throttle.backing_off, throttle.batch) == (False, 400)
+    assert throttle.batch == 400
+    assert throttle.record_batch(400, seconds=0.01) == pytest.approx(0.01)
 
 
 def test_lasting_slowdown_becomes_the_new_baseline() -> None:
@@ -49,14 +50,15 @@ def test_lasting_slowdown_becomes_the_new_baseline() -> None:
     record_normal_batches(throttle, 31)
     for _ in range(40):
         throttle.record_batch(throttle.batch, seconds=0.5)
-    assert not throttle.backing_off
+    assert throttle.batch == 400
+    assert throttle.record_batch(400, seconds=0.5) == pytest.approx(0.5)
 
 
 def test_small_batch_is_not_mistaken_for_a_slow_one() -> None:
     throttle = Throttle(batch=500)
     record_normal_batches(throttle)
-    throttle.record_batch(3, seconds=0.02)
-    assert not throttle.backing_off
+    assert throttle.record_batch(3, seconds=0.02) == pytest.approx(0.02)
+    assert throttle.batch == 500
 
 
 def test_conflicts_increase_the_pause_to_at_most_30_seconds() -> None:
