@@ -27,13 +27,14 @@ from confluent_kafka.admin import (
     ResourcePatternType,
     ResourceType,
 )
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 
 from pillarbox_lab.kafka_launcher import KafkaNode, registered_brokers
 from pillarbox_lab.ports import free_port
 from pillarbox_lab.proxy import FaultProxy
 from services.kafka import kafka_jars
 from services.layout import Layout
-from tests.certificates import Authority
+from tests.certificates import Authority, subject_of
 from tests.waiting import wait_until
 
 _HOSTS = {"SSL": "localhost", "SASL_SSL": "localhost", "MUTUAL": "localhost"}
@@ -224,7 +225,7 @@ def _settings(broker: KafkaBroker) -> dict[str, object]:
         **_passwords("sasl_ssl"),
         **_tls(broker),
         "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
-        "super.users": "User:ANONYMOUS;User:CN=shop",
+        "super.users": f"User:ANONYMOUS;User:{subject_of('shop')}",
         "offsets.topic.replication.factor": 1,
         # The first consumer group or transaction would otherwise wait until 50 partitions have been created.
         "offsets.topic.num.partitions": 1,
@@ -251,7 +252,9 @@ def _passwords(listener: str) -> dict[str, str]:
 def _tls(broker: KafkaBroker) -> dict[str, object]:
     folder = broker.folder / "tls"
     keystore = folder / "both.pem"
-    keystore.write_bytes((folder / "server.key").read_bytes() + (folder / "server.pem").read_bytes())
+    key = load_pem_private_key((folder / "server.key").read_bytes(), password=None)
+    pkcs8 = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())  # Kafka reads only this format.
+    keystore.write_bytes(pkcs8 + (folder / "server.pem").read_bytes())
     return {
         "ssl.keystore.type": "PEM",
         "ssl.keystore.location": keystore,

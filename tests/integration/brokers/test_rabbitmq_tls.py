@@ -21,7 +21,7 @@ from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.publisher_harness import Arrived, message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.conformance.source_harness import fetch
-from tests.certificates import Authority
+from tests.certificates import Authority, subject_of
 from tests.deadlines import FOREVER
 from tests.own_rabbitmq import OwnRabbitMQ, own_rabbitmq
 from tests.publisher_pump import OrderedPump
@@ -75,7 +75,7 @@ def test_a_full_consumer_stops_reading_over_tls_and_stays_connected(node: OwnRab
 
 
 def test_PB_005_untrusted_ca_is_reported(node: OwnRabbitMQ, tmp_path: Path) -> None:
-    untrusted = Authority(tmp_path / "foreign", "another authority").ca
+    untrusted = Authority(tmp_path / "foreign").ca
     for url in (node.tls(ca=untrusted), node.tls()):
         assert_connection_fails(url, "certificate verify failed", "ca=FILE")
 
@@ -96,15 +96,15 @@ def test_client_presents_its_certificate(node: OwnRabbitMQ, ca: Path, tmp_path: 
     folder = node.certificates
     url = node.tls(ca=ca, cert=folder / "client.pem", key=folder / "client.key")
     with closing(open_publisher(url, timeout=10)):
-        wait_until(lambda: "CN=relay.example" in subjects(node), interval=0.1)
-    untrusted = Authority(tmp_path / "foreign", "another authority")
+        wait_until(lambda: subject_of("relay.example") in subjects(node), interval=0.1)
+    untrusted = Authority(tmp_path / "foreign")
     untrusted.issue("client", "relay.example")
     folder = tmp_path / "foreign"
     assert_connection_fails(node.tls(ca=ca, cert=folder / "client.pem", key=folder / "client.key"), "RabbitMQ")
 
 
 def test_renewed_certificates_are_used_for_the_next_connection(node: OwnRabbitMQ, ca: Path, tmp_path: Path) -> None:
-    ca_copy, untrusted = tmp_path / "ca.pem", Authority(tmp_path / "foreign", "another authority").ca
+    ca_copy, untrusted = tmp_path / "ca.pem", Authority(tmp_path / "foreign").ca
     shutil.copy(ca, ca_copy)
     with closing(open_publisher(node.tls(ca=ca_copy), timeout=8)) as publisher:
         for authority, outcome in ((ca, Confirmed), (untrusted, Unavailable), (ca, Confirmed)):

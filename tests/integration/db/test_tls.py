@@ -42,7 +42,7 @@ def certificates() -> Iterator[Path]:
         Path(name).chmod(0o755)
         folder = Path(name) / "tls"
         authority = Authority(folder)
-        Authority(folder / "other", "another authority")
+        Authority(folder / "other")
         for server, user in (("mysql", "nobody"), ("postgres", "postgres")):
             authority.issue(server, "localhost")
             (folder / f"{server}.key").chmod(0o600)
