@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import AbstractContextManager
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -357,7 +358,9 @@ def test_a_process_that_only_adds_events_loads_no_relay_consumer_tool_or_broker_
     }
     output = Project(tmp_path, postgres_url).run("-c", ONLY_ADDS_EVENTS, json.dumps(settings))
     modules = json.loads(next(line for line in output.splitlines() if line.startswith('["')))
-    unused = ("relay", "consumer", "cdc", "ops", "doctor", "dashboard", "cli", "retention", "testing")
-    assert not {"confluent_kafka", *(f"pillarbox.{name}" for name in unused)} & set(modules)
+    packages = ("core.relay", "core.consumer", "core.retention", "ops", "cli", "testing")
+    unused = {"confluent_kafka", *(f"pillarbox.{name}" for name in packages)}
+    assert [name for name in unused if find_spec(name) is None] == [], "a renamed package would never be loaded"
+    assert not unused & set(modules)
     own = [name for name in modules if name.partition(".")[0] == "pillarbox"]
     assert len(own) <= 120, own

@@ -2,9 +2,11 @@
 
 import threading
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Any
 
 import pytest
+from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
@@ -12,6 +14,7 @@ from pillarbox.brokers.memory.source import MemorySource
 from pillarbox.core.consumer import Received
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
+from pillarbox.core.inbox.claims import Claimant, ClaimedHold
 from pillarbox.events.types import event_type
 from pillarbox.support import faultpoints
 from pillarbox.support.process.clock import FakeClock
@@ -19,6 +22,7 @@ from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Th
 from pillarbox_lab.conformance.consumer_parking import failing_consumer
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
+from tests.deadlines import FOREVER
 
 
 @pytest.fixture
@@ -99,6 +103,27 @@ def test_process_that_was_paused_beyond_its_lease_does_not_start_the_handler(har
     finally:
         faultpoints.attach(previous)
     assert calls == [1, 2]
+
+
+def test_hold_that_another_process_has_just_claimed_is_not_taken(
+    harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    consumer = failing_consumer(harness, {1}, lease=FOREVER)
+    claim, claim_counts = Claimant.claim, list[tuple[int, int]]()
+
+    def claim_after_another_process(claimant: Claimant, connection: Connection, **arguments: Any) -> list[ClaimedHold]:
+        """Both processes have found the hold due, and the other one locks it first."""
+        with harness.database.begin() as other_connection:
+            theirs = claim(replace(claimant, token="other"), other_connection, **arguments)
+        ours = claim(claimant, connection, **arguments)
+        claim_counts.append((len(theirs), len(ours)))
+        return ours
+
+    monkeypatch.setattr(Claimant, "claim", claim_after_another_process)
+    harness.send(harness.message(1))
+    with consumer.start() as running:
+        running.wait_until(lambda: claim_counts, WAIT)
+    assert claim_counts == [(1, 0)]
 
 
 def test_slow_event_that_is_parked_behind_a_dead_letter_does_not_overtake_it(harness: ConsumerHarness) -> None:
