@@ -56,7 +56,7 @@ def hash_event_id(event_id: str) -> int:
     return int.from_bytes(sha256(event_id.encode()).digest()[:8]) >> 4 | UNORDERED
 
 
-_EVENT_TYPES: Final = {
+_COLUMN_TYPES: Final = {
     "key_hash": "bigint",
     "size": "integer",
     "attempts": "smallint",
@@ -65,7 +65,8 @@ _EVENT_TYPES: Final = {
     **dict.fromkeys(("state", "consumer", "event_id", "source", "origin", "event_type", "aggregate_type"), "text"),
     **dict.fromkeys(("aggregate_id", "cause", "error", "traceback", "message_key", "headers", "payload"), "text"),
 }
-_EVENT_COLUMNS: Final = ", ".join(_EVENT_TYPES)
+"""The columns that `_to_row` fills, in any order, with the types as which PostgreSQL reads them from JSON."""
+_EVENT_COLUMNS: Final = ", ".join(_COLUMN_TYPES)
 _INSERT_EVENTS: Final = f"INSERT INTO pillarbox_inbox_parked (key_position, parked_at, failed_at, {_EVENT_COLUMNS})"
 _JSON_RECORDS: Final = "json_to_recordset(CAST(CAST(? AS text) AS json)) AS v"
 """On PostgreSQL, all rows are one parameter. psycopg would spend more time on placeholders than on everything else."""
@@ -251,13 +252,14 @@ def _insert_events(
 ) -> None:
     now = dialect_of(connection).now
     as_hex = connection.dialect.driver == "aiomysql"  # With PyMySQL 1.2, it does not accept bytes as parameters.
-    markers = f"{placeholders(_EVENT_TYPES)[:-1]}{'UNHEX(?)' if as_hex else '?'}"
+    markers = ", ".join("UNHEX(?)" if as_hex and column == "payload" else "?" for column in _COLUMN_TYPES)
     rows = [(position, _to_row(consumer, event, ascii_only, as_hex=as_hex)) for event, position in events]
     for chunk in chunked_by_weight(rows, _EVENTS_PER_INSERT, lambda item: _size_of(item[1]), STATEMENT_BYTES):
         values = ", ".join(
             f"({position:d}, {now}, {'NULL' if row['state'] == 'HELD' else now}, {markers})" for position, row in chunk
         )
-        execute(connection, f"{_INSERT_EVENTS} VALUES {values}", *(value for _, row in chunk for value in row.values()))
+        parameters = [row[column] for _, row in chunk for column in _COLUMN_TYPES]
+        execute(connection, f"{_INSERT_EVENTS} VALUES {values}", *parameters)
 
 
 def _insert_unknown_events(
@@ -267,12 +269,12 @@ def _insert_unknown_events(
 
     This must not be the statement that locks the holds, whose snapshot would miss the commit that it has waited for.
     """
+    values = ", ".join("decode(payload, 'hex')" if column == "payload" else column for column in _COLUMN_TYPES)
     sql = (
         f"{_INSERT_EVENTS} SELECT 1 + COALESCE((SELECT MAX(key_position) FROM pillarbox_inbox_parked p"
         " WHERE p.key_hash = v.key_hash AND p.consumer = v.consumer), 0),"
-        " clock_timestamp(), CASE WHEN state <> 'HELD' THEN clock_timestamp() END,"
-        f" {_EVENT_COLUMNS.removesuffix('payload')} decode(payload, 'hex')"
-        f" FROM {_JSON_RECORDS}({', '.join(map(' '.join, _EVENT_TYPES.items()))}) WHERE COALESCE("
+        f" clock_timestamp(), CASE WHEN state <> 'HELD' THEN clock_timestamp() END, {values}"
+        f" FROM {_JSON_RECORDS}({', '.join(map(' '.join, _COLUMN_TYPES.items()))}) WHERE COALESCE("
         "(SELECT 1 FROM pillarbox_inbox_event e WHERE e.consumer = v.consumer AND e.event_id = v.event_id),"
         " (SELECT 1 FROM pillarbox_inbox_parked p WHERE p.consumer = v.consumer AND p.event_id = v.event_id),"
         " (SELECT 1 FROM pillarbox_inbox_erasure e WHERE e.event_id = v.event_id LIMIT 1)) IS NULL"
@@ -288,21 +290,35 @@ def _insert_unknown_events(
 
 
 def _to_row(consumer: str, event: NewEvent, ascii_only: bool, *, as_hex: bool) -> dict[str, Any]:
-    """Return the values of an event's row, in the order of `_EVENT_TYPES`."""
+    """Return an event's value for each column in `_COLUMN_TYPES`."""
     plain_headers, headers, failure = to_plain(event.headers), encode_json(event.headers), event.failure
-    names = (event.origin, *map(plain_headers.get, (TYPE, AGGREGATE_TYPE, AGGREGATE_ID)))
-    values = (
-        *(event.key_hash, len(event.body) + len(headers), min(failure.attempts, MAX_ATTEMPTS) if failure else 0),
-        *((failure.fingerprint, failure.min_delay) if failure else (None, None)),
-        *(failure.state if failure else "HELD", consumer, event.event_id, event.source),
-        *(name and _format_name(name, ascii_only) for name in names),
-        *(_format_errors(failure, ascii_only) if failure else (None, "", "")),
-        *(encode_json(event.key), headers, event.body.hex() if as_hex else event.body),
-    )
-    return dict(zip(_EVENT_TYPES, values, strict=True))
+    cause, error, traceback = _format_errors(failure, ascii_only) if failure else (None, "", "")
+    return {
+        "key_hash": event.key_hash,
+        "consumer": consumer,
+        "event_id": event.event_id,
+        "state": failure.state if failure else "HELD",
+        "size": len(event.body) + len(headers),
+        "source": event.source,
+        "origin": _format_name(event.origin, ascii_only),
+        "event_type": _format_name(plain_headers.get(TYPE), ascii_only),
+        "aggregate_type": _format_name(plain_headers.get(AGGREGATE_TYPE), ascii_only),
+        "aggregate_id": _format_name(plain_headers.get(AGGREGATE_ID), ascii_only),
+        "attempts": min(failure.attempts, MAX_ATTEMPTS) if failure else 0,
+        "cause": cause,
+        "error": error,
+        "traceback": traceback,
+        "fingerprint": failure.fingerprint if failure else None,
+        "min_delay": failure.min_delay if failure else None,
+        "message_key": encode_json(event.key),
+        "headers": headers,
+        "payload": event.body.hex() if as_hex else event.body,
+    }
 
 
-def _format_name(name: str, ascii_only: bool) -> str:
+def _format_name(name: str | None, ascii_only: bool) -> str | None:
+    if name is None:
+        return None
     is_plain = name.isascii() and name.isprintable()
     return (name if is_plain else _escape(sanitize_text(name), ascii_only))[:_MAX_NAME_LENGTH]
 
