@@ -212,7 +212,7 @@ def read_repairs(connection: Connection, consumer: str, event_id: str) -> list[R
 
 def find_new_id(connection: Connection, consumer: str, event_id: str) -> str | None:
     """Return the ID that the consumer has found in a message that it could not parse before its replay."""
-    query = select(_replay.reason).where(_replay.event_id == event_id, _replay.consumer == consumer)
+    query = select(_replay.new_event_id).where(_replay.event_id == event_id, _replay.consumer == consumer)
     new_id: str | None = connection.scalar(
         query.where(_replay.action == "rename").order_by(_replay.seq.desc()).limit(1)
     )

@@ -80,6 +80,7 @@ class ActionRow(NamedTuple):
     acted_by: str
     reason: str
     error: str
+    new_event_id: str | None
     acted_at: datetime
 
 

@@ -275,7 +275,7 @@ def _consumer_steps(consumer: ConsumerRecord) -> Iterator[Step]:
     for row in consumer.actions:
         description = gettext("{action} by {user}", action=row.action, user=row.acted_by)
         detail = f"{row.reason} (was: {row.error})" if row.error else row.reason
-        yield Step(row.acted_at, consumer.name, description, detail, "operator")
+        yield Step(row.acted_at, consumer.name, description, row.new_event_id or detail, "operator")
     if parked := consumer.parked:
         yield Step(parked.parked_at, consumer.name, gettext("received"), outcome="open")
         description = gettext("{state}: {detail}", state=STATE_NAMES[parked.state], detail=_describe_parked(parked))

@@ -300,8 +300,9 @@ def _replace(connection: Connection, claimant: Claimant, key_hash: int, events: 
     claimant.release(connection, [Release(key_hash, finished=[*events])])
     park(connection, claimant.consumer, [*events.values()])
     sql = (
-        "INSERT INTO pillarbox_inbox_repair (consumer, event_id, action, acted_at, acted_by, reason, attempts, error)"
-        f" VALUES (?, ?, 'rename', {dialect_of(connection).now}, 'pillarbox', ?, 0, '')"
+        "INSERT INTO pillarbox_inbox_repair"
+        " (consumer, event_id, new_event_id, action, acted_at, acted_by, reason, attempts, error)"
+        f" VALUES (?, ?, ?, 'rename', {dialect_of(connection).now}, 'pillarbox', '', 0, '')"
     )
     for old_id, event in events.items():  # A replay with --canary follows the event to its new ID.
         execute(connection, sql, claimant.consumer, old_id, event.event_id)

@@ -68,6 +68,7 @@ CREATE TABLE IF NOT EXISTS pillarbox_inbox_repair (
     reason MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     attempts SMALLINT NOT NULL,
     error MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    new_event_id VARCHAR(100) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
     PRIMARY KEY (seq),
     INDEX pillarbox_inbox_repair_event (event_id)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;

@@ -71,6 +71,7 @@ CREATE TABLE IF NOT EXISTS pillarbox_inbox_repair (
     reason TEXT NOT NULL,
     attempts SMALLINT NOT NULL,
     error TEXT NOT NULL,
+    new_event_id VARCHAR(100),
     PRIMARY KEY (seq)
 );
 
