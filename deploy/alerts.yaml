@@ -19,7 +19,7 @@ groups:
           summary: No relay is publishing the events of outbox {{ $labels.outbox }}
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxBlocked
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-unavailable|wrong-broker|access-denied|database-unavailable|lock|debezium-skipped|debezium-unconfirmed"})
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-unavailable|wrong-broker|access-denied|database-unavailable|tables-outdated|lock|debezium-skipped|debezium-unconfirmed"})
         for: 1m
         labels: {severity: page}
         annotations:

@@ -8,7 +8,7 @@ from sqlalchemy import inspect
 
 from pillarbox.db.connections.engines import relay_engine
 from tests.acceptance.processes import Cli, Inline
-from tests.integration.db.migrations.revisions import add_second_revision, run_script
+from tests.integration.db.migrations.revisions import CURRENT, add_next_revision, run_script
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -67,7 +67,7 @@ def test_concurrent_inits_both_succeed_and_only_one_creates_the_tables(cli: Cli,
 def test_init_schema_creates_the_tables_there_and_commands_find_them(inline: Inline, postgres_url: str) -> None:
     run_script(postgres_url, "CREATE SCHEMA events")
     env = {"PILLARBOX_DATABASE": f"{postgres_url}?options=-csearch_path%3Dpublic,events"}
-    assert "(revision 1) in the schema events: " in inline.run("init", "--schema", "events", env=env).out
+    assert f"(revision {CURRENT}) in the schema events: " in inline.run("init", "--schema", "events", env=env).out
     assert "in the schema events is up to date" in inline.run("init", env=env).out
     assert inline.run("status", env=env).code == 0
     assert tables(postgres_url) == set()
@@ -77,8 +77,8 @@ def test_init_schema_creates_the_tables_there_and_commands_find_them(inline: Inl
 def test_since_prints_only_later_migrations_and_requires_sql(
     inline: Inline, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    add_second_revision(monkeypatch, tmp_path)
-    printed = inline.run("init", "--sql", "--dialect", "mysql", "--since", "1")
+    add_next_revision(monkeypatch, tmp_path)
+    printed = inline.run("init", "--sql", "--dialect", "mysql", "--since", str(CURRENT))
     assert printed.code == 0
     assert "ALTER TABLE pillarbox_event ADD COLUMN" in printed.out
     assert "ALTER TABLE pillarbox_inbox_event ADD COLUMN" in printed.out

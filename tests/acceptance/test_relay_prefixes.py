@@ -13,6 +13,7 @@ from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
 from tests.acceptance.test_relay_endpoints import get
 from tests.acceptance.test_relay_outboxes import by_outbox, configure_relay, sent, write_settings
+from tests.integration.db.migrations.revisions import CURRENT
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -113,7 +114,7 @@ def test_each_command_uses_the_selected_outbox(inline: Inline, tmp_path: Path) -
         return result.json  # type: ignore[no-any-return]
 
     assert inline.run("status", "--json", "--outbox", "two").json["waiting"] == 3
-    assert run("init", "--part", "outbox")["done"][0] == "The outbox is up to date (revision 1)."
+    assert run("init", "--part", "outbox")["done"][0] == f"The outbox is up to date (revision {CURRENT})."
     assert "pillarbox_two_event" in str(run("init", "--sql")["sql"])
     shops[1].dead_letter_all()
     ids = [letter["event_id"] for letter in run("failures", "list")["failures"]]  # type: ignore[attr-defined]

@@ -14,7 +14,14 @@ from pillarbox import __version__
 from pillarbox.db.migrations.scripts import PARTS
 from tests.acceptance.processes import COMMAND, Started
 from tests.deploy.orders import APPLICATION, CONSUMER, RELAY, TIMEOUT, Orders, deploy_orders, stop
-from tests.integration.db.migrations.revisions import ADDED_COLUMNS, EVENT_TABLES, SECOND_REVISION, write_next_revision
+from tests.integration.db.migrations.revisions import (
+    ADDED_COLUMNS,
+    CURRENT,
+    EVENT_TABLES,
+    NEXT,
+    NEXT_REVISION,
+    write_next_revision,
+)
 from tests.paths import ROOT, python_path
 from tests.waiting import wait_until
 
@@ -40,7 +47,7 @@ def releases(tmp_path_factory: pytest.TempPathFactory) -> tuple[Release, Release
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
     old = build(source, __version__)
-    write_next_revision(package / "db/migrations/sql", SECOND_REVISION)
+    write_next_revision(package / "db/migrations/sql", NEXT_REVISION)
     for file in (source / "pyproject.toml", package / "__init__.py"):
         file.write_text(file.read_text().replace(f' = "{__version__}"', ' = "99.0.0"'))
     return old, build(source, "99.0.0")
@@ -97,7 +104,9 @@ def test_an_upgrade_and_a_rollback_under_traffic_apply_every_event_once_and_in_o
         running = Processes(*(orders.start(c, PYTHONPATH=old.python_path) for c in (RELAY, CONSUMER, APPLICATION)))
         wait_for_traffic(orders, "applied_by", {old.version})
 
-        assert orders.run([*COMMAND, "init"], PYTHONPATH=new.python_path).count("from revision 1 to 2") == 2
+        assert (
+            orders.run([*COMMAND, "init"], PYTHONPATH=new.python_path).count(f"from revision {CURRENT} to {NEXT}") == 2
+        )
         wait_for_traffic(orders, "applied_by", {old.version})
         running = roll_out(orders, running, old, new)
 

@@ -10,6 +10,7 @@ from tests.docs.guides import GUIDES, write_files
 from tests.docs.test_documentation import blocks
 from tests.docs.test_guides import run_python
 from tests.extra_packages import install_packages
+from tests.integration.db.migrations.revisions import CURRENT
 from tests.paths import ROOT, python_path
 
 # The modules that the FastAPI guide describes in a table.
@@ -77,7 +78,7 @@ def create_project(folder: Path, url: str, monkeypatch: pytest.MonkeyPatch) -> P
     run_python(folder, "-m", "alembic", "revision", "--autogenerate", "-m", "Add Pillarbox")
     run_python(folder, "-m", "alembic", "upgrade", "head")
     (migration,) = (folder / "migrations" / "versions").glob("*.py")
-    assert "install(op, revision=1)" in migration.read_text()
+    assert f"install(op, revision={CURRENT})" in migration.read_text()
     return migration
 
 

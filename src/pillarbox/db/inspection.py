@@ -199,7 +199,7 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
                 " (in a URL: ?options=-csearch_path%3DFIRST,SECOND). The user also needs USAGE on that schema.",
             )
         raise TablesMissingError(f"{url} has no table {full_name}.", fix=_format_install_advice(part, naming))
-    _check_row_security(connection, (inbox_metadata if part == "inbox" else outbox_metadata).tables, naming)
+    check_row_security(connection, (inbox_metadata if part == "inbox" else outbox_metadata).tables, naming)
     if part == "inbox":
         return
     # This query must work with every schema version, so it selects only this column.
@@ -207,7 +207,7 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
         text(naming.with_schema(connection.dialect)("SELECT schema_version FROM pillarbox_meta"))
     )
     if version is None:
-        _check_row_security(connection, [table], naming, include_tables_with_policies=True)
+        check_row_security(connection, [table], naming, include_tables_with_policies=True)
         raise TablesMissingError(
             f"The table {full_name} in {url} is empty. Its row was deleted, or `pillarbox init` did not finish.",
             fix=_format_install_advice(part, naming),
@@ -238,7 +238,7 @@ def find_schemas_outside_search_path(connection: Connection, table: str, naming:
     return list(connection.scalars(query, {"name": naming.name(table)}))
 
 
-def _check_row_security(
+def check_row_security(
     connection: Connection, tables: Iterable[str], naming: Naming, *, include_tables_with_policies: bool = False
 ) -> None:
     """Raise AccessDeniedError if PostgreSQL's row level security hides all rows of a table from this user.

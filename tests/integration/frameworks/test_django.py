@@ -21,7 +21,7 @@ from pillarbox import install
 from pillarbox.db.migrations.scripts import FOLDER, latest_revision
 from pillarbox.db.notify import CHANNEL_SQL
 from pillarbox_lab.ports import free_port
-from tests.integration.db.migrations.revisions import SECOND_REVISION, run_script, write_next_revision
+from tests.integration.db.migrations.revisions import NEXT_REVISION, run_script, write_next_revision
 from tests.integration.frameworks.serving import count, listening, process
 from tests.paths import ROOT, python_path
 from tests.servers import PREFIX, read_settings
@@ -288,7 +288,7 @@ def test_a_migration_installs_only_its_own_revision_and_in_the_schema_of_the_tab
     run_script(postgres_url, "CREATE SCHEMA events")
     install(postgres_url, ["outbox"], schema="events", revision=1)
     next_release = shutil.copytree(FOLDER, tmp_path / "sql")
-    write_next_revision(next_release, SECOND_REVISION)
+    write_next_revision(next_release, NEXT_REVISION)
     project = Project(tmp_path, postgres_url)
     project.settings["DATABASES"]["default"]["OPTIONS"] = {"options": "-c search_path=public,events"}
     project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}

@@ -28,6 +28,7 @@ from pillarbox.brokers.publishing import (
     to_unavailable,
 )
 from pillarbox.db.dialects import MYSQL, POSTGRES
+from pillarbox.db.migrations.revision import refuse_outdated_tables
 from pillarbox.db.naming import naming_of
 from pillarbox.errors import BrokerError
 from pillarbox.events.message import Message, to_headers
@@ -78,6 +79,7 @@ class DatabasePublisher(Publisher):
 
     def _check_server(self, connection: Connection) -> None:
         query(connection, "SELECT 1 FROM pillarbox_broker_partition WHERE id = 0")
+        refuse_outdated_tables(connection, "outbox")
         if self._database.dialect is POSTGRES and has_separate_database(self.url):
             # Only the server knows the schema, because the role or the database can set the search_path too.
             ((schema,),) = query(connection, _SELECT_SCHEMA)

@@ -14,6 +14,7 @@ from pillarbox.brokers.database.group import Assignment, GroupMember
 from pillarbox.brokers.database.waking import GroupMonitor, monitor_member
 from pillarbox.db.connections.sharing import POOL_TIMEOUT
 from pillarbox.db.errors import mask_database_url
+from pillarbox.db.migrations.revision import refuse_outdated_tables
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.raw_sql import decode_json
 from pillarbox.errors import BrokerError, BrokerMisconfiguredError, InvalidConsumerError, TablesMissingError
@@ -81,6 +82,7 @@ class DatabaseSource:
     def open(self) -> None:
         self._database.create_file()
         try:
+            self._database.read(lambda connection: refuse_outdated_tables(connection, "outbox"))
             self._member.heartbeat()
         except BrokerError as error:
             if isinstance(error.__cause__, TablesMissingError):

@@ -11,8 +11,8 @@ from alembic.autogenerate import comparators, renderers
 from alembic.autogenerate.api import AutogenContext
 from alembic.operations.ops import MigrateOperation, UpgradeOps
 
-from pillarbox.db.migrations.install import read_revision
 from pillarbox.db.migrations.installation import Installation, find_installations
+from pillarbox.db.migrations.revision import read_revision
 from pillarbox.db.migrations.scripts import PARTS, Part, latest_revision
 
 

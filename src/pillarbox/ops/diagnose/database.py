@@ -1,8 +1,9 @@
-"""Findings about the database: outages, locks and lost commits."""
+"""Findings about the database: outages, missing migrations, locks and lost commits."""
 
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Iterator
 from datetime import timedelta
 
@@ -24,6 +25,27 @@ def diagnose_database_error(error: Exception | str) -> Finding:
         if isinstance(error, StatementRejectedError):
             advice = gettext("The database rejected a statement. Fix the problem named in its error message.")
     return Finding(cause, "critical", title, advice, ["pillarbox config show"], [str(error)])
+
+
+def check_revisions(facts: Facts) -> Iterator[Finding]:
+    """Report the tables that this release's relays and consumers refuse until they are migrated."""
+    if not facts.outdated_tables:
+        return
+    commands = []
+    for tables in facts.outdated_tables:
+        option = "" if tables.database == facts.database else f" --database {shlex.quote(tables.database)}"
+        commands.append(tables.command + option)
+    yield Finding(
+        "tables-outdated",
+        "critical",
+        gettext("The tables are older than this release"),
+        gettext(
+            "Relays and consumers of this release wait until you migrate the tables."
+            " If Django or Alembic manages the tables, migrate with that tool."
+        ),
+        commands,
+        evidence=[tables.description for tables in facts.outdated_tables],
+    )
 
 
 def check_read_errors(facts: Facts) -> Iterator[Finding]:

@@ -21,8 +21,8 @@ from pillarbox.db.connections.credentials import Database as DatabaseArgument
 from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.db.errors import require_sqlite_file, translate_error
 from pillarbox.db.inspection import Capabilities, check_schema, detect_capabilities, is_inbox_only
+from pillarbox.db.migrations.revision import refuse_outdated_tables
 from pillarbox.db.naming import naming_of
-from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.errors import (
     AccessDeniedError,
     BrokerError,
@@ -199,6 +199,7 @@ class Database:
             self.skip_without_outbox()
         if not self._schema_checked:
             self.query(check_schema, self.part)
+            self.query(refuse_outdated_tables, self.part)
             self._schema_checked = True
 
     def query_tables(self, function: Callable[[Connection, *Args], T], *args: *Args) -> T:
@@ -253,8 +254,7 @@ class Database:
 
     def _select_grants(self) -> str:
         """Return the statements that grant SELECT on the outbox or inbox tables, but on no business table."""
-        metadata = outbox_metadata if self.part == "outbox" else inbox_metadata
-        grants = {self.grant_statement(f"SELECT ON {self.table_name(table)}") for table in metadata.tables}
+        grants = {self.grant_statement(f"SELECT ON {self.table_name(table)}") for table in server.TABLES[self.part]}
         return "\n".join(sorted(grants))
 
     def _connect(self) -> Connection:

@@ -35,7 +35,7 @@ from pillarbox.errors import (
 )
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox_lab.conformance.store_harness import ManualRelay
-from tests.integration.db.migrations.revisions import add_second_revision, run_script
+from tests.integration.db.migrations.revisions import CURRENT, NEXT, add_next_revision, run_script
 from tests.pruning import run
 from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import require_server
@@ -141,14 +141,18 @@ def test_the_printed_ddl_creates_the_same_tables(empty_engine: Engine, database_
 def test_migrating_one_outbox_leaves_the_other_alone(
     empty_engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    engine = empty_engine  # The shared outboxes must stay at the first revision.
+    engine = empty_engine  # The shared outboxes must stay at the current revision.
     for prefix in ("shop_", "billing_"):
         install(engine, ["outbox"], table_prefix=prefix)
     shop_ids, billing_ids = add_events(engine, SHOP, "a", "b"), add_events(engine, BILLING, "c")
-    add_second_revision(monkeypatch, tmp_path)
-    assert install(engine, ["outbox"], table_prefix="shop_") == ["Migrated the outbox from revision 1 to 2."]
+    add_next_revision(monkeypatch, tmp_path)
+    assert install(engine, ["outbox"], table_prefix="shop_") == [
+        f"Migrated the outbox from revision {CURRENT} to {NEXT}."
+    ]
     billing_ids += add_events(engine, BILLING, "d")
-    assert install(engine, ["outbox"], table_prefix="billing_") == ["Migrated the outbox from revision 1 to 2."]
+    assert install(engine, ["outbox"], table_prefix="billing_") == [
+        f"Migrated the outbox from revision {CURRENT} to {NEXT}."
+    ]
     assert (stored_ids(engine, "shop_"), stored_ids(engine, "billing_")) == (shop_ids, billing_ids)
 
 

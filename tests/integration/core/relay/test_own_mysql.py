@@ -23,7 +23,7 @@ from services.process import ServiceError
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
 from tests.integration.core.relay.test_late_commits import prepared_transaction
-from tests.integration.db.migrations.revisions import add_second_revision
+from tests.integration.db.migrations.revisions import add_next_revision
 from tests.own_mysql import OwnMySQL, own_mysql
 from tests.pruning import run
 from tests.waiting import wait_until
@@ -152,7 +152,7 @@ def test_sql_safe_updates_does_not_block_any_statement(
         pruner = Pruner(relay_engine(harness.url), PruneSettings(RetentionPeriods(sent=0, dead=0)))
         assert run(pruner).finished
         assert pruner.removed > 50
-        add_second_revision(monkeypatch, tmp_path)
+        add_next_revision(monkeypatch, tmp_path)
         assert install(relay_engine(harness.url))[0].startswith("Migrated")
     finally:
         server.execute("SET GLOBAL sql_safe_updates = 0")

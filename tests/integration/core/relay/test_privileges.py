@@ -11,7 +11,7 @@ def test_relay_with_minimal_privileges_survives_a_reconnect(postgres_url: str) -
     user = f"relay_{url.database}"
     tables = (
         "pillarbox_meta, pillarbox_event, pillarbox_ready, pillarbox_parked, pillarbox_partition,"
-        " pillarbox_hold, pillarbox_relay"
+        " pillarbox_hold, pillarbox_relay, pillarbox_revision"
     )
     with open_outbox_harness(postgres_url) as harness:
         harness.sql(f"CREATE ROLE {user} LOGIN", f"GRANT ALL ON {tables}, pillarbox_receipt, pillarbox_state TO {user}")

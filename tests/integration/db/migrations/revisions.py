@@ -17,17 +17,21 @@ from pillarbox.db.migrations.scripts import PARTS, Part
 
 Revision = Mapping[Part, Sequence[str]]
 
+CURRENT = scripts.latest_revision()
+"""This release's revision. Tests use it instead of a number, so that a new migration does not break them."""
+NEXT = CURRENT + 1
+
 EVENT_TABLES = {"outbox": "pillarbox_event", "inbox": "pillarbox_inbox_event"}
 ADDED_COLUMNS = {"first_addition", "second_addition"}
-SECOND_REVISION: Revision = {
+NEXT_REVISION: Revision = {
     part: [f"ALTER TABLE {EVENT_TABLES[part]} ADD COLUMN {name} INTEGER" for name in sorted(ADDED_COLUMNS)]
     for part in PARTS
 }
 
 
-def add_second_revision(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def add_next_revision(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Simulate a newer release, whose migration adds ``ADDED_COLUMNS`` to each of ``EVENT_TABLES``."""
-    add_revisions(monkeypatch, tmp_path, SECOND_REVISION)
+    add_revisions(monkeypatch, tmp_path, NEXT_REVISION)
 
 
 def add_revisions(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, *revisions: Revision) -> None:

@@ -27,7 +27,7 @@ from pillarbox.db.migrations.scripts import PARTS
 from pillarbox.db.migrations.table_locks import SELECT_WAIT_MS
 from pillarbox.errors import MigrationLockedError
 from tests.deadlines import FOREVER
-from tests.integration.db.migrations.revisions import add_revisions, add_second_revision, run_script
+from tests.integration.db.migrations.revisions import CURRENT, NEXT, add_next_revision, add_revisions, run_script
 from tests.integration.db.migrations.test_install import on_databases
 from tests.integration.db.migrations.test_migration import columns
 from tests.waiting import wait_until
@@ -79,7 +79,7 @@ def migrate(engine: Engine, case: Case) -> None:
         if case.caller == "one call per part":
             install(connection, ["outbox"], timeout=FOREVER)
         elif case.caller == "one call per revision":
-            install(connection, revision=2, timeout=FOREVER)
+            install(connection, revision=NEXT, timeout=FOREVER)
         install(connection, timeout=FOREVER)
 
 
@@ -173,12 +173,12 @@ def test_generated_migrations_delay_add_by_about_a_second_at_most(
 def test_a_printed_migration_gives_up_instead_of_blocking_the_application(
     engine: Engine, database_url: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    add_second_revision(monkeypatch, tmp_path)
+    add_next_revision(monkeypatch, tmp_path)
     with engine.connect() as handler:
         handler.execute(text("SELECT count(*) FROM pillarbox_inbox_event"))
         with pytest.raises((psycopg.Error, pymysql.Error), match="timeout"):
-            run_script(database_url, ddl(engine.dialect.name, since=1))
-    assert install(engine)[1] == "Migrated the inbox from revision 1 to 2."
+            run_script(database_url, ddl(engine.dialect.name, since=CURRENT))
+    assert install(engine)[1] == f"Migrated the inbox from revision {CURRENT} to {NEXT}."
 
 
 def upgrade(connection: Connection, since: int, *, printed: bool) -> None:
@@ -208,14 +208,14 @@ def test_a_migration_that_already_blocks_the_application_does_not_deadlock_with_
             connection.execute(text("INSERT INTO orders VALUES (1)"))
 
     with ThreadPoolExecutor(1) as threads, engine.connect() as migration:
-        upgrade(migration, 1, printed=printed)
+        upgrade(migration, CURRENT, printed=printed)
         if locked == "orders":
             migration.commit()
             migration.execute(text("ALTER TABLE orders ADD total INTEGER"))
         ordering = threads.submit(place_order)
         wait_until(lambda: read_waits(engine)[1])
         with pytest.raises((MigrationLockedError, DBAPIError), match=r"cannot wait for them|could not obtain lock"):
-            upgrade(migration, 2, printed=printed)
+            upgrade(migration, NEXT, printed=printed)
     ordering.result()
 
 

@@ -20,6 +20,7 @@ from pillarbox.db.schema import SCHEMA_VERSION, inbox_metadata, outbox_metadata
 from pillarbox.errors import ConfigError, InvalidUrlError, MigrationLockedError, SchemaMismatchError
 from tests.integration.db.migrations.comparison import schema_differences
 from tests.integration.db.migrations.revisions import (
+    CURRENT,
     run_script,
 )
 from tests.integration.shop import Base, count_events, open_engine, order_created, unique_order_name
@@ -44,8 +45,8 @@ def engine(database_url: str) -> Iterator[Engine]:
 def test_install_says_what_it_created_and_is_idempotent(engine: Engine) -> None:
     in_outbox = sum(not name.startswith("pillarbox_inbox_") for name in TABLES)
     assert install(engine) == [
-        f"Created the outbox (revision 1): {in_outbox} tables named pillarbox_*.",
-        f"Created the inbox (revision 1): {len(TABLES) - in_outbox} tables named pillarbox_inbox_*.",
+        f"Created the outbox (revision {CURRENT}): {in_outbox} tables named pillarbox_*.",
+        f"Created the inbox (revision {CURRENT}): {len(TABLES) - in_outbox} tables named pillarbox_inbox_*.",
     ]
     assert set(inspect(engine).get_table_names()) == TABLES
     assert inspect(engine).get_view_names() == []
@@ -91,11 +92,11 @@ def test_the_lock_is_released_only_after_everything_is_committed(engine: Engine,
     def read_revision_at_release(_connection: Any, _cursor: Any, statement: str, *_rest: Any) -> None:
         if "RELEASE_LOCK" in statement:
             with other.connect() as connection:
-                seen.append(connection.execute(text("SELECT revision FROM pillarbox_inbox_revision")).scalar())
+                seen.append(connection.execute(text("SELECT MAX(revision) FROM pillarbox_inbox_revision")).scalar())
 
     install(engine)
     other.dispose()
-    assert seen == [1]
+    assert seen == [CURRENT]
 
 
 @on_databases("sqlite", "postgres", "mysql")
@@ -131,7 +132,7 @@ def test_an_interrupted_install_is_completed_by_the_next_one(engine: Engine) -> 
 def test_tables_of_an_incompatible_newer_release_are_refused(engine: Engine) -> None:
     install(engine)
     with engine.begin() as connection:
-        connection.execute(text("UPDATE pillarbox_revision SET revision = 999"))
+        connection.execute(text("INSERT INTO pillarbox_revision (revision) VALUES (999)"))
         connection.execute(text("UPDATE pillarbox_meta SET schema_version = 99"))
     with pytest.raises(SchemaMismatchError, match=r"PB-007.*schema version 99"):
         install(engine)
@@ -213,6 +214,6 @@ def test_install_restores_emptied_metadata_tables_without_losing_events(engine: 
             assert tuple(metadata_row) == (SCHEMA_VERSION, 16)
             assert connection.execute(text("SELECT count(*) FROM pillarbox_partition")).scalar() == 16
         assert install(engine) == [
-            "The outbox is up to date (revision 1).",
-            "The inbox is up to date (revision 1).",
+            f"The outbox is up to date (revision {CURRENT}).",
+            f"The inbox is up to date (revision {CURRENT}).",
         ]

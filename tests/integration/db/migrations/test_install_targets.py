@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
 from pillarbox.errors import ConfigError, SessionTypeError, TablesMissingError
+from tests.integration.db.migrations.revisions import CURRENT
 from tests.integration.db.migrations.test_install import on_databases
 from tests.integration.shop import ASYNC, open_async_engine, open_engine, with_driver
 
@@ -104,7 +105,7 @@ with create_engine(context.config.get_main_option("url").replace("%%", "%")).con
     with context.begin_transaction():
         context.run_migrations()
 """
-REVISION = """
+REVISION = f"""
 import sqlalchemy as sa
 from alembic import op
 from pillarbox import install
@@ -113,7 +114,7 @@ revision, down_revision = "1", None
 
 def upgrade():
     op.create_table("orders", sa.Column("id", sa.Integer(), primary_key=True))
-    install(op, revision=1)
+    install(op, revision={CURRENT})
 
 def downgrade():
     op.drop_table("orders")

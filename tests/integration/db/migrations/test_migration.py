@@ -29,8 +29,10 @@ from pillarbox.ops.sql.facts import count_deliveries
 from tests.integration.db.migrations import comparison
 from tests.integration.db.migrations.revisions import (
     ADDED_COLUMNS,
+    CURRENT,
+    NEXT,
+    add_next_revision,
     add_revisions,
-    add_second_revision,
     run_script,
 )
 from tests.integration.db.migrations.test_install import on_databases
@@ -157,10 +159,12 @@ def test_unfinished_events_survive_a_migration_and_are_published(
 ) -> None:
     install(engine)
     insert_unfinished_events(engine)
-    add_second_revision(monkeypatch, tmp_path)
-    assert install(engine) == [f"Migrated the {part} from revision 1 to 2." for part in ("outbox", "inbox")]
+    add_next_revision(monkeypatch, tmp_path)
+    assert install(engine) == [
+        f"Migrated the {part} from revision {CURRENT} to {NEXT}." for part in ("outbox", "inbox")
+    ]
     assert columns(engine, "pillarbox_event") & columns(engine, "pillarbox_inbox_event") >= ADDED_COLUMNS
-    assert install(engine)[0] == "The outbox is up to date (revision 2)."
+    assert install(engine)[0] == f"The outbox is up to date (revision {NEXT})."
     assert states(engine) == UNFINISHED_STATES
     assert run_relay(engine) == ["ready", "retry"]
 
@@ -170,12 +174,12 @@ def test_the_printed_migration_runs_unchanged(
 ) -> None:
     install(engine, ["outbox"])
     insert_ready_event(engine, "in flight")
-    add_second_revision(monkeypatch, tmp_path)
-    script = ddl("mariadb" if database_name.startswith("mariadb") else engine.dialect.name, ["outbox"], since=1)
+    add_next_revision(monkeypatch, tmp_path)
+    script = ddl("mariadb" if database_name.startswith("mariadb") else engine.dialect.name, ["outbox"], since=CURRENT)
     assert "CREATE TABLE" not in script
     engine.dispose()
     run_script(database_url, script)
-    assert install(engine, ["outbox"]) == ["The outbox is up to date (revision 2)."]
+    assert install(engine, ["outbox"]) == [f"The outbox is up to date (revision {NEXT})."]
     assert columns(engine, "pillarbox_event") >= ADDED_COLUMNS
     assert run_relay(engine) == ["in flight"]
 
@@ -188,8 +192,8 @@ def test_a_printed_migration_that_skips_a_revision_is_not_recorded(
     revisions = [f"ALTER TABLE pillarbox_inbox_event ADD COLUMN {name} INTEGER" for name in ADDED_COLUMNS]
     add_revisions(monkeypatch, tmp_path, {"inbox": revisions[:1]}, {"inbox": revisions[1:]})
     with pytest.raises(Exception, match=r"(?i)null"):
-        run_script(database_url, ddl(engine.dialect.name, ["inbox"], since=2))
-    assert install(engine, ["inbox"]) == ["Migrated the inbox from revision 1 to 3."]
+        run_script(database_url, ddl(engine.dialect.name, ["inbox"], since=NEXT))
+    assert install(engine, ["inbox"]) == [f"Migrated the inbox from revision {CURRENT} to {NEXT + 1}."]
 
 
 @on_databases("postgres")
@@ -197,7 +201,7 @@ def test_writers_do_not_queue_behind_a_migration_that_waits_for_a_lock(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     install(engine, ["outbox"])
-    add_second_revision(monkeypatch, tmp_path)
+    add_next_revision(monkeypatch, tmp_path)
     writer = relay_engine(engine.url)
     written: list[str] = []
 
@@ -212,7 +216,7 @@ def test_writers_do_not_queue_behind_a_migration_that_waits_for_a_lock(
             install(engine, ["outbox"], timeout=1.0)
     assert written
     writer.dispose()
-    assert install(engine, ["outbox"]) == ["Migrated the outbox from revision 1 to 2."]
+    assert install(engine, ["outbox"]) == [f"Migrated the outbox from revision {CURRENT} to {NEXT}."]
 
 
 @on_databases("mysql", "mariadb")
@@ -220,7 +224,7 @@ def test_a_mysql_migration_waits_for_a_reader_in_short_attempts_and_keeps_the_vi
     engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     install(engine, ["outbox"])
-    add_second_revision(monkeypatch, tmp_path)
+    add_next_revision(monkeypatch, tmp_path)
     writer = relay_engine(engine.url)
     lock_timeouts: list[int] = []
     pauses: list[float] = []
@@ -238,7 +242,7 @@ def test_a_mysql_migration_waits_for_a_reader_in_short_attempts_and_keeps_the_vi
 
     with engine.connect() as reader:
         reader.execute(text("SELECT count(*) FROM pillarbox_event"))
-        assert install(engine, ["outbox"]) == ["Migrated the outbox from revision 1 to 2."]
+        assert install(engine, ["outbox"]) == [f"Migrated the outbox from revision {CURRENT} to {NEXT}."]
     writer.dispose()
     assert lock_timeouts == [1, 1]
     # Both attempts have blocked the application, so it needs a pause after each of them.
@@ -249,12 +253,12 @@ def test_a_mysql_migration_waits_for_a_reader_in_short_attempts_and_keeps_the_vi
 def test_after_a_rollback_the_old_release_leaves_the_newer_tables_unchanged(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    add_second_revision(monkeypatch, tmp_path)
+    add_next_revision(monkeypatch, tmp_path)
     install(engine)
     monkeypatch.undo()
     with killed_after(engine, 0):
         summaries = install(engine)
-    assert summaries == [f"The {part} already has the later revision 2, and was left unchanged." for part in PARTS]
+    assert summaries == [f"The {part} already has the later revision {NEXT}, and was left unchanged." for part in PARTS]
     insert_ready_event(engine, "after the rollback")
     assert run_relay(engine) == ["after the rollback"]
 
@@ -301,7 +305,7 @@ def test_an_install_or_migration_killed_at_any_statement_is_completed_by_the_nex
         "pillarbox_inbox_audit_time",
     }
     insert_unfinished_events(engine)
-    add_second_revision(monkeypatch, tmp_path)
+    add_next_revision(monkeypatch, tmp_path)
     assert kill_at_each_statement(engine, lambda: install(engine, ["outbox"])) > 2
     assert columns(engine, "pillarbox_event") >= ADDED_COLUMNS
     assert states(engine) == UNFINISHED_STATES

@@ -13,7 +13,7 @@ from pillarbox.core.retention.archive import create_archive
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.migrations.scripts import PARTS
 from pillarbox.errors import ConfigError
-from tests.integration.db.migrations.revisions import add_revisions, run_script
+from tests.integration.db.migrations.revisions import CURRENT, add_revisions, run_script
 from tests.waiting import wait_until
 
 NEW_TABLES = {part: [f"CREATE TABLE IF NOT EXISTS {part}_addition (id INTEGER)"] for part in PARTS}
@@ -63,7 +63,7 @@ def test_each_part_is_migrated_in_its_own_schema(
     add_revisions(monkeypatch, tmp_path, NEW_TABLES)
     with engine.begin() as connection:
         if printed:
-            connection.exec_driver_sql(ddl("postgresql", since=1, table_prefix="shop_", in_transaction=True))
+            connection.exec_driver_sql(ddl("postgresql", since=CURRENT, table_prefix="shop_", in_transaction=True))
         else:
             install(connection, table_prefix="shop_")
         connection.exec_driver_sql("CREATE TABLE invoices (id INTEGER)")

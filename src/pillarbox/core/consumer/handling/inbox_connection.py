@@ -43,6 +43,7 @@ from pillarbox.db.connections.pooler import disable_prepare_behind_pooler, leads
 from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error, rejects_all_writes, translate_error
 from pillarbox.db.inspection import check_schema
+from pillarbox.db.migrations.revision import refuse_outdated_tables
 from pillarbox.errors import HandlerTimeoutError, InvalidConsumerError, TablesMissingError
 from pillarbox.support.text.logs import get_logger
 
@@ -128,6 +129,7 @@ class InboxConnection:
         Raises:
             DatabaseUnavailableError: The database cannot be reached (PB-004).
             TablesMissingError: The inbox is not installed (PB-006).
+            SchemaMismatchError: The inbox is older than this release (PB-007).
             AccessDeniedError: The credentials were rejected (PB-008).
             InvalidConsumerError: The engine is in autocommit mode (PB-041).
         """
@@ -137,6 +139,7 @@ class InboxConnection:
             if is_sqlite:  # do not wait for the write lock, which could time out on a busy database
                 connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
             check_schema(connection, part="inbox")
+            refuse_outdated_tables(connection, "inbox")
             if driver_of(connection).autocommits(connection):
                 raise InvalidConsumerError(
                     "The consumer's engine is in AUTOCOMMIT mode, so a handler's writes would not commit together "

@@ -51,6 +51,7 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.inspection import Capabilities, check_id_allocation, check_server
+from pillarbox.db.migrations.revision import refuse_outdated_tables
 from pillarbox.db.queries.event_rows import read_partition_count
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.schema import MAX_ATTEMPTS, outbox_meta
@@ -489,5 +490,6 @@ class SqlStore:
 
 def _read_server_info(connection: Connection) -> tuple[Capabilities, int]:
     capabilities = check_server(connection)
+    refuse_outdated_tables(connection, "outbox")
     log.info("outbox on %s", capabilities)
     return capabilities, read_partition_count(connection)

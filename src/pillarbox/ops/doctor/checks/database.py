@@ -256,13 +256,13 @@ def privileges(context: CheckContext) -> Iterator[Evidence]:
     for user in dict.fromkeys(user_by_role.values()):
         roles = [role for role, name in user_by_role.items() if name == user]
         if outbox_roles := [role for role in roles if role != "consumer" or context.config.broker == "database"]:
-            yield from _check_table_privileges(outbox, user, outbox_roles, [*outbox_metadata.tables])
+            yield from _check_table_privileges(outbox, user, outbox_roles, server.TABLES["outbox"])
         elif inbox.url == outbox.url and outbox.query(has_table, "pillarbox_event"):
             yield from _check_table_privileges(outbox, user, ["consumer"], ["pillarbox_event"])
         inbox_roles = [role for role in roles if role in ("consumer", "operator")]
         if inbox_roles and inbox.dialect != "sqlite":
             inbox.query_tables(tables.newest_inbox_record_ages)  # Called only to raise if this database has no inbox.
-            yield from _check_table_privileges(inbox, user, inbox_roles, [*inbox_metadata.tables])
+            yield from _check_table_privileges(inbox, user, inbox_roles, server.TABLES["inbox"])
         if "writer" in roles and outbox.dialect == "postgresql":
             yield from _check_sequence_privilege(outbox, user)
 

@@ -160,6 +160,12 @@ READ: Final = frozenset({"SELECT"})
 _APPEND: Final = READ | {"INSERT"}
 _WRITE: Final = _APPEND | {"UPDATE", "DELETE"}
 
+TABLES: Final = {
+    "outbox": [*outbox_metadata.tables, "pillarbox_revision"],
+    "inbox": [*inbox_metadata.tables, "pillarbox_inbox_revision"],
+}
+"""The tables of each part on which a role can need privileges."""
+
 REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
     "writer": {
         "pillarbox_meta": READ,
@@ -169,7 +175,7 @@ REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
     },
     # A relay may also prune old events. Pruning needs UPDATE to lock their rows, and DELETE to remove them.
     "relay": dict.fromkeys(outbox_metadata.tables, _WRITE)
-    | {"pillarbox_meta": READ, "pillarbox_event": _WRITE - {"INSERT"}},
+    | {"pillarbox_meta": READ, "pillarbox_revision": READ, "pillarbox_event": _WRITE - {"INSERT"}},
     "consumer": {
         "pillarbox_inbox_event": _WRITE,
         "pillarbox_inbox_effect": _WRITE,
@@ -184,14 +190,16 @@ REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
         "pillarbox_inbox_audit": _WRITE,
         "pillarbox_inbox_pruning": _WRITE,
         "pillarbox_inbox_subscription": _APPEND,
+        "pillarbox_inbox_revision": READ,
         # The following are needed only with the database broker.
+        "pillarbox_revision": READ,
         "pillarbox_broker_partition": _APPEND | {"UPDATE"},
         "pillarbox_broker_message": READ,
         "pillarbox_broker_offset": _APPEND | {"UPDATE"},
         "pillarbox_broker_member": _WRITE,
     },
-    "reader": dict.fromkeys(outbox_metadata.tables, READ),
-    "operator": dict.fromkeys((*outbox_metadata.tables, *inbox_metadata.tables), _WRITE),
+    "reader": dict.fromkeys(TABLES["outbox"], READ),
+    "operator": dict.fromkeys(TABLES["outbox"] + TABLES["inbox"], _WRITE),
 }
 """The privileges that each role needs on each table. A writer adds events, and an operator repairs them."""
 

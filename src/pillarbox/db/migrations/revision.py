@@ -1,0 +1,64 @@
+"""Compare the revision of the tables with the revision that this release needs."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from sqlalchemy import Connection, text
+
+from pillarbox.db.errors import mask_database_url
+from pillarbox.db.inspection import check_row_security, has_table
+from pillarbox.db.migrations.scripts import REVISION_TABLES, Part, latest_revision
+from pillarbox.db.naming import Naming, naming_of
+from pillarbox.errors import SchemaMismatchError
+
+
+class OutdatedTables(NamedTuple):
+    """An outbox or inbox that needs a migration. `command` migrates it, but does not name the database."""
+
+    database: str
+    description: str
+    command: str
+
+
+def read_revision(connection: Connection, part: Part, naming: Naming) -> int:
+    """Return the part's latest applied revision, or 0 if the part is not installed."""
+    return _select_revision(connection, part, naming) if has_table(connection, REVISION_TABLES[part], naming) else 0
+
+
+def _select_revision(connection: Connection, part: Part, naming: Naming) -> int:
+    qualifier = f'"{naming.schema}".' if naming.schema else ""
+    return connection.scalar(text(f"SELECT MAX(revision) FROM {qualifier}{naming.name(REVISION_TABLES[part])}")) or 0
+
+
+def find_outdated_tables(connection: Connection, part: Part) -> OutdatedTables | None:
+    """Describe the part if it is older than this release. Return None if it is current, newer or not installed.
+
+    Newer tables are allowed, because the previous release keeps running during a deployment. `check_schema` reports
+    tables that are missing, or too new to be compatible.
+    """
+    naming = naming_of(connection)
+    if not has_table(connection, REVISION_TABLES[part]):
+        return None
+    revision, needed = _select_revision(connection, part, naming), latest_revision()
+    if revision >= needed:
+        return None
+    if revision == 0:  # A migration would not help if the rows are only hidden.
+        check_row_security(connection, [REVISION_TABLES[part]], naming, include_tables_with_policies=True)
+    url = mask_database_url(connection.engine.url)
+    description = f"The {part} in {url} has revision {revision}, but this release needs revision {needed}."
+    prefix_option = f" --table-prefix {naming.prefix}" if naming.prefix and part == "outbox" else ""
+    return OutdatedTables(url, description, f"pillarbox init --part {part}{prefix_option}")
+
+
+def refuse_outdated_tables(connection: Connection, part: Part) -> None:
+    """Raise SchemaMismatchError (PB-007) if the part is older than this release.
+
+    `add` does not call this, so that a forgotten migration does not fail the application's requests.
+    """
+    if outdated := find_outdated_tables(connection, part):
+        raise SchemaMismatchError(
+            outdated.description,
+            fix=f"Run `{outdated.command} --database URL`. In Django, run `manage.py migrate` instead."
+            " With Alembic, autogenerate a migration and apply it.",
+        )
