@@ -18,9 +18,9 @@ from pillarbox.errors import ConfigError, DatabaseError, InvalidEventIdError
 from pillarbox.ops.failures import Failures
 from pillarbox.ops.failures.reading import FailedEvent, search_consumers
 from pillarbox.ops.sql import events
+from pillarbox.ops.sql.consumer_states import read_consumer_states
 from pillarbox.ops.sql.deliveries import DeliveryState, add_consumer_states, read_deliveries
 from pillarbox.ops.sql.events import EventFilter
-from pillarbox.ops.sql.parked_health import read_consumer_states
 
 TimeOrAge = datetime | timedelta
 """A timezone-aware time, or a duration before the database's current time."""

@@ -19,8 +19,10 @@ STATE_NAMES: Final = {
     "PENDING": gettext("pending"),
     "SCHEDULED": gettext("scheduled"),
     "CANCELED": gettext("canceled"),
+    "ERASED": gettext("erased"),
     "UNCHECKED": gettext("sent, consumers not checked"),
     "SENT": gettext("sent"),
+    "HANDLED": gettext("handled"),
 }
 """The word for each code that the tables and the JSON output use. The states that need attention most come first."""
 
@@ -33,6 +35,8 @@ class EventState(NamedTuple):
 
     @property
     def label(self) -> str:
+        if self.code == "HANDLED":
+            return gettext("handled by {consumer}", consumer=self.consumer)
         name = STATE_NAMES.get(self.code, self.code)
         if self.consumer is not None:
             return gettext("{state} in {consumer}", state=name, consumer=self.consumer)

@@ -21,8 +21,8 @@ from pillarbox.ops.dashboard.redaction import redact_for
 from pillarbox.ops.erase import Erasure
 from pillarbox.ops.facts import Finding
 from pillarbox.ops.reconcile import Scope, reconcile
+from pillarbox.ops.sql.consumer_states import read_consumer_states
 from pillarbox.ops.sql.inbox import find_received
-from pillarbox.ops.sql.parked_health import read_consumer_states
 from pillarbox.ops.status import Monitor, discard_parked
 from pillarbox.ops.systems import InboxAccess, OutboxAccess, Systems
 from pillarbox.ops.trace import trace
@@ -275,6 +275,7 @@ def test_pruning_keeps_the_effects_and_the_audit_entries_of_a_parked_event(stock
     for table, column in (
         ("pillarbox_inbox_effect", "started_at"),
         ("pillarbox_inbox_repair", "acted_at"),
+        ("pillarbox_inbox_event", "applied_at"),
         ("pillarbox_inbox_erasure", "erased_at"),
     ):
         stock.run(f"UPDATE {table} SET {column} = {LONG_AGO}")

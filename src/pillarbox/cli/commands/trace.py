@@ -67,7 +67,7 @@ def find(
     """Search for events by ID, key, type, time or error.
 
     This searches the outbox, and the events that have failed in consumers. The newest events are listed first.
-    The output states how far back the search went.
+    The output names the consumers that have handled each event, and states how far back the search went.
     """
     from pillarbox.ops import find as ops
     from pillarbox.ops.sql.events import EventFilter

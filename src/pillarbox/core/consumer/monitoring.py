@@ -1,7 +1,8 @@
-"""A consumer's health checks and tracing spans."""
+"""A consumer's health checks, tracing spans and log of handled events."""
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -12,11 +13,21 @@ from typing import Final, NamedTuple
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core import tracing
 from pillarbox.core.consumer.handling.handlers import DecodedEvent
-from pillarbox.core.consumer.handling.inbox_transaction import BatchResult, DatabaseFailure, Failed, PartlyCommitted
+from pillarbox.core.consumer.handling.inbox_transaction import (
+    Applied,
+    BatchResult,
+    DatabaseFailure,
+    Failed,
+    PartlyCommitted,
+)
+from pillarbox.core.consumer.jobs import Succeeded
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import OCCURRED_AT
 from pillarbox.support.process.background_work import application_work
 from pillarbox.support.process.health import Health
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
 
 # How long the consumer's loop, or a handler that has timed out, may be stuck before it is not ready or not live.
 NOT_READY_AFTER_SECONDS: Final = 60.0
@@ -25,7 +36,7 @@ NOT_LIVE_AFTER_SECONDS: Final = 300.0
 
 @dataclass(slots=True)
 class Instruments:
-    """Wraps the inbox transaction in a tracing span and measures its duration.
+    """Wraps the inbox transaction in a tracing span, measures its duration, and logs the handled events.
 
     ``observe_duration`` receives the seconds that each transaction took. Any worker may call this callback.
     """
@@ -38,9 +49,20 @@ class Instruments:
         started_at = time.perf_counter()
         with application_work():
             results = self._apply_in_span(events, apply) if tracing.is_enabled() else apply()
+        seconds = time.perf_counter() - started_at
         if self.observe_duration is not None:
-            self.observe_duration(time.perf_counter() - started_at)
+            self.observe_duration(seconds)
+        if _log.isEnabledFor(logging.DEBUG) and isinstance(results, dict):
+            handled = [events[index] for index, result in results.items() if isinstance(result, Applied | Succeeded)]
+            self._log_handled(handled, seconds)
         return results
+
+    def _log_handled(self, events: Sequence[DecodedEvent], seconds: float) -> None:
+        batch = f" (a batch of {len(events)})" if len(events) > 1 else ""
+        for event in events:
+            # Error trackers store a record's arguments, and the event object has the key and the payload.
+            description = str(event)
+            _log.debug("consumer %s handled %s in %.1f ms%s", self.consumer, description, seconds * 1000, batch)
 
     def _apply_in_span(self, events: Sequence[DecodedEvent], apply: Callable[[], BatchResult]) -> BatchResult:
         from pillarbox.core.tracing.spans import mark_failed, start_process_span

@@ -54,6 +54,7 @@ from pillarbox.core.consumer.shared_connections import SharedConnections, get_de
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.core.inbox.claims import Claimant, read_clock
 from pillarbox.core.inbox.deduplication_sql import find_applied, insert_records
+from pillarbox.core.inbox.parking import count_retries
 from pillarbox.db.connections.consumer_engine import is_async_url
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.engines import is_in_memory
@@ -74,6 +75,7 @@ from pillarbox.support.config.consumer import CODE_ONLY_SETTINGS, ConsumerSettin
 from pillarbox.support.process.background_work import background_work
 from pillarbox.support.process.health import Health
 from pillarbox.support.text.logs import get_logger
+from pillarbox.support.text.wording import counted
 
 _log = get_logger("pillarbox.consumer")
 
@@ -234,6 +236,7 @@ class ConsumerRuntime(ConsumerContext):
             )
         try:
             skip_locked = inbox.read(detect_capabilities).skip_locked
+            self._log_waiting_retries(inbox)
             started_at = inbox.read(read_clock) if config.until_empty else None
             if not isinstance(self._broker, str):  # Otherwise, the first heartbeat does this.
                 inbox.write(self.unknown_types.record_handlers)
@@ -271,6 +274,12 @@ class ConsumerRuntime(ConsumerContext):
         self.queue_traits = getattr(source, "traits", {})
         self._log_queue_traits()
         return wrapped
+
+    def _log_waiting_retries(self, inbox: InboxConnection) -> None:
+        """Explain why a handler that was just fixed does not run yet: a restart does not shorten the delays."""
+        if retries := inbox.read(partial(count_retries, consumer=self.name)):
+            template = "consumer %s has %s waiting for a retry; to retry now, see `pillarbox runbook consumer-retries`"
+            _log.info(template, self.name, counted(retries, "event"))
 
     def _log_queue_traits(self) -> None:
         for queue, traits in self.queue_traits.items():

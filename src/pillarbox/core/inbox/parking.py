@@ -541,3 +541,9 @@ def read_usage(connection: Connection, consumer: str) -> Usage:
     sql = f"SELECT COUNT(*), SUM(size) FROM pillarbox_inbox_parked WHERE state IN {STATES} AND consumer = ?"
     events, size = execute(connection, sql, consumer).one()
     return Usage(events, int(size or 0))
+
+
+def count_retries(connection: Connection, consumer: str) -> int:
+    """Count a consumer's events that wait for a retry. This reads only the index ``pillarbox_inbox_parked_state``."""
+    sql = "SELECT COUNT(*) FROM pillarbox_inbox_parked WHERE state = 'RETRY' AND consumer = ?"
+    return int(execute(connection, sql, consumer).scalar_one())

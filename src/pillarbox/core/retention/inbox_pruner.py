@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Final
 
-from sqlalchemy import Connection, Engine, delete, select, text
+from sqlalchemy import Connection, Engine, delete, exists, select, text
 
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.core.inbox.deduplication import BUSINESS_KEY_PREFIX
@@ -27,7 +27,7 @@ from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.queries.audit_log import Action, delete_old_entries
-from pillarbox.db.schema import inbox_audit, inbox_erasure, inbox_parked, inbox_repair
+from pillarbox.db.schema import inbox_audit, inbox_erasure, inbox_event, inbox_parked, inbox_repair
 from pillarbox.effects.sql import count_expired_effects, delete_effects, delete_expired_effects
 from pillarbox.errors import ConfigError, DatabaseBusyError
 from pillarbox.support.config.models import INBOX_RETENTION
@@ -275,7 +275,11 @@ def delete_history(connection: Connection, keep: float, limit: int) -> int:
     """Delete one batch of the inbox's repairs or erasures, and return its size. Also shorten the audit log."""
     replay, erasure, cutoff = inbox_repair.c, inbox_erasure.c, text(clock.after(connection, f"{-keep:.3f}"))
     is_parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id == replay.event_id).exists()
-    expiries = (replay.seq, (replay.acted_at < cutoff) & ~is_parked), (erasure.event_id, erasure.erased_at < cutoff)
+    # Without its repair, the inbox record of a discarded event would look like that of a handled event.
+    record = inbox_event.c
+    has_record = exists().where(record.consumer == replay.consumer, record.event_id == replay.event_id)
+    is_needed = is_parked | ((replay.action == "discard") & has_record)
+    expiries = (replay.seq, (replay.acted_at < cutoff) & ~is_needed), (erasure.event_id, erasure.erased_at < cutoff)
     for key, is_expired in expiries:
         if keys := connection.scalars(select(key).where(is_expired).limit(limit)).all():
             connection.execute(delete(key.table).where(key.in_(keys)))

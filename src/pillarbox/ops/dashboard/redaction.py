@@ -28,6 +28,7 @@ from pillarbox.ops.sql.events import EventContent
 from pillarbox.ops.sql.holds import HeldKey
 from pillarbox.ops.sql.inbox import EffectRow
 from pillarbox.ops.trace import Trace
+from pillarbox.ops.trace.collect import ConsumerRecord
 from pillarbox.support.text.masking import MASK, mask_text
 
 SENSITIVE_NAMES: Final = (
@@ -128,7 +129,7 @@ def _redact(value: Any) -> Any:
             return value._replace(error=_hide_message(value.error))
         case HeldKey(consumer=str()):
             return value._replace(reason=value.reason and _hide_message(value.reason))
-        case FailurePreview():
+        case FailurePreview() | ConsumerRecord():
             return replace(_redact_children(value), traceback="")
         case ConsumerReasons():
             return replace(_redact_children(value), tracebacks={})

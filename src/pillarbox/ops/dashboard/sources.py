@@ -20,9 +20,9 @@ from pillarbox.ops.dashboard.options import DashboardOptions
 from pillarbox.ops.failures.reading import ConsumerMatches, search_consumers
 from pillarbox.ops.find import SearchResult, find
 from pillarbox.ops.reconcile import Report, Scope, reconcile
+from pillarbox.ops.sql.consumer_states import read_consumer_states
 from pillarbox.ops.sql.deliveries import ConsumerState
 from pillarbox.ops.sql.events import EventFilter
-from pillarbox.ops.sql.parked_health import read_consumer_states
 from pillarbox.ops.status import Status
 from pillarbox.ops.systems import InboxAccess, Systems
 from pillarbox.ops.trace import Trace, trace

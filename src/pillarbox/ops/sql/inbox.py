@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, func, or_, select
 
 from pillarbox.core.inbox import heartbeats
-from pillarbox.core.retention.inbox_selection import next_consumer
 from pillarbox.db import clock
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of, with_index
@@ -63,12 +62,21 @@ def list_consumers(connection: Connection, *, optional: bool) -> list[str] | Non
     if optional and not has_table(connection, inbox_event.name):
         return None
     check_schema(connection, "inbox")
-    names, name = [], next_consumer(connection, "")
-    while name is not None:
-        names.append(name)
-        name = next_consumer(connection, name)
+    names = list_consumers_with_records(connection)
     names += connection.scalars(select(HOLD_CONSUMER).distinct())
     return sorted({*names, *(beat.consumer for beat in heartbeats.read(connection))})
+
+
+def list_consumers_with_records(connection: Connection) -> list[str]:
+    """Return the names in `pillarbox_inbox_event`. One query reads one entry of the primary key for each name."""
+    if dialect_of(connection) is MYSQL:  # It uses a loose index scan, which the other databases do not have.
+        return [*connection.scalars(select(_record.consumer).distinct())]
+    sql = (
+        "WITH RECURSIVE found (name) AS (SELECT MIN(consumer) FROM pillarbox_inbox_event UNION ALL"
+        " SELECT (SELECT MIN(consumer) FROM pillarbox_inbox_event WHERE consumer > name) FROM found"
+        " WHERE name IS NOT NULL) SELECT name FROM found WHERE name IS NOT NULL"
+    )
+    return [*connection.exec_driver_sql(sql).scalars()]
 
 
 def read_applied_times(connection: Connection, event_id: str, consumers: Sequence[str]) -> dict[str, datetime]:

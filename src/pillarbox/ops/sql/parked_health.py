@@ -19,8 +19,6 @@ from sqlalchemy import (
     Subquery,
     case,
     func,
-    literal_column,
-    null,
     select,
     union_all,
 )
@@ -31,10 +29,8 @@ from pillarbox.db import clock
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import POSTGRES, dialect_of, with_index
 from pillarbox.db.inspection import has_table
-from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_repair
 from pillarbox.ops.consumer_health import ParkedFacts, ParkedGroup, is_running
-from pillarbox.ops.sql.deliveries import ConsumerState
 from pillarbox.ops.sql.inbox import read_latest_applied
 
 PAGE_SIZE: Final = 1_000
@@ -217,22 +213,18 @@ def find_event(connection: Connection, event_id: str) -> tuple[list[ParkedRow], 
     return _read_rows(connection, _parked.event_id == event_id), actions
 
 
-def read_consumer_states(connection: Connection, event_ids: Sequence[str]) -> list[ConsumerState]:
-    """Return the consumers in which these events are retrying, held, dead letters or discarded.
+def read_tracebacks(connection: Connection, event_id: str) -> dict[str, str]:
+    """Return the traceback of the event's latest failure in each consumer that has parked it."""
+    query = select(_parked.consumer, _parked.traceback).where(_parked.event_id == event_id)
+    return {row.consumer: row.traceback for row in connection.execute(query)}
 
-    Each ID is looked up in two indexes. The database does not need to have an inbox.
-    """
-    if not (event_ids and has_table(connection, inbox_parked.name)):
-        return []
-    repair, rows = inbox_repair.c, list[Any]()
-    parked = select(*_parked["event_id", "consumer"], _select_shown_state(_parked.state), _parked.source, _ERROR)
-    parked = with_index(parked.select_from(_WITH_HOLD), inbox_parked, "pillarbox_inbox_parked_event")
-    discarded = select(*repair["event_id", "consumer"], literal_column("'DISCARDED'"), null(), null())
-    discarded = discarded.where(repair.action.in_(("discard", "erase")))
-    for ids in chunked(sorted({*event_ids}), PAGE_SIZE):
-        lookups = parked.where(_parked.event_id.in_(ids)), discarded.where(repair.event_id.in_(ids))
-        rows += connection.execute(union_all(*lookups))
-    return [state for state in map(ConsumerState._make, rows) if state.code != "PENDING"]
+
+def select_failed_states(event_ids: Sequence[str]) -> Select[Any]:
+    """Select the ID, consumer, state, source and error of these events wherever they are retrying, held or dead."""
+    state = _select_shown_state(_parked.state)
+    query = select(*_parked["event_id", "consumer"], state, _parked.source, _ERROR).select_from(_WITH_HOLD)
+    query = query.where(_parked.event_id.in_(event_ids), state != "PENDING")
+    return with_index(query, inbox_parked, "pillarbox_inbox_parked_event")
 
 
 def read_page(connection: Connection, consumer: str, after: str) -> list[ParkedRow]:

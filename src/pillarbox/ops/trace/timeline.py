@@ -108,7 +108,9 @@ def _verdict_when_not_in_outbox(facts: TraceFacts, applied_by: str) -> Verdict:
 def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
     deliveries = facts.outbox.deliveries if facts.outbox else ()
     # A consumer can fail an event before its receipt is written. The failure then matters more.
-    deliveries = tuple(delivery for delivery in deliveries if delivery.state != "PENDING" or not delivery.in_consumers)
+    deliveries = tuple(
+        delivery for delivery in deliveries if delivery.state != "PENDING" or not delivery.has_failed_in_consumer
+    )
     if facts.outbox and facts.outbox.by_debezium and deliveries and deliveries[0].state == "PENDING":
         summary = gettext("Committed. Debezium may have published it already; receipts are written later.")
         yield Verdict("pending", summary, "pillarbox debezium confirm")
@@ -205,7 +207,10 @@ def build_timeline(facts: TraceFacts) -> tuple[Step, ...]:
     if facts.archived_at:
         steps.append(Step(facts.archived_at, gettext("outbox"), gettext("pruned, and copied to pillarbox_archive")))
     steps += [_broker_step(delivery, presence) for delivery, presence in facts.at_broker]
-    return (*steps, *(step for consumer in facts.consumers for step in _sort_by_time(_consumer_steps(consumer))))
+    is_erased = facts.outbox is not None and facts.outbox.event.is_erased
+    for consumer in facts.consumers:
+        steps += _sort_by_time(_consumer_steps(consumer, is_erased=is_erased))
+    return tuple(steps)
 
 
 def _outbox_steps(outbox: OutboxRecord) -> list[Step]:
@@ -265,7 +270,7 @@ def _broker_step(delivery: DeliveryState, presence: Presence) -> Step:
     return Step(None, gettext("broker"), description)
 
 
-def _consumer_steps(consumer: ConsumerRecord) -> Iterator[Step]:
+def _consumer_steps(consumer: ConsumerRecord, *, is_erased: bool) -> Iterator[Step]:
     for effect in consumer.effects:
         description = gettext(
             "effect {step}: {state} (attempt {number})", step=effect.step, state=effect.state, number=effect.attempts
@@ -283,7 +288,8 @@ def _consumer_steps(consumer: ConsumerRecord) -> Iterator[Step]:
     elif not consumer.applied_at:
         yield Step(None, consumer.name, gettext("no inbox record"), outcome="open")
     elif not consumer.is_discarded:  # Discarding also writes an inbox record.
-        yield Step(consumer.applied_at, consumer.name, gettext("handled"))
+        description = gettext("handled, or skipped because it was erased") if is_erased else gettext("handled")
+        yield Step(consumer.applied_at, consumer.name, description)
 
 
 def _format_position(delivery: DeliveryState) -> str:

@@ -74,6 +74,16 @@ def test_parked_payloads_headers_errors_and_tracebacks_are_hidden_too(dashboard:
     assert dashboard.open("failures").click("Replay…").text.count(PRIVATE) == 4
 
 
+def test_an_events_page_shows_the_traceback_only_to_users_who_may_see_payloads(dashboard: DashboardHarness) -> None:
+    (event_id,) = dashboard.add("a")
+    dashboard.shop.park(parked_event(event_id, "a", "KeyError"))
+    link = f"event?id={event_id}"
+
+    dashboard.open(link).assert_text('Traceback stock File "shop.py", line 7')
+    assert "shop.py" not in dashboard.open(link, user="viewer").assert_text("KeyError").text
+    assert "shop.py" not in dashboard.open(link, payloads="nobody").assert_text("KeyError").text
+
+
 class Login(pydantic.BaseModel):
     user: int
 

@@ -64,7 +64,7 @@ class Incident:
 INCIDENTS = {
     "a handler is retrying": Incident(
         lambda dashboard: fail_in_stock(dashboard, RETRY_LATER, "good", "bad", "bad"),
-        ["sent", "retrying in stock", "held in stock"],
+        ["handled by stock", "retrying in stock", "held in stock"],
         {"OutboxConsumerRetrying"},
     ),
     "a dead letter in a consumer": Incident(
@@ -78,7 +78,9 @@ INCIDENTS = {
         {"OutboxDeadLetters", "OutboxKeysHeld", "OutboxLate"},
     ),
     "one of two consumers fails": Incident(
-        fail_in_one_of_two_consumers, ["sent", "dead letter in stock"], {"OutboxDeadLetters"}
+        fail_in_one_of_two_consumers,
+        ["handled by mail, handled by stock", "dead letter in stock, handled by mail"],
+        {"OutboxDeadLetters"},
     ),
 }
 
@@ -113,19 +115,22 @@ def test_every_view_shows_the_same_states(
     env = dashboard.shop.env
     totals = Counter(state.partition(" in ")[0] for state in incident.states)
     retrying, held, dead = totals["retrying"], totals["held"], totals["dead letter"]
-    any_state = r"(?<![a-z])(sent|(?:retrying|held|dead letter) in (?:the relay|stock|mail))\b"
+    any_state = (
+        r"(?<![a-z])(sent|handled by (?:stock|mail)|(?:retrying|held|dead letter) in (?:the relay|stock|mail))\b"
+    )
 
     # The lists of events, which show the newest first.
     found = inline.run("find", "--type", "order.created", env=env).out
     assert "Failed in consumers" not in found
     assert ("KeyError" in found) == any("stock" in state for state in incident.states), found
-    assert re.findall(any_state, found)[::-1] == incident.states, found
+    newest_first = re.findall(any_state, " ".join(reversed(incident.states)))
+    assert re.findall(any_state, found) == newest_first, found
     events = dashboard.open("events")
-    assert re.findall(any_state, events.text)[::-1] == incident.states, events.text
+    assert re.findall(any_state, events.text) == newest_first, events.text
     newest = inline.run("find", "--json", env=env).json["events"][0]["event_id"]
-    with_same_key = [state for state in incident.states if state != "sent"]
+    with_same_key = re.findall(any_state, " ".join(state for state in incident.states if " in " in state))
     traced = inline.run("trace", newest, env=env).out
-    assert traced.lower().startswith(incident.states[-1]), traced
+    assert traced.lower().startswith(newest_first[0]), traced
     assert re.findall(any_state, traced.partition("the same key")[2]) == with_same_key, traced
     assert re.findall(any_state, events.go(f"event?id={newest}").text.partition("the same key")[2]) == with_same_key
 
