@@ -387,8 +387,8 @@ def test_scale_out_is_measured(setup: str, capsys: pytest.CaptureFixture[str]) -
     summary = json.loads(capsys.readouterr().out)
 
     one, two = summary["results"][setup]
-    assert 0 < one["rate"] <= 10  # Five workers sleep for half a second per event.
-    assert 0 < two["rate"] <= (10 if setup == "rabbitmq" else 20)
+    assert 0 < one["rate"] <= 5  # Five workers sleep for a second per event.
+    assert 0 < two["rate"] <= (5 if setup == "rabbitmq" else 10)
     assert f"| {SETUPS[setup].label} |" in render_sections({"scale": summary})["scale"]
 
 

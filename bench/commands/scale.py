@@ -21,7 +21,7 @@ from bench.stock import DATABASE_BROKER, StockService, open_stock_service
 from bench.tables import Row, markdown_table
 
 PARTITIONS = 16
-BACKLOG_PER_PROCESS = 1_000
+BACKLOG_PER_PROCESS = 500
 REBALANCE_SECONDS = 2.0
 """Partitions can still move for this long after every process has got work."""
 
@@ -49,7 +49,7 @@ def add_parser(commands: Any) -> None:
     )
     parser.add_argument("--setups", nargs="+", choices=SETUPS, default=[*SETUPS])
     parser.add_argument("--processes", nargs="+", type=int, default=[1, 2, 4, 8, 16])
-    parser.add_argument("--seconds", type=float, default=4, help="the duration of each measurement")
+    parser.add_argument("--seconds", type=float, default=3, help="the duration of each measurement")
     parser.set_defaults(run=run, table=format_table)
 
 
@@ -102,7 +102,7 @@ def measure_rate(service: StockService, seconds: float) -> float:
     The handlers of a process end at almost the same time, so a count of whole events would vary in large steps.
     """
     start = time.monotonic()
-    time.sleep(seconds + 2 * SLEEP_SECONDS)  # The last handlers commit after the period.
+    time.sleep(seconds + 1.5 * SLEEP_SECONDS)  # The last handlers commit after the period.
     sql = "SELECT sum(greatest(0, least(ended_at, :end) - greatest(ended_at - :sleep, :start))) / :sleep FROM effect"
     events: float = service.query(sql, start=start, end=start + seconds, sleep=SLEEP_SECONDS)
     return round(events / seconds, 1)
@@ -115,7 +115,7 @@ def headings(summary: Summary) -> Row:
 
 def rows(summary: Summary) -> Iterator[Row]:
     for name, steps in summary["results"].items():
-        yield SETUPS[name].label, *(f"{step['rate']:.0f}" for step in steps), str(steps[-1]["connections"])
+        yield SETUPS[name].label, *(f"{step['rate']:.1f}" for step in steps), str(steps[-1]["connections"])
 
 
 def format_table(summary: Summary) -> str:

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from bench.processes.child import ChildConfig, reply
 from pillarbox import ConsumerSettings, ParsedMessage, Pillarbox, Received, cli
 
-SLEEP_SECONDS = 0.5
+SLEEP_SECONDS = 1.0
 RESERVE = text("UPDATE stock SET free = free - 1 WHERE sku = :sku")
 RECORD = text("INSERT INTO effect VALUES (:number, :process, :ended_at)")
 
