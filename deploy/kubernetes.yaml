@@ -112,7 +112,7 @@ spec:
         prometheus.io/port: "9464"
         prometheus.io/path: /metrics
     spec:
-      # Must be longer than the consumer's shutdown_timeout (10 s), so that running handlers can finish.
+      # Must be longer than consumer.shutdown_timeout (10 s) plus 5 s, so that running handlers can finish.
       terminationGracePeriodSeconds: 40
       securityContext:
         runAsNonRoot: true

@@ -167,3 +167,18 @@ def test_a_process_that_a_handler_forks_can_be_terminated_immediately(harness: C
         os.kill(os.getpid(), signal.SIGTERM)
     """
     assert run_handler(harness, body).split() == [str(-signal.SIGTERM)] * 5
+
+
+QUICK_STOP = """
+import os, signal, threading
+from pillarbox.core.consumer.lifecycle import shutdown_on_signals
+
+forwarded_copy = threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGTERM))
+with shutdown_on_signals(forwarded_copy.start, 60):
+    signal.raise_signal(signal.SIGTERM)
+"""
+
+
+@pytest.mark.long
+def test_a_copy_of_the_signal_is_ignored_even_if_the_consumer_has_already_stopped() -> None:
+    assert subprocess.run([sys.executable, "-c", QUICK_STOP], timeout=60, check=False).returncode == 0

@@ -377,3 +377,10 @@ def test_retry_after_delays_the_next_attempt(server: WebhookServer) -> None:
     with pytest.raises(RetryLaterError, match="HTTP 429") as raised:
         post(server.url)
     assert raised.value.seconds == 120
+
+
+def test_an_operator_can_change_the_default_number_of_workers() -> None:
+    consumer = make_consumer()
+    consumer.send_webhooks(["order.paid"], url="https://partner.example", secret=SECRET)
+    assert runtime_of(consumer).load_config().settings.workers == 16
+    assert runtime_of(consumer).load_config(flags={"consumer.workers": 40}).settings.workers == 40
