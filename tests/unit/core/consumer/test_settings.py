@@ -25,6 +25,12 @@ def test_the_string_false_does_not_give_up_the_order() -> None:
     assert runtime_of(make_consumer(competing="false")).settings.competing is False
 
 
+@pytest.mark.parametrize("argument", [{"run_relay": "false"}, {"run_consumers": "false"}])
+def test_the_string_false_does_not_start_anything(argument: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match="Pass True or False"):
+        Pillarbox("sqlite://", broker="database", **argument)
+
+
 def test_a_number_in_a_string_is_converted() -> None:
     assert runtime_of(make_consumer(workers="8", lease="2.5")).settings == ConsumerSettings(workers=8, lease=2.5)
 
