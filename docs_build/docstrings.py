@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 INTERNAL_METHODS = (
     "pillarbox.ConsumerStats.increment",
+    "pillarbox.Resource.__init__",
     "pillarbox.RunningConsumer.__init__",
     "pillarbox.ops.DeadLetters.__init__",
 )

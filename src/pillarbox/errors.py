@@ -505,6 +505,14 @@ class UnknownEventTypeError(ConsumerError, code="PB-048"):
     )
 
 
+class ResourceError(ConsumerError, code="PB-056"):
+    """A consumer's resource has failed, or was used while it was not open."""
+
+    fix = (
+        "Check the function passed to add_resource(), and restart the consumer. --log-level debug shows the traceback."
+    )
+
+
 class HandlerTimeoutError(ConsumerError, code="PB-049"):
     """A handler exceeded the consumer's ``handler_timeout`` and was interrupted."""
 

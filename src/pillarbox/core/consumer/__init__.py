@@ -6,6 +6,7 @@ from pillarbox.core.consumer.handling.decoding import FailedEvent, Received
 from pillarbox.core.consumer.handling.handler_calls import HandlerCall
 from pillarbox.core.consumer.handling.parsing import ForeignMessage, ParsedMessage
 from pillarbox.core.consumer.lifecycle import RunningConsumer
+from pillarbox.core.consumer.resources import Resource
 from pillarbox.core.consumer.settings import FailurePolicy
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.support.config.consumer import ConsumerSettings
@@ -21,5 +22,6 @@ __all__ = [
     "HandlerCall",
     "ParsedMessage",
     "Received",
+    "Resource",
     "RunningConsumer",
 ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import cache, partial
 from typing import Any, ClassVar, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, get_args, overload
 
@@ -20,6 +21,7 @@ from pillarbox.core.consumer.handling.handlers import event_type_name, make_dead
 from pillarbox.core.consumer.handling.parsing import ParseFunction
 from pillarbox.core.consumer.handling.signatures import HandlerKind, is_async_function
 from pillarbox.core.consumer.lifecycle import RunningConsumer, shutdown_on_signals
+from pillarbox.core.consumer.resources import Resource, ResourceFactory
 from pillarbox.core.consumer.run_config import ApplicationSettings
 from pillarbox.core.consumer.runtime import ConsumerRuntime
 from pillarbox.core.consumer.settings import FailurePolicy, StartAt
@@ -315,6 +317,47 @@ class Consumer:
         """
         self._runtime.handlers.middleware.append(middleware)
         return middleware
+
+    @overload
+    def add_resource(self, factory: Callable[[], AbstractAsyncContextManager[T]]) -> Resource[T]: ...
+    @overload
+    def add_resource(self, factory: Callable[[], AbstractContextManager[T]]) -> Resource[T]: ...
+    def add_resource(self, factory: ResourceFactory[T]) -> Resource[T]:
+        """Keep a context manager open while the consumer runs, as FastAPI's lifespan does for an application.
+
+        The consumer enters its resources in order before the first event, and leaves them in reverse order after the
+        last. They stay open while it reconnects. ``deliver_to`` opens them once for each call. With an async database,
+        all of this happens on the handlers' event loop.
+
+        If a resource cannot be opened, the consumer does not start (PB-056). Opening has no time limit, so give your
+        network calls one. Closing counts towards ``shutdown_timeout``.
+
+        Args:
+            factory: A class or function that takes no arguments and returns a context manager. With an async database,
+                it may also return an async context manager.
+
+        Returns:
+            A `Resource`, whose ``value`` the handlers use. This method also works as a decorator.
+
+        Raises:
+            ConsumerError: ``factory`` is not a class or a function, such as a client that already exists (PB-041).
+
+        Example:
+            http = consumer.add_resource(lambda: httpx.AsyncClient(timeout=10))
+
+            @consumer.on("order.created")
+            async def notify(event: Received) -> None:
+                response = await http.value.post("https://partner.example/orders", json=event.payload)
+                response.raise_for_status()
+        """
+        if isinstance(factory, AbstractContextManager | AbstractAsyncContextManager) or not callable(factory):
+            raise InvalidConsumerError(
+                f"add_resource() takes a function that returns a context manager, got {type(factory).__name__}.",
+                fix="Write add_resource(lambda: ...), so that each run of the consumer opens a new one.",
+            )
+        resource = Resource[T](self.name, factory)
+        self._runtime.resources.append(resource)
+        return resource
 
     def on_dead_letter(self, function: H) -> H:
         """Register the decorated function to be called in the transaction that creates each dead letter.

@@ -119,7 +119,8 @@ class RunningConsumer:
         self._stop_and_join()
         if self._thread.is_alive() or isinstance(self._error, ShutdownInterrupted):
             raise TimeoutError(
-                f"A handler of the consumer {self._name!r} is still running {self._shutdown_timeout:g} s after stop()."
+                f"A handler or resource of the consumer {self._name!r} is still running"
+                f" {self._shutdown_timeout:g} s after stop()."
             )
         self._raise_pending_error()
 

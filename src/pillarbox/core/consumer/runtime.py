@@ -7,8 +7,8 @@ import logging
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final
@@ -48,6 +48,7 @@ from pillarbox.core.consumer.monitoring import LoopState, evaluate_health
 from pillarbox.core.consumer.parking.poison_detection import is_crash_loop
 from pillarbox.core.consumer.polling import POLL_SECONDS
 from pillarbox.core.consumer.pruning import prune_in_background
+from pillarbox.core.consumer.resources import Resource
 from pillarbox.core.consumer.run_config import ApplicationSettings, RunConfig, choose_workers
 from pillarbox.core.consumer.settings import FailurePolicy, StartAt
 from pillarbox.core.consumer.shared_connections import SharedConnections, get_default_loop, share_connections
@@ -107,6 +108,7 @@ class ConsumerRuntime(ConsumerContext):
         check_before_start: Callable[[], None],
     ) -> None:
         super().__init__(name, sources, settings, failures, scheme_of(broker) if isinstance(broker, str) else "other")
+        self.resources: list[Resource[Any]] = []
         self._settings_in_code = settings
         self._read_application = read_application
         self._check_before_start = check_before_start
@@ -171,6 +173,7 @@ class ConsumerRuntime(ConsumerContext):
         self.unknown_types.own_outbox = config.own_outbox
         try:
             with ExitStack() as stack:
+                stack.enter_context(self.open_resources(config.application_loop, self.stop_flag.set))
                 # A broker object, such as MemoryBroker, cannot be asked for its lag or its oldest message.
                 if isinstance(self._broker, str):
                     stack.enter_context(send_heartbeats(self))
@@ -180,6 +183,21 @@ class ConsumerRuntime(ConsumerContext):
         finally:
             self.stop_flag = Flag()  # use a new flag, so that a late stop request for this run cannot stop the next run
             self._run_lock.release()
+
+    @contextmanager
+    def open_resources(
+        self, loop: asyncio.AbstractEventLoop | None, on_failure: Callable[[], None] = lambda: None
+    ) -> Iterator[None]:
+        """Keep the resources open during the block. ``loop`` is the handlers' event loop, if it is not the default."""
+        with ExitStack() as stack:
+            for resource in self.resources:
+                stack.enter_context(
+                    resource._open(self._handler_loop(loop), self.settings.shutdown_timeout, on_failure)
+                )
+            yield
+
+    def _handler_loop(self, loop: asyncio.AbstractEventLoop | None) -> asyncio.AbstractEventLoop | None:
+        return (loop or get_default_loop()) if self.is_async() else None
 
     def _consume_with_reconnects(
         self, config: RunConfig, on_ready: Callable[[], None], *, retry_on_start: bool
@@ -292,8 +310,7 @@ class ConsumerRuntime(ConsumerContext):
 
     def _share_connections(self, loop: asyncio.AbstractEventLoop | None) -> AbstractContextManager[SharedConnections]:
         database = self._prepare_handlers()
-        handler_loop = (loop or get_default_loop()) if self.is_async() else None
-        return share_connections(database, self.connection_class, handler_loop)
+        return share_connections(database, self.connection_class, self._handler_loop(loop))
 
     def _prepare_handlers(self) -> Engine | AsyncEngine | str:
         """Use the application's current sessionmaker for the handlers, and return its engine or URL."""
