@@ -136,6 +136,32 @@ def test_consumer_is_behind_only_for_its_own_event_types_and_after_the_grace_per
     }
 
 
+def test_events_that_cannot_be_checked_are_named_and_prevent_a_success(pipeline: Pipeline) -> None:
+    pipeline.order(1)
+    pipeline.relay()
+    pipeline.record_all_as_applied()
+    assert pipeline.run("reconcile").code == 0
+    pipeline.shop.add_events(1, event_type="order.refunded")
+    pipeline.shop.add_events(1, to="audit")
+    pipeline.relay()
+    result = pipeline.run("reconcile")
+    assert (result.code, result.out.partition(":")[0]) == (7, "Not verified")
+    assert "not checked: consumer stock: order.created in audit, order.refunded in orders" in result.out
+    assert "not checked: the events in audit: no consumer was found" in result.out
+
+
+def test_a_retired_consumer_does_not_prevent_a_success(pipeline: Pipeline) -> None:
+    with pipeline.consuming():
+        pipeline.order(1)
+        pipeline.relay()
+        pipeline.wait_for_inbox_records(1)
+    pipeline.shop.add_events(1, event_type="order.refunded")
+    pipeline.relay()
+    assert pipeline.run("reconcile").code == 7
+    assert pipeline.run("retire", "stock", "--reason", "removed", "--yes").code == 0
+    assert pipeline.run("reconcile").code == 0
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("pipeline", [KAFKA], indirect=True)
 def test_messages_removed_by_broker_retention_are_not_reported_as_lost(

@@ -31,7 +31,7 @@ class ExitCode(IntEnum):
     REFUSED = 6
     """Authentication failed, or the user lacks a privilege."""
     WARNED = 7
-    """`doctor` or `debezium check` reported only warnings, or `trace` or `reconcile` could not check any consumer."""
+    """`doctor` or `debezium check` reported only warnings, or `trace` or `reconcile` could not verify the events."""
     INTERRUPTED = 130
     """The command was interrupted with Ctrl-C."""
 

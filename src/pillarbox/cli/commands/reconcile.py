@@ -106,7 +106,7 @@ def reconcile(
 
     The command compares the event IDs in your business tables, the outbox, the broker and the consumers' inboxes. It
     also finds ghost messages (published, but in no outbox), and events that a consumer skipped or processed twice. It
-    changes nothing. If it finds no discrepancy but could not check any consumer, the exit code is 7.
+    changes nothing. If it finds no discrepancy but could not check a consumer or an event type, the exit code is 7.
     """
     queries = dict(value.partition("=")[::2] for value in applied or ())
     if not all(queries.values()) or any(" " in name for name in queries):
@@ -161,7 +161,7 @@ def _render_report(report: Report, out: Path | None) -> list[str]:
         )
     if report.found:
         lines += ["", f"The full list is in {out}." if out else "Run again with --out FILE to get the full list."]
-    lines += render_gaps(report.gaps)
+    lines += render_gaps([*report.unchecked, *report.gaps])
     if out and not report.complete:
         lines.append("Add --resume to retry only the systems that were unavailable.")
     return lines
@@ -169,9 +169,10 @@ def _render_report(report: Report, out: Path | None) -> list[str]:
 
 def _summarize(report: Report) -> str:
     if report.balanced:
-        return f"All checked events are accounted for. Consumers checked: {', '.join(report.consumers)}."
+        return f"No discrepancy was found. Consumers checked: {', '.join(report.consumers)}."
     if report.found_nothing:
-        return "Not verified: no discrepancy was found, but no consumer was checked."
+        limit = "some events were not checked" if report.consumers else "no consumer was checked"
+        return f"Not verified: no discrepancy was found, but {limit}."
     discrepancies = counted(sum(report.found.values()), "discrepancy", "discrepancies")
     if report.complete:
         return f"{discrepancies}."

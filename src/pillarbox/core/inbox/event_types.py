@@ -31,6 +31,11 @@ def read(connection: Connection, consumer: str, name: str) -> TypeRecord | None:
     return None if row is None else TypeRecord(bool(row[0]), None if row[1] is None else max(0.0, float(row[1])))
 
 
+def read_handled(connection: Connection, consumer: str) -> set[str]:
+    sql = "SELECT event_type FROM pillarbox_inbox_event_type WHERE consumer = ? AND had_handler"
+    return set(execute(connection, sql, consumer).scalars())
+
+
 def record_handlers(
     connection: Connection, consumer: str, types: Iterable[str], can_handle: Callable[[str], bool]
 ) -> None:

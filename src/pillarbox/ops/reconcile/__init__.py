@@ -44,6 +44,7 @@ class Report:
         examples: The first few discrepancies of each kind. The output file contains all of them.
         gaps: The systems that could not be checked, each with the reason.
         consumers: The consumers whose inboxes were compared with the events.
+        unchecked: The published events for which it is unknown whether a consumer needs them, each with the reason.
     """
 
     since: datetime
@@ -54,6 +55,7 @@ class Report:
     examples: tuple[Discrepancy, ...]
     gaps: tuple[Gap, ...]
     consumers: tuple[str, ...]
+    unchecked: tuple[Gap, ...]
 
     @property
     def complete(self) -> bool:
@@ -62,8 +64,8 @@ class Report:
 
     @property
     def balanced(self) -> bool:
-        """True if nothing is wrong, and at least one consumer was checked."""
-        return self.found_nothing and bool(self.consumers)
+        """True if nothing is wrong, at least one consumer was checked, and no event was left unchecked."""
+        return self.found_nothing and bool(self.consumers) and not self.unchecked
 
     @property
     def found_nothing(self) -> bool:
@@ -114,9 +116,11 @@ def reconcile(
         checked = [
             name
             for name, state in expected.consumers.items()
-            if state.routes or state.topics or not (rows_read["outbox"] or name in expected.unrelated_consumers)
+            if state.routes or not (rows_read["outbox"] or name in expected.unrelated_consumers)
         ]
-        report = Report(since, until, dict(rows_read), *summary, tuple(collector.gaps), tuple(checked))
+        report = Report(
+            since, until, dict(rows_read), *summary, tuple(collector.gaps), tuple(checked), tuple(collector.unchecked)
+        )
         if report.complete:
             scratch_path.unlink()
         return report

@@ -3,8 +3,8 @@
 The outbox is read before the broker. So if an event has a receipt and the broker does not have it, the event is lost
 and not merely in flight.
 
-A route is an event type together with its routing key. A consumer's watermark is the publish time of the latest event
-that the consumer has applied (processed). An observation's `name` is its topic or its consumer.
+A consumer's watermark is the publish time of the latest event that the consumer has applied (processed). An
+observation's `name` is its topic or its consumer.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from uuid import UUID
 
 from pillarbox.events.ids import read_creation_time
 from pillarbox.ops.reconcile.discrepancies import Discrepancy, DiscrepancyKind
-from pillarbox.ops.reconcile.scratch import Observation
+from pillarbox.ops.reconcile.scratch import Observation, Route
 
 
 class BenignReason(StrEnum):
@@ -53,13 +53,11 @@ class ConsumerState:
     """A consumer whose inbox was read to its end.
 
     Attributes:
-        routes: The consumer is expected to apply the events of these (topic, route) pairs.
-        topics: The consumer is expected to apply all events of these topics, regardless of their route.
+        routes: The consumer is expected to apply the events of these routes.
         watermarks: The consumer's watermark for each topic and partition, as a Unix time.
     """
 
-    routes: Set[tuple[str, str]] = frozenset()
-    topics: Set[str] = frozenset()
+    routes: Set[Route] = frozenset()
     watermarks: Mapping[tuple[str, int], float] = field(default_factory=dict)
 
 
@@ -70,7 +68,7 @@ class Expectations:
     Attributes:
         in_flight_after: Consumers may still be processing events that were published after this Unix time.
         pruned_before: Events from before this Unix time may have been pruned from the outbox.
-        business_routes: Events with these routes should have a row in the application's tables (`--business`).
+        business_types: Events with these (type, routing key) pairs should have a business row (`--business`).
         unrelated_consumers: Consumers that read only from other outboxes.
     """
 
@@ -78,7 +76,7 @@ class Expectations:
     pruned_before: float = 0.0
     topics: Mapping[str, TopicState] = field(default_factory=dict)
     consumers: Mapping[str, ConsumerState] = field(default_factory=dict)
-    business_routes: Set[str] = frozenset()
+    business_types: Set[tuple[str, str]] = frozenset()
     unrelated_consumers: Set[str] = frozenset()
 
 
@@ -88,8 +86,9 @@ Results = Iterator[Discrepancy | BenignReason]
 def classify_event(observations: Sequence[Observation], expected: Expectations) -> Results:
     """Check an event that is in the outbox. A missing event is reported only for the first system that lacks it."""
     deliveries = _filter_by_system(observations, "outbox")
-    if deliveries[0].route in expected.business_routes and not _filter_by_system(observations, "business"):
-        yield Discrepancy(DiscrepancyKind.NO_BUSINESS_ROW, deliveries[0].event_id, "business", deliveries[0].route)
+    needs_business_row = (deliveries[0].event_type, deliveries[0].routing_key) in expected.business_types
+    if needs_business_row and not _filter_by_system(observations, "business"):
+        yield Discrepancy(DiscrepancyKind.NO_BUSINESS_ROW, deliveries[0].event_id, "business", deliveries[0].event_type)
     reached_broker = []
     for delivery in deliveries:
         if delivery.state == "SENT":
@@ -176,7 +175,7 @@ def _check_consumers(
         yield Discrepancy(DiscrepancyKind.IN_DOUBT, effect.event_id, effect.name, effect.detail)
     for name, consumer in expected.consumers.items():
         for receipt in receipts if name not in accounted_for else ():
-            if receipt.name in consumer.topics or (receipt.name, receipt.route) in consumer.routes:
+            if receipt.route in consumer.routes:
                 yield _classify_unapplied(receipt, name, consumer, expected.in_flight_after)
 
 

@@ -21,11 +21,19 @@ _SETUP: Final = """
 PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA cache_size = -16000;
 BEGIN EXCLUSIVE;
 CREATE TABLE IF NOT EXISTS observation (
-    event_id, system, name, at, partition_no, position, state, destination_no, route, detail
+    event_id, system, name, at, partition_no, position, state, destination_no, event_type, routing_key, detail
 );
 CREATE TABLE IF NOT EXISTS checkpoint (name PRIMARY KEY, value);
 COMMIT;
 """
+
+
+class Route(NamedTuple):
+    """The properties by which brokers and consumers select events. Most events have an empty routing key."""
+
+    topic: str
+    event_type: str
+    routing_key: str
 
 
 class Observation(NamedTuple):
@@ -36,7 +44,6 @@ class Observation(NamedTuple):
             query on the producer's own tables) or "applied" (a query on a consumer's own tables).
         name: The topic or the consumer.
         at: A Unix timestamp.
-        route: The event type and routing key. Consumers select their events by these.
     """
 
     event_id: str
@@ -47,19 +54,24 @@ class Observation(NamedTuple):
     offset: int | None = None
     state: str = ""
     destination_no: int = 0
-    route: str = ""
+    event_type: str = ""
+    routing_key: str = ""
     detail: str = ""
+
+    @property
+    def route(self) -> Route:
+        """The route of an observation in the outbox."""
+        return Route(self.name, self.event_type, self.routing_key)
 
 
 class RouteMatch(NamedTuple):
-    """A group of outbox events with the same topic, route and partition that were also found in another system.
+    """A group of outbox events with the same route and partition that were also found in another system.
 
     `name` is the `Observation.name` in that other system, for example the consumer's name.
     """
 
     name: str
-    topic: str
-    route: str
+    route: Route
     partition: int
     last_sent_at: float | None
 
@@ -78,7 +90,7 @@ class ScratchStore:
     def save(self, name: str, checkpoint: object, observations: Iterable[Observation] = ()) -> None:
         """Store a checkpoint and observations in one transaction."""
         with self._database:
-            self._database.executemany("INSERT INTO observation VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", observations)
+            self._database.executemany("INSERT INTO observation VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", observations)
             self._database.execute("REPLACE INTO checkpoint VALUES (?, ?)", (name, json.dumps(checkpoint)))
 
     def delete_observations(self, system: str, detail: str) -> None:
@@ -101,16 +113,23 @@ class ScratchStore:
             offsets.setdefault(topic, {})[partition] = offset
         return offsets
 
+    def published_routes(self) -> set[Route]:
+        sql = (
+            "SELECT DISTINCT name, event_type, routing_key FROM observation WHERE system = 'outbox' AND state = 'SENT'"
+        )
+        return {*map(Route._make, self._database.execute(sql))}
+
     def matching_routes(self, system: str) -> list[RouteMatch]:
         """Summarize the outbox's events that were also observed in `system`."""
         self._create_index()
         rows = self._database.execute(
-            "SELECT s.name, o.name, o.route, o.partition_no, MAX(CASE WHEN o.state = 'SENT' THEN o.at END)"
+            "SELECT s.name, o.name, o.event_type, o.routing_key, o.partition_no,"
+            " MAX(CASE WHEN o.state = 'SENT' THEN o.at END)"
             " FROM observation s CROSS JOIN observation o ON o.event_id = s.event_id AND o.system = 'outbox'"
-            " WHERE s.system = ? GROUP BY 1, 2, 3, 4",
+            " WHERE s.system = ? GROUP BY 1, 2, 3, 4, 5",
             (system,),
         )
-        return [*map(RouteMatch._make, rows)]
+        return [RouteMatch(name, Route(*route), partition, sent_at) for name, *route, partition, sent_at in rows]
 
     def by_event(self) -> Iterator[list[Observation]]:
         """Yield all observations of one event at a time, in the order of the event IDs."""
