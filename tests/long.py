@@ -73,6 +73,7 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "long-handler": Part(["integration/core/consumer/test_very_long_handler.py"], workers=1),
     "frameworks": Part(["integration/frameworks/", "integration/test_other_versions.py"]),
     "guides": Part(GUIDES),
+    "procedures": Part(["procedures/"], workers=4),
     "django-6": NoxPart("django"),
     "postgres-18": VersionPart("postgres=18"),
     "mysql-8.0": VersionPart("mysql=8.0"),

@@ -27,6 +27,7 @@ jobs:
           - long-handler
           - frameworks
           - guides
+          - procedures
           - django-6
           - postgres-18
           - mysql-8.0

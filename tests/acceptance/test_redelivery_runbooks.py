@@ -159,8 +159,8 @@ def test_after_a_restore_a_rewind_keeps_waiting_messages_behind_the_lost_ones(de
     deployment.publish()  # The second round waits in the broker.
 
     deployment.copy_database(restore=True)
-    deployment.requeue_as_in("restore")
     deployment.rewind()
+    deployment.requeue_as_in("restore")
     deployment.publish()
     deployment.consume(len(added))
     assert deployment.applied_by_key() == by_key(added)

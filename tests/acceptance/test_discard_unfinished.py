@@ -1,14 +1,11 @@
-"""Run the commands of the runbooks for a copy of production, and for renaming a consumer."""
+"""`pillarbox discard-unfinished` discards each kind of unfinished work, and refuses a database that is in use."""
 
-import re
-import shlex
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, relay_for
-from pillarbox.ops.diagnose import runbook
 from tests.acceptance.incidents import until
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
@@ -44,16 +41,6 @@ def wait_for_parked(shop: Shop, *states: str) -> None:
     )
 
 
-def follow(name: str, shop: Shop, inline: Inline, **placeholders: str) -> None:
-    for line in re.findall("`((?:pillarbox|UPDATE) .*?)`", runbook(name)):
-        filled = re.sub("[A-Z]+", lambda word: placeholders.get(word[0], word[0]), line)
-        if filled.startswith("UPDATE"):
-            shop.execute(filled)
-        else:
-            result = inline.run(*shlex.split(filled)[1:], env=shop.env)
-            assert result.code == 0, result.err
-
-
 def test_a_copy_runs_none_of_productions_unfinished_events(database_url: str, inline: Inline) -> None:
     shop, discard = Shop.create(database_url, "database"), ("discard-unfinished", "--reason", "copy")
     name = inline.run(*discard, "--dry-run", "--json", env=shop.env).json["database"]
@@ -72,7 +59,7 @@ def test_a_copy_runs_none_of_productions_unfinished_events(database_url: str, in
     shop.add_events(250)
     assert inline.run(*discard, "--confirm", "staging/shop", env=shop.env).code == 2
 
-    follow("staging-copy", shop, inline, DATABASE=name)
+    assert inline.run(*discard, "--confirm", name, env=shop.env).code == 0
 
     assert shop.rows("SELECT affected FROM pillarbox_audit WHERE action = 'discard-unfinished'") == [(253 + 5 + 2,)]
     assert {*shop.rows(f"SELECT status FROM {DELIVERIES}")} == {("SENT",), ("DISCARDED",), ("CANCELED",)}
@@ -82,23 +69,3 @@ def test_a_copy_runs_none_of_productions_unfinished_events(database_url: str, in
         with make_consumer(shop, consumer, handled).start():
             until(partial({*new_events}.issubset, handled), "the new events")
         assert sorted(handled) == sorted(new_events)
-
-
-def test_a_renamed_consumer_runs_its_parked_events_and_repeats_nothing(database_url: str, inline: Inline) -> None:
-    shop, handled = Shop.create(database_url, "database"), list[str]()
-    event_ids = publish(shop, 1)
-    with make_consumer(shop, "mailer", handled).start():
-        until(lambda: handled, "the first event")
-    with make_consumer(shop, "mailer", None).start():
-        event_ids += publish(shop, 1) + publish(shop, 1)
-        wait_for_parked(shop, "DEAD", "HELD")
-    event_ids += publish(shop, 1)
-
-    follow("rename-consumer", shop, inline, OLD="mailer", NEW="notifier")
-
-    assert shop.rows("SELECT consumer, event_type FROM pillarbox_inbox_event_type") == [("notifier", "order.created")]
-    assert inline.run("failures", "replay", "--all", "--yes", env=shop.env).code == 0
-    with make_consumer(shop, "notifier", handled).start():
-        until(lambda: event_ids[-1] in handled, "the last event")
-    assert handled == event_ids
-    assert "mailer" not in str(inline.run("status", "--json", env=shop.env).json["findings"])

@@ -1,0 +1,1 @@
+"""Follow the runbooks and guides on real servers, and count the events afterwards."""

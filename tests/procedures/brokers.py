@@ -1,0 +1,45 @@
+"""What an operator does with a broker's own tools."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pika
+from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
+from confluent_kafka.admin import AdminClient
+
+from tests.servers import bootstrap_of
+
+PARTITIONS = 2
+
+
+def connect_to_kafka(url: str) -> AdminClient:
+    return AdminClient({"bootstrap.servers": bootstrap_of(url), "log_level": 0})
+
+
+def copy_offsets(url: str, old_group: str, new_group: str) -> None:
+    admin = connect_to_kafka(url)
+    offsets = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(old_group)])[old_group].result(30)
+    _set_offsets(admin, new_group, offsets.topic_partitions)
+
+
+def rewind_group(url: str, group: str, topic: str) -> None:
+    _set_offsets(connect_to_kafka(url), group, [TopicPartition(topic, number, 0) for number in range(PARTITIONS)])
+
+
+def _set_offsets(admin: AdminClient, group: str, offsets: list[TopicPartition]) -> None:
+    result = admin.alter_consumer_group_offsets([ConsumerGroupTopicPartitions(group, offsets)])[group].result(30)
+    assert not any(partition.error for partition in result.topic_partitions)
+
+
+@contextmanager
+def open_channel(url: str) -> Iterator[Any]:
+    with pika.BlockingConnection(pika.URLParameters(url)) as connection:
+        yield connection.channel()
+
+
+def bind_queue(url: str, exchange: str, queue: str) -> None:
+    with open_channel(url) as channel:
+        channel.exchange_declare(exchange, "topic", durable=True)
+        channel.queue_declare(queue, durable=True, arguments={"x-single-active-consumer": True})
+        channel.queue_bind(queue, exchange, "#")

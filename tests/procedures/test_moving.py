@@ -1,0 +1,201 @@
+"""Procedures that move, rename or remove a part of a deployment."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from confluent_kafka.admin import NewPartitions
+from sqlalchemy import inspect
+
+from pillarbox import relay_for
+from pillarbox.db.schema import inbox_metadata
+from tests.docs.guides import GUIDES
+from tests.docs.test_documentation import blocks
+from tests.docs.test_guides import run_python
+from tests.procedures.brokers import connect_to_kafka, copy_offsets
+from tests.procedures.conftest import runs_on
+from tests.procedures.pages import Page
+from tests.procedures.workload import Database, Workload, ledger
+from tests.servers import unique
+from tests.waiting import wait_until
+
+
+def finish_all_events(workload: Workload, page: Page) -> None:
+    """Stop the relay and the consumers as soon as the status is what the page says to wait for."""
+    page.says("only zeros in the `total` row, and no scheduled events")
+
+    def is_finished(status: Any) -> bool:
+        return not (status["waiting"] or status["dead_letters"] or status["relay"]["counts"].get("SCHEDULED"))
+
+    workload.fix_handler_and_replay()
+    workload.make_scheduled_event_due()
+    workload.work(workload.stock)
+    assert not is_finished(workload.run("status", "--json").json)  # `mail` is behind.
+    with workload.running():
+        workload.wait_for_status(is_finished)
+
+
+@runs_on("database", "kafka", in_ci="database")
+def test_a_moved_outbox_keeps_all_unfinished_events(workload: Workload) -> None:
+    workload.start()
+    new = workload.create_database()
+
+    page = Page("moving-an-outbox", workload, OLD=workload.outbox.libpq_url, NEW=new.libpq_url)
+    page.says("Stop the applications, the relays and the consumers")
+    page.run_in_shell("pg_dump")
+    page.says("Start")
+    workload.outbox = workload.inbox = new
+
+    workload.finish()
+    workload.assert_applied_once_in_order()
+    assert page.run("reconcile", "--json").json["consumers"] == [workload.mail.name, workload.stock.name]
+
+
+@runs_on("database", "kafka")
+def test_a_move_to_another_kind_of_database_leaves_no_event_behind(
+    workload: Workload, mysql_url: str, request: pytest.FixtureRequest
+) -> None:
+    workload.start()
+    new = Database(mysql_url)
+    request.addfinalizer(new.engine.dispose)
+
+    page = Page("moving-an-outbox", workload, NEW=mysql_url)
+    page.says("another kind of database")
+    finish_all_events(workload, page)
+    page.run("init")
+    page.says("Copy the business tables, and the rows of all `pillarbox_inbox_*` tables")
+    ledger.create(new.engine)
+    with workload.inbox.engine.connect() as source, new.engine.begin() as target:
+        for table in (ledger, *inbox_metadata.sorted_tables):
+            if table is ledger or table.name.startswith("pillarbox_inbox_"):
+                for row in source.execute(table.select()).mappings():
+                    target.execute(table.insert().values(**row))
+    workload.outbox = workload.inbox = new
+
+    workload.finish()
+    workload.assert_applied_once_in_order()
+
+
+@runs_on("database", "kafka", "mysql+database", in_ci="database")
+def test_renamed_consumers_run_their_unfinished_events_and_repeat_nothing(workload: Workload) -> None:
+    workload.start()
+    old_names = [service.name for service in workload.services]
+    # `mail` depends on its position in the broker, as if its inbox records had been pruned.
+    workload.inbox.execute(f"DELETE FROM pillarbox_inbox_event WHERE consumer = '{workload.mail.name}'")
+
+    for service in workload.services:
+        old_name, service.name = service.name, unique("renamed")
+        page = Page("rename-consumer", workload, OLD=old_name, NEW=service.name)
+        page.execute_all("UPDATE")
+        if workload.broker != "database":
+            page.says("create the new consumer group at the old one's position")
+            copy_offsets(workload.broker, old_name, service.name)
+        page.run("retire")
+
+    workload.finish()
+    workload.assert_applied_once_in_order()
+    findings = str(workload.run("status", "--json").json["findings"])
+    assert not any(name in findings for name in old_names)
+
+
+@runs_on("kafka")
+def test_a_move_from_the_database_broker_to_kafka_keeps_the_order(workload: Workload) -> None:
+    kafka, workload.broker = workload.broker, "database"
+    workload.start()
+
+    page = Page("guides/brokers.md", workload, **{"kafka://kafka:9092": kafka})
+    page.run("switch-broker")
+    workload.add_round()
+    page.says("until no consumer has waiting events")
+    workload.fix_handler_and_replay()
+    with workload.running():
+        workload.wait_for_status(lambda status: [consumer["waiting"] for consumer in status["consumers"]] == [0, 0])
+    page.says("Stop all relays and consumers")
+    workload.broker = kafka
+
+    workload.finish()
+    workload.assert_applied_once_in_order()
+
+
+@runs_on("kafka", "rabbitmq")
+def test_events_that_went_to_the_wrong_broker_reach_the_right_one(workload: Workload) -> None:
+    workload.start()
+    right, workload.broker = workload.broker, "database"
+    assert workload.run("switch-broker", "--reason", "a mistake").code == 0
+    workload.make_scheduled_event_due()
+    workload.publish()
+    workload.broker = right
+
+    for service in workload.services:
+        page = Page("wrong-broker", workload, URL=right, NAME=service.name)
+        page.run("switch-broker")
+        page.reconcile_and_requeue()
+
+    workload.finish()
+    workload.assert_applied_once()
+
+
+@runs_on("kafka")
+def test_more_kafka_partitions_keep_the_order(workload: Workload) -> None:
+    workload.start()
+
+    Page("guides/kafka.md", workload).says("Stop the relays and let the consumers catch up first")
+    workload.consume()
+    admin, topic = connect_to_kafka(workload.broker), workload.topic
+    admin.create_partitions([NewPartitions(topic, 5)], operation_timeout=30)[topic].result(60)
+    wait_until(lambda: len(admin.list_topics(topic, timeout=30).topics[topic].partitions) == 5)
+    workload.work()
+
+    workload.finish()
+    workload.assert_applied_once_in_order()
+
+
+@runs_on("kafka")
+def test_events_for_a_missing_topic_are_redirected(workload: Workload) -> None:
+    workload.start()
+    wrong = unique("misspelled")
+    workload.add_round(to=wrong)
+    workload.add_round(to=wrong)
+    with relay_for(workload.outbox.url, workload.broker).started():
+        workload.wait_for_status(lambda status: "destination-missing" in str(status["findings"]))
+        Page("destination-missing", workload, WRONG=wrong, RIGHT=workload.topic).run("redirect", "--yes")
+
+    workload.finish()
+    workload.assert_applied_once_in_order()
+
+
+@runs_on("database", "kafka")
+def test_events_in_a_misspelled_topic_are_handled(workload: Workload, request: pytest.FixtureRequest) -> None:
+    workload.start()
+    wrong = "odrers" if workload.broker == "database" else request.getfixturevalue("make_topic")(1)
+    workload.add_round(to=wrong)
+
+    page = Page("destination-unconsumed", workload)
+    page.says("add the wrong name to the consumer's `sources`")
+    for service in workload.services:
+        service.sources = [workload.topic, wrong]
+    workload.work()
+    page.says("only zeros")
+    workload.fix_handler_and_replay()
+    with workload.running():
+        workload.wait_for_status(lambda status: not (status["waiting"] or status["dead_letters"]))
+    for service in workload.services:
+        service.sources = [workload.topic]
+
+    workload.finish()
+    workload.assert_applied_once()
+
+
+@runs_on("database", "kafka")
+def test_removing_pillarbox_drops_no_unfinished_event(
+    workload: Workload, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    workload.start()
+
+    finish_all_events(workload, Page("guides/removing.md", workload))
+    monkeypatch.setenv("PILLARBOX_DATABASE", workload.outbox.url)
+    ((_, script),) = blocks(GUIDES / "removing.md")
+    run_python(tmp_path, "-c", script)
+
+    assert inspect(workload.outbox.engine).get_table_names() == ["ledger"]
+    workload.assert_applied_once_in_order()

@@ -1,0 +1,175 @@
+"""Procedures that publish or process events again."""
+
+from dataclasses import replace
+
+import pytest
+from confluent_kafka import OFFSET_END, TopicPartition
+
+from tests.procedures.brokers import PARTITIONS, connect_to_kafka, open_channel
+from tests.procedures.conftest import runs_on
+from tests.procedures.pages import Page
+from tests.procedures.workload import COMMON, RARE, Workload
+
+
+def expire_messages(workload: Workload) -> None:
+    """Delete the messages in Kafka, as its retention does."""
+    admin = connect_to_kafka(workload.broker)
+    ends = [TopicPartition(workload.topic, number, OFFSET_END) for number in range(PARTITIONS)]
+    for deleted in admin.delete_records(ends).values():
+        deleted.result(60)
+
+
+@runs_on("database", "kafka", in_ci="database")
+def test_a_late_handler_gets_the_events_that_were_dropped(workload: Workload) -> None:
+    stock = workload.stock
+    stock.handles, stock.ignores = (COMMON,), (RARE,)
+    workload.start()
+    workload.add_round()
+    workload.work(stock)
+
+    page = Page("new-consumer", workload, NAME=stock.name)
+    page.says("Start the consumer with its new handlers")
+    stock.handles, stock.ignores = (COMMON, RARE), ()
+    with workload.running(stock):
+        page.reconcile_and_requeue()
+
+    workload.finish()
+    workload.assert_applied_once(stock)
+    workload.assert_applied_once_in_order(workload.mail)
+
+
+@runs_on("kafka")
+def test_a_new_consumer_gets_the_events_that_the_broker_has_deleted(workload: Workload) -> None:
+    workload.start()
+    workload.make_scheduled_event_due()
+    workload.work()
+    expire_messages(workload)
+    workload.add_round(rare=False)
+    billing = workload.add_service("billing")
+
+    page = Page("new-consumer", workload, NAME=billing.name)
+    page.says("Start the consumer")
+    workload.work(billing)
+    page.reconcile_and_requeue()
+
+    workload.finish()
+    workload.assert_applied_once(billing)
+    workload.assert_applied_once_in_order(workload.stock, workload.mail)
+
+
+@runs_on("kafka", "rabbitmq")
+def test_a_consumer_gets_the_events_that_were_deleted_while_it_was_down(workload: Workload) -> None:
+    workload.start()
+    workload.make_scheduled_event_due()
+    workload.work(workload.stock)
+    if workload.broker.startswith("kafka"):
+        expire_messages(workload)
+    else:
+        with open_channel(workload.broker) as channel:
+            channel.queue_purge("mail")
+    workload.add_round(rare=False)
+    workload.work(workload.mail)
+
+    Page("consumer-missed-events", workload, NAME=workload.mail.name).reconcile_and_requeue()
+
+    workload.finish()
+    workload.assert_applied_once(workload.mail)
+    workload.assert_applied_once_in_order(workload.stock)
+
+
+@runs_on("database", "kafka")
+def test_a_consumer_gets_the_events_that_another_environment_took(workload: Workload) -> None:
+    workload.start()
+    workload.make_scheduled_event_due()
+    workload.inbox = workload.create_database().create_tables()
+    workload.work(workload.mail)
+
+    page = Page("consumer-shared", workload, NAME=workload.mail.name)
+    page.says("Stop it")
+    workload.inbox = workload.outbox
+    page.reconcile_and_requeue()
+
+    workload.finish()
+    workload.assert_applied_once(workload.mail)
+    workload.assert_applied_once_in_order(workload.stock)
+
+
+@runs_on("database", "kafka", "mysql+database")
+def test_a_period_is_processed_again_in_order(workload: Workload) -> None:
+    stock = workload.stock
+    workload.start()
+    ((last_good_row,),) = workload.inbox.execute("SELECT MAX(id) FROM ledger")
+    ((last_good_time,),) = workload.inbox.execute("SELECT MAX(applied_at) FROM pillarbox_inbox_event")
+    workload.make_scheduled_event_due()
+    workload.work(stock)
+    first_bad = f"SELECT MIN(applied_at) FROM pillarbox_inbox_event WHERE applied_at > '{last_good_time}'"
+
+    page = Page("reprocess", workload, NAME=stock.name, TIME=str(workload.inbox.execute(first_bad)[0][0]))
+    page.says("Replay or discard the consumer's dead letters. When it has no waiting events, stop it")
+    workload.fix_handler_and_replay()
+    with workload.running(stock):
+        workload.wait_for_status(lambda status: not workload.list_parked(stock))
+    workload.add_round()
+    page.says("Undo the handler's writes")
+    workload.inbox.execute(f"DELETE FROM ledger WHERE id > {last_good_row}")
+    page.execute_all("DELETE")
+    page.reconcile_and_requeue()
+
+    workload.finish()
+    workload.assert_applied_once_in_order()
+
+
+@runs_on("database", "kafka")
+def test_orphans_are_published(workload: Workload) -> None:
+    workload.start()
+    workload.outbox.execute(*(f"DELETE FROM pillarbox_{table}" for table in ("ready", "parked", "receipt")))
+
+    page = Page("orphans", workload)
+    page.run("requeue --dry-run")
+    page.run("requeue")
+    workload.work(workload.stock)
+    page.says("A scheduled event is published at once")
+    assert "scheduled" in workload.read_ledger(workload.stock)
+
+    workload.finish()
+    workload.assert_applied_once()
+
+
+@pytest.mark.parametrize("runbook", ["consumer-dead-letters", "consumer-held-keys"])
+@runs_on("database", "kafka")
+def test_held_events_follow_a_replayed_dead_letter(workload: Workload, runbook: str) -> None:
+    workload.start()
+
+    page = Page(runbook, workload, NAME=workload.stock.name)
+    assert "PermissionError" in page.run("failures list").out
+    page.says("Fix the handler")
+    workload.stock.errors.clear()
+    page.run("failures replay", "--yes")
+    workload.work(workload.stock)
+    assert workload.list_parked(workload.stock) == []
+
+    workload.finish()
+    workload.assert_applied_once_in_order()
+
+
+@pytest.mark.parametrize("remedy", ["handler", "ignore"])
+@runs_on("database", "kafka")
+def test_dead_letters_without_a_handler_are_replayed_in_order(workload: Workload, remedy: str) -> None:
+    stock = workload.stock
+    stock.handles, stock.failures = (COMMON,), replace(stock.failures, unknown_type_wait=0)
+    workload.start()
+    workload.add_round()
+    workload.work(stock)
+
+    page = Page("consumer-dead-letters", workload, NAME=stock.name)
+    assert "PB-048" in page.run("failures list", "--json").out
+    page.says("deploy the missing handler or `ignore` the type. Then replay")
+    stock.handles, stock.ignores = ((COMMON, RARE), ()) if remedy == "handler" else ((COMMON,), (RARE,))
+    workload.consume(stock)
+    page.run("failures replay", "--yes")
+
+    workload.finish()
+    workload.assert_applied_once_in_order(workload.mail)
+    if remedy == "ignore":
+        workload.added["a"] = [0, 1, 2, 3, 5, 7]  # The others have the rare type.
+    workload.assert_applied_once_in_order(stock)
