@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Connection, create_engine, text
 
-from pillarbox import Consumer, Event, Received, relay_for
+from pillarbox import Consumer, Event, Received, install, relay_for
 from pillarbox.core.inbox import heartbeats, parking
 from pillarbox.core.inbox.deduplication_sql import insert_record
 from pillarbox.core.relay.sql.registration import Registration
@@ -16,6 +16,7 @@ from pillarbox.support.config.models import RetentionConfig
 from tests.acceptance.shop import Shop
 from tests.deadlines import FOREVER
 from tests.integration.ops.doctor.harness import OTHERS, DoctorHarness, evidence_text, on, on_servers
+from tests.servers import fresh_database
 
 LONG_AGO = "'2020-01-01 00:00:00'"
 
@@ -289,6 +290,15 @@ def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(doctor: D
     doctor.assert_verdict("broker-confirms", "warn", "0 of the newest 1")
     with doctor.engine.connect() as connection:
         doctor.assert_verdict("privileges", "warn", roles={"relay": connection.scalar(text("SELECT CURRENT_USER"))})
+
+
+@on_servers
+def test_a_consumers_privileges_are_checked_in_a_database_without_an_outbox(doctor: DoctorHarness) -> None:
+    with doctor.user() as (name, _), fresh_database(doctor.url) as inbox_url:
+        install(inbox_url, ["inbox"])
+        doctor.settings["database"] = inbox_url
+        doctor.assert_verdict("privileges", "fail", "lacks privileges", roles={"consumer": name})
+        doctor.assert_verdict("privileges", "unknown", "only on an outbox", roles={"relay": name})
 
 
 @on_servers

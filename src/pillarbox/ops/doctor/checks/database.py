@@ -252,10 +252,14 @@ def privileges(context: CheckContext) -> Iterator[Evidence]:
     if not user_by_role:
         fix = "pillarbox doctor --role writer=USER --role relay=USER --role consumer=USER"
         raise CannotCheckError("the database user of each role was not specified", fix)
-    context.skip_without_relays()
+    if not outbox.is_inbox_only:
+        context.skip_without_relays()
     for user in dict.fromkeys(user_by_role.values()):
         roles = [role for role, name in user_by_role.items() if name == user]
-        if outbox_roles := [role for role in roles if role != "consumer" or context.config.broker == "database"]:
+        if outbox.is_inbox_only:
+            for role in sorted(set(roles) - {"consumer", "operator"}):
+                yield unknown(f"the role {role} is checked only on an outbox", "pillarbox doctor --database OUTBOX_URL")
+        elif outbox_roles := [role for role in roles if role != "consumer" or context.config.broker == "database"]:
             yield from _check_table_privileges(outbox, user, outbox_roles, server.TABLES["outbox"])
         elif inbox.url == outbox.url and outbox.query(has_table, "pillarbox_event"):
             yield from _check_table_privileges(outbox, user, ["consumer"], ["pillarbox_event"])
