@@ -1,5 +1,8 @@
 """Kafka consumers fit into a small limit on open files, and report an error if they reach it."""
 
+import subprocess
+import sys
+
 import pytest
 from sqlalchemy import NullPool, create_engine, text
 
@@ -21,6 +24,25 @@ for number in range({consumers}):
     pillarbox.consumer({topic!r} + str(number), sources=[{topic!r}]).on("order.placed")(handle)
 """
 
+USE_UP_THE_FILES = """
+import contextlib, os
+
+def is_reported_after_using_up_the_files():
+    with contextlib.suppress(OSError):
+        while True:
+            files.append(os.dup(1))
+    health = consumer.health()
+    return not health.ready and "ulimit -n" in str(health)
+
+(consumer,), files = pillarbox.consumers.values(), []
+with consumer.start() as running:
+    running.wait_until(lambda: consumer.health().ready, 60)
+    running.wait_until(is_reported_after_using_up_the_files, 60)
+    for file in files:
+        os.close(file)
+    running.wait_until(lambda: consumer.health().ready, 60)
+"""
+
 
 def test_eight_consumers_handle_every_event_with_256_files(
     postgres_url: str, kafka_url: str, make_topic: MakeTopic, cli: Cli
@@ -39,6 +61,15 @@ def test_eight_consumers_handle_every_event_with_256_files(
     with cli.started("run", env={"PILLARBOX_APP": "shop:pillarbox"}) as run:
         run.until(lambda: count_handled() == 8 * 30)
         assert "open files" not in run.err
+
+
+@pytest.mark.long
+def test_a_consumer_is_not_ready_while_its_process_is_at_the_limit(
+    postgres_url: str, kafka_url: str, make_topic: MakeTopic
+) -> None:
+    application = APPLICATION.format(database=postgres_url, broker=kafka_url, topic=make_topic(1), consumers=1)
+    install(postgres_url)
+    subprocess.run([sys.executable, "-c", application + USE_UP_THE_FILES], check=True, timeout=100)
 
 
 @pytest.mark.long

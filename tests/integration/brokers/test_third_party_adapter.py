@@ -56,6 +56,10 @@ class PigeonPublisher(Publisher):
         return Confirmed()
 
 
+class PigeonBroker:
+    source = SERVER.source
+
+
 def create_source(url, consumer, sources, **options):
     RECEIVED[consumer] = options
     return SERVER.source(consumer, sources)
@@ -129,7 +133,7 @@ def test_an_imported_url_keeps_its_options(engine: Engine) -> None:
 
 
 def test_an_import_path_can_name_a_broker_object() -> None:
-    assert import_consumer_broker("pigeon_client:SERVER") is sys.modules["pigeon_client"].SERVER
+    assert isinstance(import_consumer_broker("pigeon_client:PigeonBroker"), sys.modules["pigeon_client"].PigeonBroker)
 
 
 def test_the_client_is_not_imported_before_it_is_needed() -> None:
