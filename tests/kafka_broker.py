@@ -124,17 +124,15 @@ class KafkaBroker:
 
     def allow_alice(self, topic: str, *, write: bool = True) -> None:
         """Let alice describe this topic and, unless ``write`` is false, write to it."""
+        self.grant_alice("TOPIC", topic, "DESCRIBE")
+        if write:
+            self.grant_alice("TOPIC", topic, "WRITE")
+
+    def grant_alice(self, resource: str, name: str, *operations: str) -> None:
+        """Allow alice these operations on a resource, such as READ on a GROUP."""
         admin = self.admin()
-        for operation in (AclOperation.DESCRIBE, AclOperation.WRITE)[: 2 if write else 1]:
-            binding = AclBinding(
-                ResourceType.TOPIC,
-                topic,
-                ResourcePatternType.LITERAL,
-                "User:alice",
-                "*",
-                operation,
-                AclPermissionType.ALLOW,
-            )
+        for operation in operations:
+            binding = AclBinding(resource, name, "LITERAL", "User:alice", "*", operation, "ALLOW")
             admin.create_acls([binding])[binding].result(10)
 
     def allow_nothing(self) -> None:

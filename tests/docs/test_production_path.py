@@ -36,6 +36,17 @@ def test_five_linked_pages_of_at_most_4000_words_lead_to_production(framework: s
     assert sum(len(read(page).split()) for page in (README, quick_start, *from_quick_start)) <= 4000
 
 
+@pytest.mark.parametrize(("readme", "docs"), [("README.md", "docs"), ("README.zh-CN.md", "docs/zh")])
+def test_four_linked_pages_of_at_most_5000_words_take_mysql_and_kafka_to_production(readme: str, docs: str) -> None:
+    """Whole pages count, with their code. Two Chinese characters count as one word."""
+    guide = ROOT / docs / "guides/two-services.md"
+    from_guide = [ROOT / docs / "getting-started/installation.md", ROOT / docs / "operations/checklist.md"]
+    assert guide in linked_pages(ROOT / readme)
+    assert linked_pages(guide).issuperset(from_guide)
+    text = "\n".join(read(page) for page in (ROOT / readme, guide, *from_guide))
+    assert len(text.split()) + len(re.findall(r"[\u4e00-\u9fff]", text)) // 2 <= 5000
+
+
 def test_the_checklist_starts_with_at_most_eight_steps() -> None:
     first_section = read(CHECKLIST).split("\n## ")[1]
     assert 0 < len(re.findall(r"^\d+\. ", first_section, re.M)) <= 8

@@ -154,6 +154,22 @@ def test_mysql_accepts_a_certificate_of_the_given_ca(mysql_with_tls: str, certif
     assert first_row_as_async_consumer(url, CIPHER)[1]
 
 
+@pytest.mark.parametrize("driver", ["pymysql", "asyncmy"])
+def test_the_documented_mysql_options_verify_the_host_in_the_application_and_in_the_relay(
+    mysql_with_tls: str, certificates: Path, driver: str
+) -> None:
+    url = with_driver(mysql_with_tls, driver, f"ssl_ca={certificates}/ca.pem&ssl_check_hostname=true")
+    application = create_async_engine(url) if driver == "asyncmy" else create_engine(url)
+
+    def connect() -> object:
+        return application.connect() if isinstance(application, Engine) else asyncio.run(application.connect().start())
+
+    with pytest.raises(exc.OperationalError, match="IP address mismatch"):
+        connect()
+    with pytest.raises(exc.OperationalError, match="IP address mismatch"):
+        first_row(relay_engine(application))
+
+
 @pytest.mark.parametrize("query", ["", "ssl_mode=REQUIRED"])
 @pytest.mark.parametrize("open_engine", [relay_engine, copy_engine_with_timeouts], ids=["relay", "consumer"])
 def test_mysql_encrypts_without_loading_certificates_that_it_does_not_verify(
