@@ -75,7 +75,10 @@ class Processor:
             return refused
         try:
             decoded, skipped = self._decode_all(jobs, inbox)
-            applied = self._apply_batch(decoded, inbox) if len(decoded) > 1 else self._apply_separately(decoded, inbox)
+            if len(decoded) > 1:
+                applied = self._apply_batch(decoded, inbox)
+            else:
+                applied = [(job, self._apply_one(job, event, inbox)) for job, event in decoded]
         finally:
             self._poison_detector.leave(jobs)
         return sorted(skipped + applied, key=lambda outcome: outcome[0].sequence) if skipped else applied
@@ -132,6 +135,10 @@ class Processor:
         context = self._context
         return context.instruments.observe(events, partial(apply_events, inbox, context.sessions, context.name, events))
 
+    def _apply_one(self, job: Job, event: DecodedEvent, inbox: InboxConnection) -> Outcome:
+        results = self._apply((event,), inbox)
+        return self._choose_outcome(job, results[0] if isinstance(results, dict) else results, inbox)
+
     def _apply_batch(self, decoded: Sequence[DecodedJob], inbox: InboxConnection) -> list[JobOutcome]:
         """Apply all events in one transaction. If it fails and an event may be the cause, apply each one separately."""
         results = self._apply([event for _, event in decoded], inbox)
@@ -145,23 +152,24 @@ class Processor:
         if not isinstance(results, dict):
             self._failures.log_failed_batch([job for job, _ in decoded], results.error)
             self._stats.increment("batches_split")
-            return self._apply_separately(decoded, inbox)
+            return self._apply_separately([job for job, _ in decoded], inbox)
         if all(isinstance(result, Applied) for result in results.values()):
             return self._after_applying([job for job, _ in decoded])
         return [(job, self._choose_outcome(job, results[index], inbox)) for index, (job, _) in enumerate(decoded)]
 
-    def _apply_separately(self, decoded: Sequence[DecodedJob], inbox: InboxConnection) -> list[JobOutcome]:
+    def _apply_separately(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[JobOutcome]:
         """Apply each event in its own transaction. After a failure, later events with the same key must wait."""
         outcomes: list[JobOutcome] = []
         blocked_queues: set[KeyQueue] = set()
         database_is_down = False
-        for index, (job, event) in enumerate(decoded):
+        for index, job in enumerate(jobs):
             # If the work queue is closed, the consumer is stopping, so only the first event is attempted.
             if database_is_down or job.queue in blocked_queues or (index and self._is_closed()):
                 outcomes.append((job, NotAttempted()))
                 continue
-            results = self._apply((event,), inbox)
-            outcome = self._choose_outcome(job, results[0] if isinstance(results, dict) else results, inbox)
+            # Decode again, because the batch's handlers may have changed the payload or added it to a session.
+            decoded = self._decode(job, inbox)
+            outcome = self._apply_one(job, decoded, inbox) if isinstance(decoded, DecodedEvent) else decoded
             outcomes.append((job, outcome))
             if not isinstance(outcome, Finished | Succeeded):
                 database_is_down = isinstance(outcome, WaitForDatabase)

@@ -37,6 +37,7 @@ ROWS_PER_STATEMENT: Final = 400
 INBOX_TABLE: Final = "pillarbox_inbox_event"
 
 _IN_FAILED_TRANSACTION: Final = "25P02"  # PostgreSQL's SQLSTATE
+_IN_READ_ONLY_TRANSACTION: Final = "25006"
 _INSERT_INTO: Final = "INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at)"
 _SKIP_DUPLICATES: Final = "ON CONFLICT (consumer, event_id) DO NOTHING"
 _UNLESS_HELD: Final = "NOT EXISTS (SELECT 1 FROM pillarbox_inbox_hold WHERE key_hash IN ({}) AND consumer = ?)"
@@ -107,15 +108,21 @@ def finish_records(connection: Connection, consumer: str, event_ids: Sequence[st
     ``table`` is the name of the inbox's table, which may include its quoted schema.
 
     Raises:
-        HandlerEndedTransactionError: A record is gone, because the transaction was rolled back (PB-043).
+        HandlerEndedTransactionError: The transaction was rolled back or made read-only (PB-043).
     """
     rolled_back = "The transaction was rolled back while a handler ran, for example after an error that it caught."
     finish = _finish_on_postgres if dialect_of(connection) is POSTGRES else _finish_with_update
     try:
         count = sum(finish(connection, consumer, ids, table) for ids in chunked(event_ids, ROWS_PER_STATEMENT))
     except DBAPIError as error:
-        if error.orig is not None and sqlstate_of(error.orig) == _IN_FAILED_TRANSACTION:
+        sqlstate = None if error.orig is None else sqlstate_of(error.orig)
+        if sqlstate == _IN_FAILED_TRANSACTION:
             raise HandlerEndedTransactionError(rolled_back) from error
+        if sqlstate == _IN_READ_ONLY_TRANSACTION:  # With this cause, the consumer would wait for a failover forever.
+            raise HandlerEndedTransactionError(
+                f"A handler made its transaction read-only, so the inbox record cannot be finished: {error.orig}.",
+                fix="Remove SET TRANSACTION READ ONLY, or run it on a separate connection.",
+            ) from None
         raise
     if count < len(event_ids):
         raise HandlerEndedTransactionError(rolled_back)

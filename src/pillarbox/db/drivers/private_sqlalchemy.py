@@ -159,6 +159,13 @@ def get_session_listeners(session: Session, name: str) -> list[Callable[..., obj
     return list(getattr(session.dispatch, name))
 
 
+@private_api("SQLAlchemy", "keep a handler's execution options from reaching the next event")
+def restore_execution_options(connection: Connection, options: Any) -> None:
+    """Restore an earlier result of ``get_execution_options()``. The public method cannot remove an option."""
+    del connection._execution_options  # Unlike the assignment, this fails if SQLAlchemy has renamed the attribute.
+    connection._execution_options = options
+
+
 @private_api("SQLAlchemy", _SAME_DATABASE)
 def get_shards(session: Session) -> list[Engine | Connection]:
     """Return the engines of a ``ShardedSession``."""

@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 import sqlmodel
-from sqlalchemy import Engine, NullPool, create_engine, func, select, text, update
+from sqlalchemy import Engine, MetaData, NullPool, create_engine, func, select, text, update
 from sqlalchemy.event import listen, listens_for
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker, with_loader_criteria
 
@@ -38,6 +39,13 @@ class Base(DeclarativeBase):
 
 class Note(Base):
     __table__ = effect
+
+
+class Reading(sqlmodel.SQLModel, table=True):
+    metadata = MetaData()
+
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    n: int
 
 
 def save(session: Session, note: str) -> Any:
@@ -260,6 +268,95 @@ def test_after_commit_listeners_get_the_changes_and_context_of_each_committed_ca
     keys = ["k0", "k1", "k2"] * 2
     assert sorted(indexed, key=str) == sorted([*keys, *((key, key, True) for key in keys)], key=str)
     assert (began, len(undone)) == (set(keys), 1)
+
+
+@on_main_drivers
+@pytest.mark.parametrize("writes_later", [False, True])
+def test_after_commit_listener_reads_unchanged_rows_without_a_new_transaction(
+    service: Service, writes_later: bool
+) -> None:
+    rows, seen = list[Any](), list[object]()
+
+    @listens_for(service.session_class, "after_commit")
+    def index(session: Session) -> None:
+        seen.append(([row.note for row in rows], session.bind.in_transaction()))
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        rows.append(Note(event_id="", note="saved"))
+        session.add_all(rows)
+        session.commit()
+        if writes_later:
+            session.execute(update(effect).values(note="changed"))
+
+    service.consume(service.consumer(work))
+    assert seen == [(["changed" if writes_later else "saved"], writes_later)]
+
+
+class AuditedSession(Session):
+    def commit(self) -> None:
+        self.info["audited"] = True
+        self.add(Note(event_id="", note="audit"))
+        super().commit()
+
+
+class AuditedAsyncSession(AsyncSession):
+    async def commit(self) -> None:
+        self.add(Note(event_id="", note="audit"))
+        await super().commit()
+
+
+@on_main_drivers
+def test_overridden_commit_runs_for_a_handler_that_does_not_commit(service: Service) -> None:
+    service.sessions.class_ = AuditedSession if isinstance(service.engine, Engine) else AuditedAsyncSession
+    service.consume(service.consumer(lambda session, event: write_effect(session, event.id, "written")))
+    assert service.harness.notes() == ["written", "audit"]
+
+
+@on_sync_drivers
+def test_once_calls_an_overridden_commit_except_for_a_duplicate(service: Service) -> None:
+    handler, audited = OnceHandler(Inbox(unique("tasks")), save), list[bool]()
+    for _ in range(2):
+        with AuditedSession(service.engine) as session, handler.transaction(session, ["t-1"]):
+            pass
+        audited.append("audited" in session.info)
+    assert (service.harness.notes(), audited) == (["audit"], [True, False])
+
+
+@on_main_drivers
+@pytest.mark.parametrize("options", [{"tenant": "acme"}, {"isolation_level": "AUTOCOMMIT"}], ids=["custom", "refused"])
+def test_execution_options_do_not_reach_the_next_event(service: Service, options: dict[str, str]) -> None:
+    seen = []
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        seen.append(session.get_bind().get_execution_options())
+        with suppress(InvalidRequestError):
+            session.connection(execution_options=options)
+
+    service.consume(service.consumer(work, workers=1), 5)
+    assert seen == [seen[0]] * 5
+
+
+@pytest.mark.parametrize("driver", ["postgres+psycopg", "postgres+asyncpg"], indirect=True)
+def test_read_only_transaction_is_not_mistaken_for_an_outage(service: Service) -> None:
+    consumer = service.consumer(lambda session, event: session.execute(text("SET TRANSACTION READ ONLY")))
+    (dead,) = service.harness.dead_letters(service.consume(consumer))
+    assert "made its transaction read-only" in dead.error
+
+
+@on_sync_drivers
+def test_payload_that_a_failed_batch_has_flushed_is_inserted_again(service: Service, database: Engine) -> None:
+    Reading.__table__.create(database, checkfirst=True)
+    consumer = service.harness.consumer(batch=3, workers=1)
+
+    @consumer.on_batch("thing.happened")
+    def store(events: list[Received[Reading]], session: Session) -> None:
+        session.add_all(event.payload for event in events)
+        session.flush()
+        assert len(events) == 1
+
+    assert service.consume(consumer, 3).stats.batches_split == 1
+    with Session(database) as session:
+        assert sorted(session.scalars(select(Reading.n))) == [0, 1, 2]
 
 
 @on_sync_drivers

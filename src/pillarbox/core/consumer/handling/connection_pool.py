@@ -19,6 +19,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from pillarbox.core.consumer.error_reporting import describe_database_error
 from pillarbox.core.consumer.handling.transaction_guard import TransactionGuard
 from pillarbox.db.dialects import dialect_of
+from pillarbox.db.drivers.private_sqlalchemy import restore_execution_options
 from pillarbox.support.process.futures import wait_for_future
 from pillarbox.support.text.logs import LogRateLimiter, get_logger
 
@@ -55,15 +56,15 @@ class OpenConnection:
     reads_committed: bool = True
     restore_timeouts_sql: str | None = None
     used_at: float = field(default_factory=time.monotonic)
-    _schema_map: Any = field(init=False)
+    _execution_options: Any = field(init=False)
 
     def __post_init__(self) -> None:
-        self._schema_map = self.connection.get_execution_options().get("schema_translate_map")
+        self._execution_options = self.connection.get_execution_options()
 
     def reset_tenant(self) -> None:
-        """Undo a handler's choice of schema, as a web application does between requests. This sends no statement."""
-        if self.connection.get_execution_options().get("schema_translate_map") is not self._schema_map:
-            self.connection.execution_options(schema_translate_map=self._schema_map)
+        """Undo a handler's execution options, such as ``schema_translate_map``. This sends no statement."""
+        if self.connection.get_execution_options() is not self._execution_options:
+            restore_execution_options(self.connection, self._execution_options)
 
     def close(self, *, may_be_broken: bool = False) -> None:
         """Disconnect from the server. On SQLite, return the connection to the engine's pool."""

@@ -18,8 +18,11 @@ from contextvars import Context, copy_context
 from typing import Any, Final
 
 from sqlalchemy.exc import InvalidRequestError
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.ext.asyncio import AsyncSession, async_session
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.orm.exc import FlushError
+from sqlalchemy.util import await_only
 
 from pillarbox.core.consumer.handling.handler_calls import EXIT_ERRORS
 from pillarbox.core.consumer.handling.transaction_guard import ROLLED_BACK, TransactionGuard, override_attributes
@@ -57,6 +60,7 @@ class DeferredCommit:
         self._handler_name = handler_name
         self._around_listeners = around_listeners
         self._commit_context: Context | None = None  # The context variables at the first commit, such as the tenant.
+        self._expired_values: dict[InstanceState[Any], dict[str, Any]] = {}
 
     @contextmanager
     def protect(self) -> Iterator[None]:
@@ -83,7 +87,9 @@ class DeferredCommit:
             raise error
         while (savepoint := self.session.get_nested_transaction()) is not None:
             savepoint.commit()
-        if self._commit_context is None or self._guard.has_written or self._has_pending_objects():
+        if self._needs_commit():
+            self._call_overridden_commit()
+        if self._needs_commit():
             self._run_listeners_and_flush()
 
     def end(self, *, committed: bool) -> None:
@@ -105,7 +111,7 @@ class DeferredCommit:
         with self._around_listeners(session):
             try:
                 if committed:
-                    self._run_listeners("after_commit")
+                    self._run_after_commit_listeners()
                 else:
                     if self.transaction.is_active:  # Otherwise a failed flush has already run these listeners.
                         self._run_listeners("after_rollback")
@@ -119,7 +125,39 @@ class DeferredCommit:
         self._check()
         self._run_listeners_and_flush()
         if self.session.expire_on_commit:
+            if self._application_listens_for("after_commit"):
+                states = map(instance_state, self.session)
+                self._expired_values = {state: _get_loaded_columns(state) for state in states}
             self.session.expire_all()
+
+    def _needs_commit(self) -> bool:
+        return self._commit_context is None or self._guard.has_written or self._has_pending_objects()
+
+    def _call_overridden_commit(self) -> None:
+        """A subclass can do the work of a ``before_commit`` listener in its own ``commit()``."""
+        proxy = async_session(self.session)
+        if proxy is not None and type(proxy).commit is not AsyncSession.commit:
+            await_only(proxy.commit())
+        elif type(self.session).commit is not Session.commit:
+            self.session.commit()
+        self._check()  # The subclass may have caught an error and rolled back.
+
+    def _run_after_commit_listeners(self) -> None:
+        """SQLAlchemy expires objects only after these listeners, so give them the values that `_commit` has expired.
+
+        A query for those values would run in a new transaction, which may belong to another tenant.
+        """
+        restored = []
+        for state, values in self._expired_values.items():
+            instance, names = state.object, state.expired_attributes.intersection(values)
+            if instance is not None and names:
+                restored.append((instance, names))
+                for name in names:
+                    set_committed_value(instance, name, values[name])
+        self._run_listeners("after_commit")
+        for instance, names in restored:
+            if instance in self.session:
+                self.session.expire(instance, names)
 
     def _begin(self, nested: bool = False) -> SessionTransaction:
         self._check()
@@ -143,6 +181,7 @@ class DeferredCommit:
                 PillarboxWarning,
                 stacklevel=1,
             )
+        self._expired_values = {}  # Later writes may have changed these rows.
         self._run_listeners("before_commit")
         for _ in range(_MAX_FLUSHES):  # A flush listener can make new changes.
             if not self._has_pending_objects():
@@ -161,3 +200,7 @@ class DeferredCommit:
     def _application_listens_for(self, name: str) -> bool:
         modules = (getattr(listener, "__module__", None) for listener in get_session_listeners(self.session, name))
         return any(not str(module).startswith("pillarbox.") for module in modules)
+
+
+def _get_loaded_columns(state: InstanceState[Any]) -> dict[str, Any]:
+    return {name: value for name, value in state.dict.items() if name in state.mapper.column_attrs}

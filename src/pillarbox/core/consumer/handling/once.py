@@ -172,6 +172,9 @@ class OnceHandler:
         records = OnceRecords(self._inbox.consumer, ids)
         with records.report_partial_commit(lambda: self._connect(session)), self._connect(session) as connection:
             records.start(connection)
+            if ids and not records.new_ids:
+                yield []
+                return
             guard = TransactionGuard(connection)
             commit = DeferredCommit(session, guard, self._name)
             try:
@@ -181,11 +184,10 @@ class OnceHandler:
                 if guard.left_open:
                     connection.invalidate()
             records.finish(connection)
-            if records.new_ids or not ids:  # Commit unless there are IDs and all of them are duplicates.
-                faultpoints.reach("consumer.after-handler")
-                _commit_connections(commit.transaction)
-                commit.end(committed=True)
-                faultpoints.reach("consumer.after-commit")
+            faultpoints.reach("consumer.after-handler")
+            _commit_connections(commit.transaction)
+            commit.end(committed=True)
+            faultpoints.reach("consumer.after-commit")
 
     @contextmanager
     def _connect(self, session: Session) -> Iterator[Connection]:
