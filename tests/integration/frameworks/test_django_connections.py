@@ -24,9 +24,9 @@ def sees_new_commits(transaction):
 
 inbox = DjangoInboxConnection(atomic_engine("default"))
 in_write = inbox.write(sees_new_commits)
-session = inbox.begin()
-print(f"{in_write=} in_handler={sees_new_commits(session.connection())} {inbox.reads_committed=}")
-inbox.end(session)
+handler_connection = inbox.begin()
+print(f"{in_write=} in_handler={sees_new_commits(handler_connection)} {inbox.reads_committed=}")
+inbox.end()
 """
 
 
@@ -131,9 +131,9 @@ with connect() as writer:
         inbox.write(is_locked)
     except OperationalError as error:
         print(error.orig)
-in_read, in_write, session = inbox.read(is_locked), inbox.write(is_locked), inbox.begin()
-in_handler = is_locked(session.connection())
-inbox.end(session)
+in_read, in_write, handler_connection = inbox.read(is_locked), inbox.write(is_locked), inbox.begin()
+in_handler = is_locked(handler_connection)
+inbox.end()
 with transaction.atomic():
     print(f"{in_read=} {in_write=} {in_handler=} in_project={is_locked()}")
 """

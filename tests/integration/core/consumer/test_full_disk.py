@@ -25,13 +25,13 @@ def is_outage(engine: Engine, *statements: str, wrap: Callable[[Exception], Exce
             connection.exec_driver_sql(sql)
 
     with closing(InboxConnection(engine)) as inbox:
-        session = inbox.begin()
+        connection = inbox.begin()
         with pytest.raises(DBAPIError) as raised:
-            run(session.connection())
+            run(connection)
         error = wrap(raised.value)
         assert inbox.is_outage(error) == inbox.rejects_writes(error)
         result = inbox.is_outage(error)
-        inbox.end(session)
+        inbox.end()
     engine.dispose()
     return result
 
