@@ -250,8 +250,10 @@ def test_invalid_arguments_are_refused_at_construction() -> None:
         Pillarbox("sqlite://", broker=None)
     with pytest.raises(PillarboxError, match=r"PB-001.*got int"):
         Pillarbox(5, broker="memory:")
-    with pytest.raises(PillarboxError, match=r"PB-001.*search_path"):
-        Pillarbox("sqlite://", broker="memory:", schema="events")
+    with pytest.raises(TypeError, match=r"Pillarbox.*run_consumer"):
+        Pillarbox("sqlite://", broker="memory:", run_consumer=True)
+    with pytest.raises(PillarboxError, match=r"PB-001.*only be used with a broker URL"):
+        Pillarbox("sqlite://", broker=Pillarbox("sqlite://", broker="memory:").publisher(), broker_options={"a": 1})
     pillarbox = Pillarbox("sqlite://", broker="database")
     pillarbox.consumer("stock", sources=["a"])
     with pytest.raises(PillarboxError, match="PB-041"):
