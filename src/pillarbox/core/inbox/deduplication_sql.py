@@ -28,13 +28,16 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, Dialect, dialect_of, is_mariadb
 from pillarbox.db.drivers.private_sqlalchemy import get_engine_isolation_level
 from pillarbox.db.errors import ErrorKind, classify_error, sqlstate_of
-from pillarbox.db.raw_sql import array_literal, chunked, fetch, placeholders, with_paramstyle
+from pillarbox.db.raw_sql import array_literal, chunked, fetch, fetch_without_listeners, placeholders, with_paramstyle
 from pillarbox.errors import HandlerEndedTransactionError, InvalidEventError
 
 ROWS_PER_STATEMENT: Final = 400
 """With two parameters for each row, this stays below the 999 parameters of older SQLite versions."""
 
 INBOX_TABLE: Final = "pillarbox_inbox_event"
+
+QUALIFY_KEY: Final = "pillarbox.qualify_inbox_tables"
+"""In the ``info`` of a consumer's connection, the function that adds the inbox's schema to a statement."""
 
 _IN_FAILED_TRANSACTION: Final = "25P02"  # PostgreSQL's SQLSTATE
 _IN_READ_ONLY_TRANSACTION: Final = "25006"
@@ -151,7 +154,7 @@ def _finish_on_postgres(connection: Connection, consumer: str, event_ids: Sequen
         f"INSERT INTO {table} AS e (consumer, event_id) {rows} ON CONFLICT (consumer, event_id)"
         " DO UPDATE SET applied_at = clock_timestamp() WHERE e.applied_at IS NULL RETURNING applied_at IS NOT NULL"
     )
-    results = fetch(connection, with_paramstyle(sql, connection.dialect.paramstyle), (consumer, ids))
+    results = _fetch_for_each_event(connection, sql, (consumer, ids))
     return sum(is_finished for (is_finished,) in results)
 
 
@@ -200,6 +203,14 @@ def _check_no_trailing_space(consumer: str, event_ids: Iterable[str]) -> None:
 
 def _execute(connection: Connection, sql: str, parameters: tuple[Any, ...]) -> CursorResult[Any]:
     return connection.exec_driver_sql(with_paramstyle(sql, connection.dialect.paramstyle), parameters)
+
+
+def _fetch_for_each_event(connection: Connection, sql: str, parameters: tuple[Any, ...]) -> Sequence[Sequence[Any]]:
+    """Run one of a record's two steps. SQLAlchemy's results and listeners would cost a tenth of a consumer's rate."""
+    sql = with_paramstyle(sql, connection.dialect.paramstyle)
+    if (qualify := connection.info.get(QUALIFY_KEY)) is None:
+        return fetch(connection, sql, parameters)
+    return fetch_without_listeners(connection, qualify(sql), parameters)
 
 
 class _Inserter(ABC):
@@ -388,8 +399,8 @@ class _PostgresInserter(_Inserter):
     def insert_nowait(
         self, connection: Connection, consumer: str, event_id: str, idle_timeout: float, hashes: Sequence[int]
     ) -> bool:
-        sql = with_paramstyle(self._INSERT_NOWAIT, connection.dialect.paramstyle)
-        return bool(fetch(connection, sql, (f"{idle_timeout:.0f}s", consumer, event_id, *hashes, consumer)))
+        parameters = (f"{idle_timeout:.0f}s", consumer, event_id, *hashes, consumer)
+        return bool(_fetch_for_each_event(connection, self._INSERT_NOWAIT, parameters))
 
     def insert_many_nowait(
         self, connection: Connection, consumer: str, ids: list[str], idle_timeout: float, hashes: Sequence[int]

@@ -100,6 +100,12 @@ class HandlerSessions:
         return connection
 
 
+def close_session(session: Session) -> None:
+    """Close a session, and remove the reference cycles of `HandlerSessions.join_transaction`."""
+    session.close()
+    del session.get_bind, session.connection
+
+
 def _is_equivalent(first: Engine, second: Engine) -> bool:
     """Compare the options too, because ``schema_translate_map`` can select another tenant."""
     return same_engine(first, second) and first.get_execution_options() == second.get_execution_options()

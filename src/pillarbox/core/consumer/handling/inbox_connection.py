@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from pillarbox.core.consumer.handling.connection_pool import Borrower, OpenConnection
 from pillarbox.core.consumer.handling.deferred_commit import DeferredCommit
 from pillarbox.core.consumer.handling.handler_calls import HandlerTransaction
-from pillarbox.core.consumer.handling.handler_sessions import HandlerSessions
+from pillarbox.core.consumer.handling.handler_sessions import HandlerSessions, close_session
 from pillarbox.core.consumer.handling.handler_timeout import (
     HandlerWatchdog,
     Interrupter,
@@ -342,7 +342,7 @@ class InboxConnection:
         commits, self._deferred_commits = self._deferred_commits, []
         for commit in commits:
             commit.end(committed=committed)
-            commit.session.close()
+            close_session(commit.session)
 
     def _try_to_roll_back(self) -> None:
         if self._connection is not None and not self._connection.closed:

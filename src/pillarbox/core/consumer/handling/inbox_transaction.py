@@ -148,7 +148,8 @@ def _apply_in_transaction(
         with _require_one_transaction(connection) if len(groups) > 1 else nullcontext():
             for group in groups:
                 _run_handlers(inbox, sessions, [events[index] for index in group])
-            finish_records(connection, consumer, sorted(new_ids))
+            with inbox.guard.statement():
+                finish_records(connection, consumer, sorted(new_ids))
     except Exception as error:  # noqa: BLE001 - any exception from the user's code fails the events
         result = _handle_handler_error(inbox, error)
     else:

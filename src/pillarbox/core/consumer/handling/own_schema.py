@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from sqlalchemy import Connection, event
 
-from pillarbox.core.inbox.deduplication_sql import INBOX_TABLE
+from pillarbox.core.inbox.deduplication_sql import INBOX_TABLE, QUALIFY_KEY
 from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.naming import MAX_CACHED_SQL_LENGTH
 from pillarbox.db.raw_sql import execute
@@ -46,6 +46,7 @@ def pin_inbox_schema(connection: Connection, is_handler_running: Callable[[], bo
     if schema is None:  # The inbox is not installed, which `InboxConnection.check` reports.
         return
     connection.info[_RESTORE_KEY], qualifier = restore, quote(schema)
+    connection.info[QUALIFY_KEY] = partial(_qualify_cached, schema=qualifier)
 
     @event.listens_for(connection, "before_cursor_execute", retval=True)
     def qualify_tables(_connection: Any, _cursor: Any, sql: str, parameters: Any, *_: Any) -> tuple[str, Any]:

@@ -67,8 +67,8 @@ class TransactionGuard:
         self.check()
 
     @contextmanager
-    def statement(self, sql: str) -> Iterator[None]:
-        """Check a statement that uses the same connection but bypasses SQLAlchemy, as Django's ORM does."""
+    def statement(self, sql: str = "") -> Iterator[None]:
+        """Check and count a statement that uses the same connection but bypasses SQLAlchemy, as Django's ORM does."""
         self._before_statement(self.connection, None, sql)
         yield
         self._after_statement()
