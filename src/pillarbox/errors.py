@@ -478,8 +478,8 @@ class HandlerEndedTransactionError(ConsumerError, code="PB-043"):
     """A handler rolled back, closed or tried to end the transaction that it shares with the inbox record."""
 
     fix = (
-        "Leave rollback(), close() and begin() to the consumer. To undo all writes, raise an exception. To continue"
-        " after an error, put the statement in `with session.begin_nested():`, or in Django's atomic()."
+        "Remove rollback(), close() and begin(), also from the functions that the handler calls. To undo all writes,"
+        " raise an exception. To continue after an error, use `with session.begin_nested():` or Django's atomic()."
     )
 
 

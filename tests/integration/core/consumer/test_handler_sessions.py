@@ -360,13 +360,42 @@ def test_payload_that_a_failed_batch_has_flushed_is_inserted_again(service: Serv
 
 
 @on_sync_drivers
-def test_listeners_that_may_rely_on_taking_turns_cause_a_warning_at_the_second_commit(service: Service) -> None:
+def test_second_commit_causes_a_warning_if_the_session_has_after_commit_listeners(service: Service) -> None:
     calls = []
     listen(service.sessions, "before_commit", lambda session: calls.append("before"))
     listen(service.sessions, "after_commit", lambda session: calls.append("after"))
     with pytest.warns(PillarboxWarning, match="commits more than once"):
         service.consume(service.consumer(lambda session, event: (save(session, "1"), save(session, "2"))))
     assert calls == ["before", "before", "after"]
+
+
+@on_sync_drivers
+@pytest.mark.parametrize("step", ["commit", "savepoint"])
+def test_step_that_would_lose_collected_changes_fails_and_works_in_a_second_handler(
+    service: Service, step: str
+) -> None:
+    indexed = list[str]()
+    listen(service.sessions, "before_commit", lambda session: session.info.update(new=list(session.new)))
+    listen(
+        service.sessions, "after_commit", lambda session: indexed.extend(row.note for row in session.info.pop("new"))
+    )
+    listen(service.sessions, "after_rollback", lambda session: session.info.pop("new", None))
+
+    def second(session: Session, event: Received[Thing]) -> None:
+        if step == "savepoint":
+            session.begin_nested().rollback()
+        else:
+            session.commit()
+
+    together = service.consumer(lambda session, event: (save(session, "post"), second(session, event)))
+    (dead,) = service.harness.dead_letters(service.consume(together))
+    assert ("a handler of its own" in dead.error, service.harness.notes(), indexed) == (True, [], [])
+
+    apart = service.consumer(lambda session, event: save(session, "post"), name=together.name)
+    apart.on("thing.happened")(second)
+    service.harness.act(apart, "replay", dead.event_id)
+    service.consume(apart, 0)
+    assert service.harness.notes() == indexed == ["post"]
 
 
 @on_main_drivers

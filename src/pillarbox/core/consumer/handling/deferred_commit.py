@@ -7,11 +7,15 @@ SQLAlchemy's commit has two halves, which this module separates:
 
 The real commit is that of the connection. A second commit of the session would repeat the ``before_commit`` listeners,
 which would then repeat their writes, or replace the changes that they have collected for ``after_commit``.
+
+Those collected changes stay on the session until the real commit, whereas a request would clear them at each commit.
+So a second commit or a savepoint is refused if it could lose or repeat them.
 """
 
 from __future__ import annotations
 
 import warnings
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context, copy_context
@@ -34,6 +38,11 @@ from pillarbox.support.text.logs import get_logger
 _log = get_logger("pillarbox.consumer")
 
 _MAX_FLUSHES: Final = 100  # SQLAlchemy's commit() has the same limit.
+
+_COMMIT_ONCE: Final = (
+    "Call flush() instead of each commit() but the last. Or call each function from a handler of its own: the handlers"
+    " of an event get separate sessions, and still commit together."
+)
 
 
 class DeferredCommit:
@@ -61,6 +70,10 @@ class DeferredCommit:
         self._around_listeners = around_listeners
         self._commit_context: Context | None = None  # The context variables at the first commit, such as the tenant.
         self._expired_values: dict[InstanceState[Any], dict[str, Any]] = {}
+        self._collections_at_start: set[object] = set()
+        self._has_collected_changes = False
+        if self._application_listens_for("after_commit"):
+            self._collections_at_start = _find_collections(session)
 
     @contextmanager
     def protect(self) -> Iterator[None]:
@@ -163,6 +176,9 @@ class DeferredCommit:
         self._check()
         if not nested:
             self._guard.refuse_begin()
+        if self._commit_context is not None:
+            # SQLAlchemy also runs the after_commit or after_rollback listeners at the end of a savepoint.
+            self._check_later_step("begins a savepoint after its commit()", may_change_collection=True)
         return type(self.session).begin(self.session, nested=True)
 
     def _check(self) -> None:
@@ -173,22 +189,40 @@ class DeferredCommit:
     def _run_listeners_and_flush(self) -> None:
         if self._commit_context is None:
             self._commit_context = copy_context()
-        elif self._application_listens_for("before_commit") and self._application_listens_for("after_commit"):
-            warnings.warn(
-                f"The handler {self._handler_name!r} commits more than once, or writes after its commit(). The"
-                " session's before_commit listeners run each time, but its after_commit listeners run only once."
-                " Check that they do not rely on being called in turns.",
-                PillarboxWarning,
-                stacklevel=1,
+        else:
+            self._check_later_step(
+                "commits more than once, or writes after its commit()",
+                may_change_collection=self._application_listens_for("before_commit"),
             )
         self._expired_values = {}  # Later writes may have changed these rows.
         self._run_listeners("before_commit")
         for _ in range(_MAX_FLUSHES):  # A flush listener can make new changes.
             if not self._has_pending_objects():
                 self._guard.has_written = False
+                if self._application_listens_for("after_commit"):
+                    self._has_collected_changes = bool(_find_collections(self.session) - self._collections_at_start)
                 return
             self.session.flush()
         raise FlushError(f"The session still has changes after {_MAX_FLUSHES} flushes. Check its flush listeners.")
+
+    def _check_later_step(self, action: str, *, may_change_collection: bool) -> None:
+        """Refuse a step that endangers the changes that listeners have collected on the session.
+
+        Otherwise only warn. Listeners can also keep changes elsewhere, or read values that the handler changes later.
+        """
+        if not self._application_listens_for("after_commit"):
+            return
+        if self._has_collected_changes and may_change_collection:
+            self._guard.refuse(
+                f"{action}, which could lose or repeat the changes that its session keeps for after_commit listeners",
+                _COMMIT_ONCE,
+            )
+        warnings.warn(
+            f"The handler {self._handler_name!r} {action}. Its session's after_commit listeners do not run after each"
+            f" commit(), so they see only the final values. {_COMMIT_ONCE}",
+            PillarboxWarning,
+            stacklevel=1,
+        )
 
     def _has_pending_objects(self) -> bool:
         return bool(self.session.new or self.session.dirty or self.session.deleted)
@@ -204,3 +238,12 @@ class DeferredCommit:
 
 def _get_loaded_columns(state: InstanceState[Any]) -> dict[str, Any]:
     return {name: value for name, value in state.dict.items() if name in state.mapper.column_attrs}
+
+
+def _find_collections(session: Session) -> set[object]:
+    """Return the names of the collections that have items, among the session's attributes and its ``info``."""
+    return {
+        name
+        for name, value in (vars(session) | session.info).items()
+        if isinstance(value, list | set | dict | deque) and value and value is not session.info
+    }
