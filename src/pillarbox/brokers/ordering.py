@@ -134,7 +134,9 @@ def publish_one_by_one(
     for index, message in enumerate(messages):
         key = batch.ordering_key(index)
         try:
-            outcome = blocked.get(key) or (send(message) if time.monotonic() < deadline else OUT_OF_TIME)
+            outcome: Outcome | None = blocked.get(key)
+            if outcome is None:
+                outcome = send(message) if time.monotonic() < deadline else OUT_OF_TIME
         except Exception as error:  # noqa: BLE001 - each client library has its own exception types
             reason = f"{type(error).__name__}: {error}"
             return [

@@ -225,8 +225,9 @@ class Workflow:
         if self.capacity.usage.events < backlogs.MAX_EVENTS_FOR_OTHER_PROCESSES:
             for job in backlogs.find_unordered_events(scheduler, policy, now):
                 scheduler.change_step(job, Step.PARK)
-        for queue in backlogs.find_busy_keys(scheduler, policy, now) if buffer_is_full else ():
-            self._park_backlog(queue, now)
+        if buffer_is_full:
+            for queue in backlogs.find_busy_keys(scheduler, policy, now):
+                self._park_backlog(queue, now)
 
     def _park_backlog(self, queue: KeyQueue, now: float) -> None:
         first, waiting = queue.jobs[0], queue.jobs[max(1, queue.in_progress)]
@@ -325,15 +326,17 @@ class Workflow:
             case ReleaseClaim():
                 del self.claims[write.claim.key_hash]
                 # The claim's remaining events are read again with the next claim.
-                for each in (job, *(self._scheduler.take_following(job) if job.parked else ())):
+                following = self._scheduler.take_following(job) if job.parked else []
+                for each in (job, *following):
                     self.advance(each, Stored(), now)
 
     def refuse(self, write: ParkEvents | ParkAndClaim, now: float) -> None:
         """Leave the jobs of a write in the buffer, because there is no room for more of their key's backlog."""
         del self.writes[write.job]
         self._scheduler.requeue(write.job, Postponed(write.job.first_step, now + REFUSED_DELAY_SECONDS))
-        for job in write.later_jobs if isinstance(write, ParkEvents) else ():
-            self._scheduler.requeue(job)
+        if isinstance(write, ParkEvents):
+            for job in write.later_jobs:
+                self._scheduler.requeue(job)
 
     def begin_checks(self, now: float, *, may_start: bool) -> CheckRound:
         """Return the jobs to record and to check. Pass them to `complete_checks` or `abandon_checks`."""

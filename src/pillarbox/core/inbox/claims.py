@@ -337,9 +337,19 @@ def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, 
 
 def _to_event(row: Sequence[Any]) -> ParkedEvent:
     event_id, source, origin, key, headers, body, state, attempts, age, is_recorded, handlers, fingerprint, late = row
-    message = (decode_json(key), decode_json(headers), bytes(body))
-    retry = (decode_json(handlers) if handlers else (), fingerprint, max(0.0, -float(late or 0)))
-    is_partly_committed = is_recorded is not None and not is_recorded  # It is NULL without a record.
     return ParkedEvent(
-        event_id, source, origin, *message, state, attempts, float(age), bool(is_recorded), *retry, is_partly_committed
+        event_id=event_id,
+        source=source,
+        origin=origin,
+        key=decode_json(key),
+        headers=decode_json(headers),
+        body=bytes(body),
+        state=state,
+        attempts=attempts,
+        age=float(age),
+        is_recorded=bool(is_recorded),
+        is_partly_committed=is_recorded is not None and not is_recorded,  # The value is NULL without a record.
+        succeeded_handlers=decode_json(handlers) if handlers else (),
+        fingerprint=fingerprint,
+        seconds_early=0.0 if late is None else max(0.0, -float(late)),
     )

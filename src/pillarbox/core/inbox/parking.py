@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from hashlib import sha256
 from math import inf
+from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -148,7 +149,7 @@ def park(
     connection: Connection,
     consumer: str,
     events: Sequence[NewEvent],
-    claims: Mapping[str, Schedule] | None = None,
+    claims: Mapping[str, Schedule] = MappingProxyType({}),
     *,
     ascii_only: bool = False,
 ) -> ParkResult:
@@ -163,7 +164,7 @@ def park(
     """
     first_events = {event.key_hash: event for event in reversed(events)}
     holds = {
-        key_hash: (event.source, (claims or {}).get(event.event_id) or Schedule.after(event.failure))
+        key_hash: (event.source, claims.get(event.event_id, Schedule.after(event.failure)))
         for key_hash, event in first_events.items()
     }
     insert_holds(connection, consumer, holds)
@@ -417,7 +418,10 @@ def schedule_holds(
 
 
 def advance_holds(
-    connection: Connection, consumer: str, hashes: Collection[int], failures: Mapping[str, Failure] | None = None
+    connection: Connection,
+    consumer: str,
+    hashes: Collection[int],
+    failures: Mapping[str, Failure] = MappingProxyType({}),
 ) -> float:
     """End the claims on locked holds, and schedule each hold for its first event. Delete the holds that are empty.
 
@@ -431,7 +435,7 @@ def advance_holds(
         _delete(connection, "pillarbox_inbox_hold", "PRIMARY", match_holds(connection, empty), consumer)
     by_schedule: dict[Schedule, list[int]] = {}
     for key_hash, (event_id, state, attempts) in heads.items():
-        schedule = Schedule(None) if state == "DEAD" else Schedule.after((failures or {}).get(event_id))
+        schedule = Schedule(None) if state == "DEAD" else Schedule.after(failures.get(event_id))
         by_schedule.setdefault(schedule._replace(is_retry=is_retry(state, attempts)), []).append(key_hash)
     for schedule, group in by_schedule.items():
         schedule_holds(connection, consumer, group, schedule)

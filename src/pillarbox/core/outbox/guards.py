@@ -310,7 +310,9 @@ def _before_commit(connection: Connection, *_xid: object) -> None:
         state.roll_back_and_mark_ended("A statement before this commit", connection)
     if state is not None and state.has_pending_events and state.maybe_aborted:
         _check_events_exist(connection, state)
-    error = sessions.not_awaited_error(connection.info) or (state.find_error() if state is not None else None)
+    error: PillarboxError | None = sessions.not_awaited_error(connection.info)
+    if error is None and state is not None:
+        error = state.find_error()
     if error is not None:
         raise error
     if state is not None and state.event_ids:

@@ -231,7 +231,8 @@ class RelayLoop:
             # Only one thread can run Python code at a time. Let the sender's thread run before the next step.
             self._prepare_pause()  # The next event ends the wait.
             is_alone = self.sender.in_flight == 1  # Otherwise the read has skipped the partitions of the other batch.
-            self._is_caught_up = self._resume_published(_HAND_OFF_SECONDS) and is_alone
+            has_resumed = self._resume_published(_HAND_OFF_SECONDS)
+            self._is_caught_up = has_resumed and is_alone
         return True
 
     def _choose_mode(self) -> Mode:

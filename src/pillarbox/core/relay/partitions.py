@@ -209,7 +209,7 @@ class Holds:
         late_holds = [
             hold
             for hold, due_at in self._entries.values()
-            if hold.mode == "outage" and (due_at or 0) > now + max_delay
+            if hold.mode == "outage" and due_at is not None and due_at > now + max_delay
             if destination_hash in (None, hold.ordering_key.destination_hash)
         ]
         for position, hold in enumerate(late_holds, start=1):

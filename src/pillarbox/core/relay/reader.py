@@ -55,7 +55,9 @@ def plan_reads(
             example, with 1,000 keys in 16 partitions, publishing 2,000 events takes 16 round trips to the broker if
             they come from two partitions, but only 4 if they come from eight.
     """
-    candidates = [partition for partition in available if partition.number >= start] or list(available)
+    candidates = [partition for partition in available if partition.number >= start]
+    if not candidates:  # Start again with the first partition.
+        candidates = list(available)
     if has_backlog and spread_over > 1 and limit > 1:
         chosen = candidates[: min(spread_over, limit)]
         return [PlannedRead([partition], limit // len(chosen)) for partition in chosen]

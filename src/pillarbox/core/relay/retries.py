@@ -177,7 +177,8 @@ class _DecisionBuilder:
         kind = classify(outcome)
         destination = delivery.message.destination
         decision, rules = self._decision, self._rules
-        decision.broker_answered = decision.broker_answered or kind in ("permanent", "retryable", "unknown")
+        if kind in ("permanent", "retryable", "unknown"):
+            decision.broker_answered = True
         was_rejected = kind == "permanent" and not isinstance(outcome, InvalidRow)
         if was_rejected:
             decision.rejections[destination] += 1
@@ -186,7 +187,8 @@ class _DecisionBuilder:
             return
         state, attempts, due_in = next_state(kind, delivery.attempts, rules.retry, rules.rng())
         if state == "UNCHANGED":
-            decision.broker_outage = decision.broker_outage or outcome
+            if decision.broker_outage is None:
+                decision.broker_outage = outcome
             self._deferred.append((delivery, ordering_key))
             return
         reason = f"{kind}: {outcome.reason}"

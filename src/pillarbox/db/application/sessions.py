@@ -227,8 +227,10 @@ def _engine_mismatch_error(api: ApiClass, bind: Engine, actual: Sequence[Engine 
 
 
 def _session_url(session: Session, bind: Engine | None) -> URL:
-    engine = bind or next(iter(_list_write_engines(session)), None)
-    return engine.engine.url if engine is not None else make_url("sqlite://")
+    if bind is not None:
+        return bind.url
+    engines = _list_write_engines(session)
+    return engines[0].engine.url if engines else make_url("sqlite://")
 
 
 def _format_urls(binds: Sequence[Engine | Connection]) -> str:

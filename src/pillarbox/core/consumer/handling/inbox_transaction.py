@@ -310,7 +310,8 @@ def _run_handlers(inbox: InboxConnection, sessions: HandlerSessions, events: Seq
         return
     for position, (handler, _) in enumerate(events[0].calls):
         if pending := [event for event in events if handler.id not in event.succeeded_handlers]:
-            for batch in [pending] if handler.batched else [[event] for event in pending]:
+            batches = [pending] if handler.batched else [[event] for event in pending]
+            for batch in batches:
                 run_isolated(_run_handler, inbox, sessions, position, batch)
 
 

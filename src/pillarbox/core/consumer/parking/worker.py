@@ -183,10 +183,15 @@ class ParkingWorker:
             )
         shared, separate = list[Write](), list[Write]()
         for write in self._refuse_backlogs(writes, inbox):
-            is_risky = write.problem or write.job.size > STATEMENT_BYTES or self._find_callback(write)
-            (separate if is_risky else shared).append(write)
+            if write.problem or write.job.size > STATEMENT_BYTES or self._find_callback(write):
+                separate.append(write)
+            else:
+                shared.append(write)
+        groups = [[write] for write in separate]
+        if shared:
+            groups.insert(0, shared)
         started_at = self._monotonic()
-        for group in filter(None, (shared, *([write] for write in separate))):
+        for group in groups:
             if self._outage.last_failure_at > started_at:  # Do not wait for a timeout for each group.
                 return
             try:

@@ -182,7 +182,8 @@ class Scheduler:
 
     def requeue(self, job: Job, state: Queued | None = None, problem: str = "") -> None:
         """Leave an unfinished job at its position in its queue. By default, it starts again at its first step."""
-        job.state, job.problem = state or Waiting(job.first_step), problem
+        job.state = Waiting(job.first_step) if state is None else state
+        job.problem = problem
         self._end_attempt(job)
 
     def revoke_all(self) -> int:

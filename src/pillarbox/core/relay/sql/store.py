@@ -226,7 +226,8 @@ class SqlStore:
         def read_spans(connection: Connection) -> ReadResult:
             rows: list[SizedRow] = []
             # A database server reads all spans in one query. SQLite needs one query for each span.
-            for group in [spans] if statements.dialect.has_server else [[span] for span in spans]:
+            groups = [spans] if statements.dialect.has_server else [[span] for span in spans]
+            for group in groups:
                 from_clause, parameters = statements.ready_from_clause(group, limit - len(rows), self.relay_id, only_if)
                 rows += statements.read_rows(connection, from_clause, parameters, held)
                 if len(rows) >= limit:
