@@ -96,6 +96,16 @@ class PillarboxError(Exception):
         fix = f" Fix: {self.fix}" if self.fix else ""
         return f"[{self.code}] {self.message}{fix}"
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Unpickle without calling ``__init__``, whose parameters differ between the subclasses."""
+        return _restore_error, (type(self), self.args), vars(self)
+
+
+def _restore_error(error_class: type[PillarboxError], args: tuple[object, ...]) -> PillarboxError:
+    error = error_class.__new__(error_class)
+    error.args = args
+    return error
+
 
 class PillarboxWarning(UserWarning):
     """Warns about a setup that works but is untested, or that will stop working."""

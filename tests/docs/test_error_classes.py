@@ -1,6 +1,7 @@
 """The exception classes follow the conventions that the error reference relies on."""
 
 import inspect
+import pickle
 import re
 
 import pytest
@@ -66,3 +67,12 @@ def test_no_handler_in_the_package_catches_only_temporary_errors() -> None:
     """Catch `DatabaseError` or `BrokerError` instead. Otherwise a missing table or topic would stop the process."""
     handler = re.compile(r"\b(except |suppress\().*\b(Database|Broker)UnavailableError")
     assert [path for path in (ROOT / "src").rglob("*.py") if handler.search(path.read_text(encoding="utf-8"))] == []
+
+
+def test_errors_can_return_from_a_process_pool() -> None:
+    for cls in (PillarboxError, *BASES, *CLASSES):
+        options = {"fix": "Try again.", "seconds": 7}
+        parameters = inspect.signature(cls).parameters
+        error = cls("It failed.", **{name: value for name, value in options.items() if name in parameters})
+        copy = pickle.loads(pickle.dumps(error))
+        assert (type(copy), str(copy), copy.args, vars(copy)) == (cls, str(error), error.args, vars(error))
