@@ -34,7 +34,7 @@ SECTIONS: Final = {
         "runbook": "status:runbook",
     },
     "Repair": {
-        "requeue": "reconcile:requeue",
+        "requeue": "requeue:requeue",
         "redirect": "events:redirect",
         "cancel": "events:cancel",
         "erase": "events:erase",
