@@ -16,7 +16,7 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import ConfigError, DatabaseError, InvalidEventIdError
 from pillarbox.ops.failures import Failures
-from pillarbox.ops.failures.reading import FailedEvent, search_consumers
+from pillarbox.ops.failures.reading import FailureSummary, search_consumers
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql.consumer_states import read_consumer_states
 from pillarbox.ops.sql.deliveries import DeliveryState, add_consumer_states, read_deliveries
@@ -41,7 +41,7 @@ class SearchResult:
     searched_back_to: datetime | None = None
     next: int | None = None
     error: str | None = None
-    failures: tuple[FailedEvent, ...] = ()
+    failures: tuple[FailureSummary, ...] = ()
     more_failures: bool = False
 
 

@@ -16,7 +16,7 @@ from pillarbox.db.raw_sql import chunked
 from pillarbox.ops import requeue
 from pillarbox.ops.failures import Failures, Owner, actions
 from pillarbox.ops.failures.actions import Action, FailureSnapshot, Unfinished
-from pillarbox.ops.failures.reading import FailedEvent, FailureGroups, Selection
+from pillarbox.ops.failures.reading import FailureGroups, FailureSummary, Selection
 from pillarbox.ops.find import TimeOrAge, resolve_time
 from pillarbox.ops.sql import consumer_failures, relay_failures, repair, unsent
 from pillarbox.ops.sql.deliveries import read_deliveries
@@ -125,7 +125,7 @@ def make_plan(
     selection: Selection,
     dead_by: TimeOrAge | None = None,
     *,
-    only: Callable[[FailedEvent], bool] | None = None,
+    only: Callable[[FailureSummary], bool] | None = None,
 ) -> Plan:
     """Find the selected failures.
 

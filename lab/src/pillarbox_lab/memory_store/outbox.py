@@ -42,7 +42,7 @@ class ReadyRow:
 
 
 @dataclass(slots=True)
-class ParkedRow:
+class ParkedDelivery:
     """A row of pillarbox_parked. ``due_at`` is None in the states HELD (blocked by a hold) and DEAD."""
 
     ordering_key: OrderingKey
@@ -106,7 +106,7 @@ class Tables:
     nonces: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
     events: dict[int, tuple[Message, ...]] = field(default_factory=dict)
     ready: dict[DeliveryKey, ReadyRow] = field(default_factory=dict)
-    parked: dict[DeliveryKey, ParkedRow] = field(default_factory=dict)
+    parked: dict[DeliveryKey, ParkedDelivery] = field(default_factory=dict)
     holds: dict[OrderingKey, HoldRow] = field(default_factory=dict)
     partitions: dict[int, PartitionRow] = field(default_factory=dict)
     relays: dict[str, datetime] = field(default_factory=dict)  # when each relay's registration expires
@@ -118,7 +118,7 @@ class Tables:
         """Return the key's own hold, or else the hold on its whole destination."""
         return self.holds.get(ordering_key) or self.holds.get(ordering_key._replace(key_hash=EVERY_KEY))
 
-    def parked_under_hold(self, ordering_key: OrderingKey) -> list[tuple[DeliveryKey, ParkedRow]]:
+    def parked_under_hold(self, ordering_key: OrderingKey) -> list[tuple[DeliveryKey, ParkedDelivery]]:
         """Return the HELD and RETRY rows that a hold blocks.
 
         For a hold on a whole destination (EVERY_KEY), the result omits the rows of keys that have their own hold.
@@ -135,7 +135,7 @@ class Tables:
         ]
         return sorted(matching, key=lambda item: (item[1].ordering_key.key_hash, item[0]))
 
-    def due(self, partition_nos: Collection[int], now: datetime) -> list[tuple[DeliveryKey, ParkedRow]]:
+    def due(self, partition_nos: Collection[int], now: datetime) -> list[tuple[DeliveryKey, ParkedDelivery]]:
         """Return the parked rows that are due and not blocked by a hold, earliest first."""
         rows = [
             (row.due_at, key, row)
@@ -208,7 +208,7 @@ class MemoryTransaction:
                 continue
             ordering_key = OrderingKey(partition_no, key_hash, hash_of(message.destination))
             due_at = self._clock.now() + timedelta(seconds=available_in)
-            self._tables.parked[key] = ParkedRow(ordering_key, "SCHEDULED", due_at, 0, "")
+            self._tables.parked[key] = ParkedDelivery(ordering_key, "SCHEDULED", due_at, 0, "")
 
 
 class MemoryOutbox:
@@ -288,7 +288,7 @@ class MemoryOutbox:
         if hold is not None and hold.head_id == head_id:
             hold.mode, hold.due_at = "drain", None
 
-    def _find_dead_letter(self, row_id: int, destination_no: int) -> tuple[DeliveryKey, ParkedRow]:
+    def _find_dead_letter(self, row_id: int, destination_no: int) -> tuple[DeliveryKey, ParkedDelivery]:
         return next(
             (key, row)
             for key, row in self.tables.parked.items()

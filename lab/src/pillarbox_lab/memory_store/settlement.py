@@ -22,7 +22,7 @@ from pillarbox.core.relay.store import (
     SettleResult,
 )
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_error
-from pillarbox_lab.memory_store.outbox import HoldRow, MemoryReceipt, ParkedRow, ReadyRow, Tables
+from pillarbox_lab.memory_store.outbox import HoldRow, MemoryReceipt, ParkedDelivery, ReadyRow, Tables
 
 
 @dataclass(slots=True)
@@ -73,7 +73,7 @@ class MemorySettlement:
         return key.partition_no in self.tokens
 
     def _record_sent(
-        self, outcome: Sent | SentParked, rows: dict[DeliveryKey, ReadyRow] | dict[DeliveryKey, ParkedRow]
+        self, outcome: Sent | SentParked, rows: dict[DeliveryKey, ReadyRow] | dict[DeliveryKey, ParkedDelivery]
     ) -> bool:
         """Replace the delivery's row with a receipt.
 
@@ -89,10 +89,10 @@ class MemorySettlement:
             self.vanished.append(outcome.key)
         return existed
 
-    def _park(self, outcome: Parked, rows: dict[DeliveryKey, ReadyRow] | dict[DeliveryKey, ParkedRow]) -> bool:
+    def _park(self, outcome: Parked, rows: dict[DeliveryKey, ReadyRow] | dict[DeliveryKey, ParkedDelivery]) -> bool:
         """Park a delivery. Return True if this call or an earlier try of this settlement parked it."""
         due_at = None if outcome.due_in is None else self.now + timedelta(seconds=outcome.due_in)
-        row = ParkedRow(
+        row = ParkedDelivery(
             outcome.ordering_key,
             outcome.state,
             due_at,
@@ -100,7 +100,7 @@ class MemorySettlement:
             sanitize_error(outcome.error),
         )
         previous = rows.get(outcome.key)
-        if previous is not None and not (isinstance(previous, ParkedRow) and previous.state == "DISCARDED"):
+        if previous is not None and not (isinstance(previous, ParkedDelivery) and previous.state == "DISCARDED"):
             del rows[outcome.key]
             self.tables.parked[outcome.key] = row
             return True

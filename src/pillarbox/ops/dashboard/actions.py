@@ -26,7 +26,7 @@ from pillarbox.ops.dashboard.http import NOT_FOUND, Fields, HttpError
 from pillarbox.ops.dashboard.sources import Sources
 from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES
 from pillarbox.ops.failures import actions
-from pillarbox.ops.failures.actions import ConsumerSnapshot, FailureSnapshot, RelaySnapshot
+from pillarbox.ops.failures.actions import ConsumerSnapshot, FailureSnapshot, RelayFailureSnapshot
 from pillarbox.ops.failures.reading import EXAMPLES_PER_GROUP
 from pillarbox.ops.find import parse_event_id
 from pillarbox.ops.sql import repair
@@ -162,7 +162,7 @@ def _submitted_failures(sources: Sources, submission: Submission) -> tuple[Trans
     transactions, last_failed_at = _get_database(sources, inbox, consumer), datetime.fromisoformat(failed_at)
     if consumer:
         return transactions, ConsumerSnapshot(consumer, ids, was_dead, last_failed_at)
-    return transactions, RelaySnapshot(ids[0], ids[1], was_dead, last_failed_at)
+    return transactions, RelayFailureSnapshot(ids[0], ids[1], was_dead, last_failed_at)
 
 
 def _replay(sources: Sources, submission: Submission) -> Outcome:

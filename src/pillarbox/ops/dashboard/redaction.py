@@ -20,7 +20,7 @@ from pillarbox.ops.dashboard.options import DashboardOptions, User
 from pillarbox.ops.diagnose.parked import CAUSES_QUOTING_HANDLERS
 from pillarbox.ops.effects import EffectDetails
 from pillarbox.ops.facts import Finding
-from pillarbox.ops.failures.reading import ConsumerMatches, FailedEvent, FailureGroup
+from pillarbox.ops.failures.reading import ConsumerMatches, FailureGroup, FailureSummary
 from pillarbox.ops.previews import ConsumerReasons, FailurePreview
 from pillarbox.ops.sql import parked_health
 from pillarbox.ops.sql.deliveries import ConsumerState, DeliveryState
@@ -125,7 +125,7 @@ def _redact(value: Any) -> Any:
         case ConsumerMatches():  # Otherwise a user could guess a hidden message by searching for parts of it.
             visible = [row for row in _redact(value.failures) if (value.criteria.error or "") in row.error]
             return ConsumerMatches(value.criteria, visible, value.complete or len(visible) < len(value.failures))
-        case FailedEvent(consumer=str()):
+        case FailureSummary(consumer=str()):
             return value._replace(error=_hide_message(value.error))
         case HeldKey(consumer=str()):
             return value._replace(reason=value.reason and _hide_message(value.reason))

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import FailureNotFoundError
 from pillarbox.ops.failures import reading
-from pillarbox.ops.failures.reading import FailedEvent, FailureDetails, FailureGroups, Selection
+from pillarbox.ops.failures.reading import FailureDetails, FailureGroups, FailureSummary, Selection
 from pillarbox.ops.sql.relay_failures import FailureFilter
 
 
@@ -31,9 +31,9 @@ class Failures:
 
     owners: Sequence[Owner]
 
-    def read_page(self, criteria: Selection, limit: int, offset: int = 0) -> list[FailedEvent]:
+    def read_page(self, criteria: Selection, limit: int, offset: int = 0) -> list[FailureSummary]:
         """Return failures by owner. Each owner's dead letters come before its retries, and both are oldest first."""
-        page: list[FailedEvent] = []
+        page: list[FailureSummary] = []
         for transactions, consumer in self.owners:
             read = partial(reading.read_page, criteria=criteria, consumer=consumer)
             failures, skipped = transactions.read(partial(read, limit=limit - len(page), offset=offset))

@@ -22,9 +22,9 @@ from pillarbox.db import clock as database_clock
 from pillarbox.db.clock import aware
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.ops.failures.reading import FailedEvent, Grouper, Selection, from_outbox_row, from_parked_row
+from pillarbox.ops.failures.reading import FailureSummary, Grouper, Selection, from_outbox_row, from_parked_row
 from pillarbox.ops.sql import consumer_failures, relay_failures, repair
-from pillarbox.ops.sql.consumer_failures import ParkedRow
+from pillarbox.ops.sql.consumer_failures import ConsumerFailureRow
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import get_by_row_ids
 from pillarbox.ops.sql.relay_failures import PAGE_SIZE, FailureRow
@@ -54,7 +54,7 @@ class Unfinished(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class RelaySnapshot:
+class RelayFailureSnapshot:
     """A fixed set of the relay's failures, stored compactly (11 bytes each). It supports `len` and slicing.
 
     Attributes:
@@ -74,7 +74,7 @@ class RelaySnapshot:
     old_events: int = 0
 
     @classmethod
-    def of(cls, connection: Connection, rows: Iterable[FailureRow]) -> RelaySnapshot:
+    def of(cls, connection: Connection, rows: Iterable[FailureRow]) -> RelayFailureSnapshot:
         row_ids, destination_nos, was_dead, remaining = array("q"), array("h"), array("b"), iter(rows)
         last_failed_at, possibly_delivered, old_events = None, 0, 0
         while page := list(islice(remaining, PAGE_SIZE)):
@@ -90,7 +90,7 @@ class RelaySnapshot:
     def __len__(self) -> int:
         return len(self.row_ids)
 
-    def __getitem__(self, part: slice) -> RelaySnapshot:
+    def __getitem__(self, part: slice) -> RelayFailureSnapshot:
         return replace(
             self, row_ids=self.row_ids[part], destination_nos=self.destination_nos[part], was_dead=self.was_dead[part]
         )
@@ -119,7 +119,7 @@ class RelaySnapshot:
 
 @dataclass(frozen=True, slots=True)
 class ConsumerSnapshot:
-    """Like `RelaySnapshot`, for a consumer's failures."""
+    """Like `RelayFailureSnapshot`, for a consumer's failures."""
 
     consumer: str
     event_ids: Sequence[str] = field(repr=False)
@@ -129,7 +129,7 @@ class ConsumerSnapshot:
     old_events: int = 0  # The records and effects of a parked event are never pruned.
 
     @classmethod
-    def of(cls, consumer: str, rows: Iterable[ParkedRow]) -> ConsumerSnapshot:
+    def of(cls, consumer: str, rows: Iterable[ConsumerFailureRow]) -> ConsumerSnapshot:
         found = {row.event_id: (row.state == "DEAD", row.error_at) for row in rows}
         last_failed_at = max((at for _, at in found.values() if at), default=None)
         return cls(consumer, [*found], [int(is_dead) for is_dead, _ in found.values()], last_failed_at)
@@ -166,15 +166,15 @@ class ConsumerSnapshot:
         return Unfinished(event_id, "DISCARDED", None, has_failed=False) if is_discarded else None
 
 
-FailureSnapshot = RelaySnapshot | ConsumerSnapshot
+FailureSnapshot = RelayFailureSnapshot | ConsumerSnapshot
 
 
-def _is_same_failure(row: FailureRow | ParkedRow, was_dead: int, last_failed_at: datetime | None) -> bool:
+def _is_same_failure(row: FailureRow | ConsumerFailureRow, was_dead: int, last_failed_at: datetime | None) -> bool:
     """A retry is expected to fail again. A dead letter changes only if another operator has acted on it."""
     return not was_dead or (row.state == "DEAD" and not _failed_after(row, last_failed_at))
 
 
-def _failed_after(row: FailureRow | ParkedRow, cutoff: datetime | None) -> bool:
+def _failed_after(row: FailureRow | ConsumerFailureRow, cutoff: datetime | None) -> bool:
     return cutoff is not None and row.error_at is not None and aware(row.error_at) > cutoff
 
 
@@ -184,7 +184,7 @@ def take_snapshot(
     *,
     dead_by: datetime | None = None,
     consumer: str | None = None,
-    only: Callable[[FailedEvent], bool] | None = None,
+    only: Callable[[FailureSummary], bool] | None = None,
 ) -> tuple[FailureSnapshot, Grouper]:
     """Record the selected failures, and group them by error.
 
@@ -193,7 +193,7 @@ def take_snapshot(
     """
     grouper = Grouper()
 
-    def accept(row: FailureRow | ParkedRow) -> bool:
+    def accept(row: FailureRow | ConsumerFailureRow) -> bool:
         if dead_by is not None and (row.state != "DEAD" or _failed_after(row, dead_by)):
             return False
         failure = from_outbox_row(row) if isinstance(row, FailureRow) else from_parked_row(row)
@@ -204,7 +204,7 @@ def take_snapshot(
 
     if consumer is None:
         rows = relay_failures.iter_failed_rows(connection, selection)
-        return RelaySnapshot.of(connection, filter(accept, rows)), grouper
+        return RelayFailureSnapshot.of(connection, filter(accept, rows)), grouper
     parked_rows = consumer_failures.iter_failed_rows(connection, consumer, selection)
     return ConsumerSnapshot.of(consumer, filter(accept, parked_rows)), grouper
 

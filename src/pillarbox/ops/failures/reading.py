@@ -23,7 +23,7 @@ from pillarbox.db.schema import inbox_parked, outbox_event
 from pillarbox.errors import FailureNotFoundError
 from pillarbox.events.message import Message
 from pillarbox.ops.sql import consumer_failures
-from pillarbox.ops.sql.consumer_failures import ParkedMessage, ParkedRow
+from pillarbox.ops.sql.consumer_failures import ConsumerFailureRow, ParkedMessage
 from pillarbox.ops.sql.events import EventFilter, RepairRecord, read_repairs
 from pillarbox.ops.sql.relay_failures import (
     FailureFilter,
@@ -42,7 +42,7 @@ _NUMBERS_AND_IDS: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{1
 _MAX_GROUPS: Final = 1_000
 
 
-class FailedEvent(NamedTuple):
+class FailureSummary(NamedTuple):
     """An event that the relay could not publish, or that a consumer could not process.
 
     Attributes:
@@ -73,14 +73,14 @@ class FailedEvent(NamedTuple):
 
 class FailureDetails(NamedTuple):
     message: Message | ParkedMessage
-    failures: list[FailedEvent]
+    failures: list[FailureSummary]
     repairs: list[RepairRecord]
     traceback: str = ""
 
 
 def read_page(
     connection: Connection, criteria: Selection, limit: int, offset: int = 0, consumer: str | None = None
-) -> tuple[list[FailedEvent], int]:
+) -> tuple[list[FailureSummary], int]:
     """Skip up to `offset` failures. Return the next `limit` failures, and the number that was skipped."""
     if consumer is None:
         rows = iter_failed_rows(connection, criteria, include_deleted=True)
@@ -91,14 +91,16 @@ def read_page(
     return _add_consumer_holds(connection, consumer, [*islice(parked_rows, limit)]), skipped
 
 
-def _add_relay_holds(connection: Connection, rows: Sequence[FailureRow]) -> list[FailedEvent]:
+def _add_relay_holds(connection: Connection, rows: Sequence[FailureRow]) -> list[FailureSummary]:
     return [
         from_outbox_row(row)._replace(due_at=row.due_at and aware(row.due_at), held=count_held(connection, row))
         for row in rows
     ]
 
 
-def _add_consumer_holds(connection: Connection, consumer: str, rows: Sequence[ParkedRow]) -> list[FailedEvent]:
+def _add_consumer_holds(
+    connection: Connection, consumer: str, rows: Sequence[ConsumerFailureRow]
+) -> list[FailureSummary]:
     holds = consumer_failures.read_holds(connection, consumer, [row.key_hash for row in rows])
     by_head = {hold.head_event_id: hold for hold in holds}
     return [
@@ -111,7 +113,7 @@ class ConsumerMatches(NamedTuple):
     """The consumers' failures that match `criteria`. If `complete` is False, there are older ones."""
 
     criteria: EventFilter
-    failures: list[FailedEvent]
+    failures: list[FailureSummary]
     complete: bool = True
 
 
@@ -158,16 +160,16 @@ def _read_parked_details(connection: Connection, consumer: str, event_id: str) -
     )
 
 
-def from_outbox_row(row: FailureRow) -> FailedEvent:
+def from_outbox_row(row: FailureRow) -> FailureSummary:
     event = row.name, row.event_type or "", row.destination.name, row.destination_no
     attempts = row.attempts, row.error, aware(row.error_at), row.replays
-    return FailedEvent(*event, *attempts, row.state, None, row.cause, row.key)
+    return FailureSummary(*event, *attempts, row.state, None, row.cause, row.key)
 
 
-def from_parked_row(row: ParkedRow) -> FailedEvent:
+def from_parked_row(row: ConsumerFailureRow) -> FailureSummary:
     event = row.event_id, row.event_type or "", row.source, 0
     attempts = row.attempts, row.error, row.error_at, row.replays
-    return FailedEvent(*event, *attempts, row.state, row.consumer, row.cause, row.key)
+    return FailureSummary(*event, *attempts, row.state, row.consumer, row.cause, row.key)
 
 
 def _to_message(event: Any) -> Message:
@@ -212,7 +214,7 @@ class FailureGroup:
     last_at: datetime
     count: int = 0
     dead: int = 0
-    examples: list[FailedEvent] = field(default_factory=list)
+    examples: list[FailureSummary] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,7 +246,7 @@ class Grouper:
         self.complete = True
         self._groups: dict[object, FailureGroup] = {}
 
-    def add(self, failure: FailedEvent) -> None:
+    def add(self, failure: FailureSummary) -> None:
         at = failure.error_at
         assert at is not None  # Only a held event has no time.
         key = (failure.consumer, failure.event_type or None, failure.destination, reason_id(failure.error))

@@ -48,7 +48,7 @@ _SELECT_ROWS: Final = select(
 )
 
 
-class ParkedRow(NamedTuple):
+class ConsumerFailureRow(NamedTuple):
     """A row of `pillarbox_inbox_parked` without its contents. `position` is an opaque value that sorts rows by age."""
 
     event_id: str
@@ -89,7 +89,7 @@ def list_consumers(connection: Connection) -> list[str]:
     return sorted(connection.scalars(select(HOLD_CONSUMER).distinct()))
 
 
-def read_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -> list[ParkedRow]:
+def read_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -> list[ConsumerFailureRow]:
     """Return those of the events that are parked, in any state, oldest first."""
     query = with_index(_SELECT_ROWS, inbox_parked, "pillarbox_inbox_parked_event").where(_parked.consumer == consumer)
     pages = (query.where(_parked.event_id.in_(ids)) for ids in chunked(event_ids, PAGE_SIZE))
@@ -98,7 +98,7 @@ def read_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -
 
 def iter_failed_rows(
     connection: Connection, consumer: str, selection: FailureFilter | Sequence[str]
-) -> Iterator[ParkedRow]:
+) -> Iterator[ConsumerFailureRow]:
     """Yield the failures that have these IDs or match a filter, oldest first. A filter's dead letters come first."""
     if not isinstance(selection, FailureFilter):
         yield from (row for row in read_rows(connection, consumer, selection) if row.state in FAILED_STATES)
@@ -107,7 +107,7 @@ def iter_failed_rows(
             yield from _iter_filtered(connection, consumer, state, _filter_conditions(selection))
 
 
-def search(connection: Connection, criteria: EventFilter, limit: int, consumer: str | None) -> list[ParkedRow]:
+def search(connection: Connection, criteria: EventFilter, limit: int, consumer: str | None) -> list[ConsumerFailureRow]:
     """Return the newest failures that match. The times in `criteria` are compared with the time of parking."""
     conditions = _filter_conditions(FailureFilter(criteria.event_type, None, criteria.error, criteria.key))
     values = (
@@ -138,7 +138,7 @@ def _has_id(text: str) -> ColumnElement[bool]:
 
 def _iter_filtered(
     connection: Connection, consumer: str, state: str, filters: Sequence[ColumnElement[bool]]
-) -> Iterator[ParkedRow]:
+) -> Iterator[ConsumerFailureRow]:
     in_state, remaining = (_parked.state == state, _parked.consumer == consumer), list[ColumnElement[bool]]()
     while True:
         # Each page is a range of the index, so that the server neither sorts nor filters all failures at once.
@@ -163,17 +163,19 @@ def _filter_conditions(criteria: FailureFilter) -> list[ColumnElement[bool]]:
     return conditions
 
 
-def _to_sorted_rows(rows: Sequence[Any]) -> list[ParkedRow]:
+def _to_sorted_rows(rows: Sequence[Any]) -> list[ConsumerFailureRow]:
     return sorted(
         (
-            ParkedRow(*row)._replace(error_at=row.failed_at and aware(row.failed_at), key=json.loads(row.message_key))
+            ConsumerFailureRow(*row)._replace(
+                error_at=row.failed_at and aware(row.failed_at), key=json.loads(row.message_key)
+            )
             for row in rows
         ),
         key=_sort_key,
     )
 
 
-def _sort_key(row: ParkedRow) -> tuple[Any, str]:
+def _sort_key(row: ConsumerFailureRow) -> tuple[Any, str]:
     return row.position, row.event_id
 
 
@@ -224,7 +226,7 @@ def is_discarded(connection: Connection, consumer: str, event_id: str) -> bool:
     return connection.scalar(query.where(_replay.action.in_(("discard", "erase"))).limit(1)) is not None
 
 
-def lock_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -> list[ParkedRow]:
+def lock_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -> list[ConsumerFailureRow]:
     """Lock the holds of these events, and return the events' rows, which then cannot change."""
     holds = parking.lock_holds(
         connection, consumer, {row.key_hash for row in read_rows(connection, consumer, event_ids)}
