@@ -170,10 +170,10 @@ def find_unfinished(
     return _find_records(connection, consumer, event_ids, "applied_at IS NULL", table)
 
 
-def delete_unfinished(connection: Connection, consumer: str, event_ids: Collection[str]) -> None:
-    """Delete the evidence of partial commits. Only an operator's action may cause this."""
-    sql = "DELETE FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = ? AND applied_at IS NULL"
-    for event_id in sorted(find_unfinished(connection, consumer, event_ids)):
+def delete_records(connection: Connection, consumer: str, event_ids: Iterable[str]) -> None:
+    """Delete the records of partly committed events. Only an operator's action may cause this."""
+    sql = "DELETE FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = ?"
+    for event_id in sorted(event_ids):
         _execute(connection, sql, (consumer, event_id))
 
 

@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.core.inbox.deduplication_sql import delete_unfinished, insert_records
+from pillarbox.core.inbox.deduplication_sql import delete_records, find_unfinished, insert_records
 from pillarbox.core.inbox.parking import (
     ONE_EVENT,
     STATES,
@@ -71,10 +71,11 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
             execute(connection, sql, row.event_id, consumer)
     if action == "replay":
         _queue_unparsed(connection, consumer, rows)
+        # The operator has undone the writes, so the event must run even if its handler has finished in the meantime.
         # If a dead letter has not told the operator about its partial commit, the replay ends in one that does.
-        delete_unfinished(connection, consumer, [row.event_id for row in rows if row.cause == "partial-commit"])
+        delete_records(connection, consumer, [row.event_id for row in rows if row.cause == "partial-commit"])
     if ids and action in ("discard", "erase"):
-        delete_unfinished(connection, consumer, ids)
+        delete_records(connection, consumer, find_unfinished(connection, consumer, ids))
         insert_records(connection, consumer, ids)
         delete_events(connection, consumer, ids)
     # A claimed hold keeps its claim while it has events, because its handler may be running. Otherwise the next event

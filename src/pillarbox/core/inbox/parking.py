@@ -26,7 +26,7 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 from sqlalchemy import Connection
 
-from pillarbox.core.inbox.deduplication_sql import ROWS_PER_STATEMENT, delete_unfinished, insert_records
+from pillarbox.core.inbox.deduplication_sql import ROWS_PER_STATEMENT, delete_records, insert_records
 from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.raw_sql import chunked, chunked_by_weight, encode_json, execute, placeholders
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_text
@@ -190,7 +190,7 @@ def park(
             result.stored.add(event.event_id)
     _insert_events(connection, consumer, rows, ascii_only)
     if erased_ids:
-        delete_unfinished(connection, consumer, erased_ids & unfinished_ids)
+        delete_records(connection, consumer, erased_ids & unfinished_ids)
         insert_records(connection, consumer, erased_ids)
 
     # A new hold was scheduled for its first event. Correct the holds whose first event was not stored after all.

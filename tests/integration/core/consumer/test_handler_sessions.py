@@ -161,6 +161,7 @@ REFUSED: dict[str, Callable[[Any], object]] = {
     "begin on the connection": lambda session: session.connection().begin(),
     "rollback on the connection": lambda session: session.connection().rollback(),
     "real commit": lambda session: session.connection().get_transaction().commit(),
+    "commit in a savepoint": lambda session: session.connection().begin_nested().connection.commit(),
     "statement": lambda session: session.execute(text("COMMIT")),
 }
 
@@ -396,6 +397,18 @@ def test_step_that_would_lose_collected_changes_fails_and_works_in_a_second_hand
     service.harness.act(apart, "replay", dead.event_id)
     service.consume(apart, 0)
     assert service.harness.notes() == indexed == ["post"]
+
+
+@on_sync_drivers
+def test_before_commit_listener_writes_what_the_handler_has_queued_after_its_commit(service: Service) -> None:
+    listen(service.sessions, "before_commit", lambda session: session.add_all(session.info.pop("queued", [])))
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        save(session, "saved")
+        session.info["queued"] = [Note(event_id="", note="queued")]
+
+    service.consume(service.consumer(work))
+    assert service.harness.notes() == ["saved", "queued"]
 
 
 @on_main_drivers

@@ -181,6 +181,19 @@ def test_no_handler_runs_for_an_unfinished_record_until_an_operator_resolves_it(
 
 
 @on_each_dialect
+def test_replay_runs_a_partly_committed_event_whose_handler_has_finished_later(service: Service) -> None:
+    """A redelivery can make the dead letter while the handler still runs. The operator then undoes its writes."""
+    harness = service.harness
+    consumer = service.consume(service.consumer(fail_once()))
+    with harness.database.begin() as connection:
+        connection.exec_driver_sql("UPDATE pillarbox_inbox_event SET applied_at = CURRENT_TIMESTAMP")
+        connection.exec_driver_sql("DELETE FROM conformance_effect")
+    harness.act(consumer, "replay", harness.dead_letters(consumer)[0].event_id)
+    service.consume(consumer, 0)
+    assert harness.notes() == ["before", "after"]
+
+
+@on_each_dialect
 def test_replay_reports_a_partial_commit_that_the_dead_letter_did_not_mention(service: Service) -> None:
     """For example, the last attempt lost its connection, so the consumer could not look for the record."""
     harness = service.harness

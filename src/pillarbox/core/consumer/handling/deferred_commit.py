@@ -70,10 +70,8 @@ class DeferredCommit:
         self._around_listeners = around_listeners
         self._commit_context: Context | None = None  # The context variables at the first commit, such as the tenant.
         self._expired_values: dict[InstanceState[Any], dict[str, Any]] = {}
-        self._collections_at_start: set[object] = set()
-        self._has_collected_changes = False
-        if self._application_listens_for("after_commit"):
-            self._collections_at_start = _find_collections(session)
+        self._has_commit_listeners = any(map(self._application_listens_for, ("before_commit", "after_commit")))
+        self._collections_at_start = self._collections_at_commit = self._find_collections()
 
     @contextmanager
     def protect(self) -> Iterator[None]:
@@ -100,8 +98,9 @@ class DeferredCommit:
             raise error
         while (savepoint := self.session.get_nested_transaction()) is not None:
             savepoint.commit()
-        if self._needs_commit():
-            self._call_overridden_commit()
+        if not self._needs_commit():
+            return
+        self._call_overridden_commit()
         if self._needs_commit():
             self._run_listeners_and_flush()
 
@@ -144,7 +143,9 @@ class DeferredCommit:
             self.session.expire_all()
 
     def _needs_commit(self) -> bool:
-        return self._commit_context is None or self._guard.has_written or self._has_pending_objects()
+        if self._commit_context is None or self._guard.has_written or self._has_pending_objects():
+            return True
+        return not self._find_collections() <= self._collections_at_commit
 
     def _call_overridden_commit(self) -> None:
         """A subclass can do the work of a ``before_commit`` listener in its own ``commit()``."""
@@ -199,8 +200,7 @@ class DeferredCommit:
         for _ in range(_MAX_FLUSHES):  # A flush listener can make new changes.
             if not self._has_pending_objects():
                 self._guard.has_written = False
-                if self._application_listens_for("after_commit"):
-                    self._has_collected_changes = bool(_find_collections(self.session) - self._collections_at_start)
+                self._collections_at_commit = self._find_collections()
                 return
             self.session.flush()
         raise FlushError(f"The session still has changes after {_MAX_FLUSHES} flushes. Check its flush listeners.")
@@ -212,7 +212,8 @@ class DeferredCommit:
         """
         if not self._application_listens_for("after_commit"):
             return
-        if self._has_collected_changes and may_change_collection:
+        has_collected_changes = not self._collections_at_commit <= self._collections_at_start
+        if has_collected_changes and may_change_collection:
             self._guard.refuse(
                 f"{action}, which could lose or repeat the changes that its session keeps for after_commit listeners",
                 _COMMIT_ONCE,
@@ -223,6 +224,16 @@ class DeferredCommit:
             PillarboxWarning,
             stacklevel=1,
         )
+
+    def _find_collections(self) -> set[object]:
+        """Return the session's attributes and ``info`` keys that may hold changes for the application's listeners."""
+        if not self._has_commit_listeners:
+            return set()
+        return {
+            name
+            for name, value in (vars(self.session) | self.session.info).items()
+            if isinstance(value, list | set | dict | deque) and value and value is not self.session.info
+        }
 
     def _has_pending_objects(self) -> bool:
         return bool(self.session.new or self.session.dirty or self.session.deleted)
@@ -238,12 +249,3 @@ class DeferredCommit:
 
 def _get_loaded_columns(state: InstanceState[Any]) -> dict[str, Any]:
     return {name: value for name, value in state.dict.items() if name in state.mapper.column_attrs}
-
-
-def _find_collections(session: Session) -> set[object]:
-    """Return the names of the collections that have items, among the session's attributes and its ``info``."""
-    return {
-        name
-        for name, value in (vars(session) | session.info).items()
-        if isinstance(value, list | set | dict | deque) and value and value is not session.info
-    }
