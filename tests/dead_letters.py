@@ -5,11 +5,11 @@ from typing import Any
 from sqlalchemy import Connection, Engine
 
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.failures import Failures, Owner
-from pillarbox.ops.failures.actions import Action
-from pillarbox.ops.repair_plan import make_plan
-from pillarbox.ops.sql.relay_failures import FailureFilter, iter_failed_rows
-from pillarbox.ops.sql.repair import replay_rows
+from pillarbox.ops.queries.failures import Failures, Owner
+from pillarbox.ops.queries.relay_failures import FailureFilter, iter_failed_rows
+from pillarbox.ops.repair.actions import Action
+from pillarbox.ops.repair.plan import make_plan
+from pillarbox.ops.repair.sql import replay_rows
 
 
 def replay_matching(connection: Connection, criteria: FailureFilter, *, by: str, reason: str) -> int:

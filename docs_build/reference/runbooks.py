@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 
 from docs_build.reference.markdown import table
-from pillarbox.ops.diagnose import runbook, runbooks
+from pillarbox.ops.status.diagnose import runbook, runbooks
 
 
 def generate() -> Iterator[str]:

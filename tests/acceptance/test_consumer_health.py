@@ -10,8 +10,9 @@ from sqlalchemy import Connection, NullPool, create_engine
 
 from pillarbox import Consumer, Received
 from pillarbox.core.inbox import heartbeats
-from pillarbox.ops import consumer_health, missed_events, subscriptions
-from pillarbox.ops.diagnose import consumers
+from pillarbox.ops.queries import consumer_health
+from pillarbox.ops.status import missed_events, subscriptions
+from pillarbox.ops.status.diagnose import consumers
 from tests.acceptance.pipeline import KAFKA, PAIRS, RABBITMQ, Pipeline
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop

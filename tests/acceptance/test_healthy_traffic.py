@@ -14,7 +14,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from pillarbox.ops.wiring.monitoring import open_monitor
+from pillarbox.ops.status.wiring import open_monitor
 from pillarbox.support.config import Config
 from tests.acceptance.pipeline import KAFKA, RABBITMQ, Pipeline
 from tests.acceptance.processes import Cli, Started

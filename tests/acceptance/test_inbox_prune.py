@@ -4,7 +4,7 @@ from pillarbox.core.inbox import heartbeats
 from pillarbox.core.inbox.deduplication_sql import insert_records
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.audit import read_inbox_entries
+from pillarbox.ops.dashboard.audit import read_inbox_entries
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
 

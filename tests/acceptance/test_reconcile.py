@@ -12,10 +12,10 @@ from confluent_kafka.admin import AdminClient
 from sqlalchemy.orm import Session
 
 from pillarbox import Inbox
-from pillarbox.ops.reconcile import Scope, reconcile
-from pillarbox.ops.sql import events
-from pillarbox.ops.sql import inbox as inbox_sql
-from pillarbox.ops.wiring.systems import open_systems
+from pillarbox.ops.queries import events
+from pillarbox.ops.queries import inbox as inbox_sql
+from pillarbox.ops.search.reconcile import Scope, reconcile
+from pillarbox.ops.search.wiring import open_systems
 from pillarbox.support.config import Config
 from tests.acceptance.pipeline import KAFKA, PAIRS, QUERIES, RABBITMQ, Pipeline
 from tests.acceptance.processes import COMMAND, Cli, environment

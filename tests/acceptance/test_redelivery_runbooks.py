@@ -14,7 +14,7 @@ from sqlalchemy import make_url, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, ConsumerSettings, FailurePolicy, Received, RetryPolicy
-from pillarbox.ops.diagnose import runbook
+from pillarbox.ops.status.diagnose import runbook
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
 from tests.any_broker import open_broker

@@ -22,7 +22,7 @@ from sqlalchemy import Engine, text
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.effects.calls import idempotency_key
-from pillarbox.ops.effects import Decision, in_doubt, resolve
+from pillarbox.ops.repair.effects import Decision, in_doubt, resolve
 from tests.crash.payment_process import EXIT_IN_DOUBT, Delivery
 from tests.paths import ROOT
 from tests.payment_server import Bank, payment_server

@@ -8,7 +8,7 @@ import typer.main
 
 from pillarbox.cli.app import make_app
 from pillarbox.ops.doctor.runner import CHECKS
-from pillarbox.ops.reconcile.discrepancies import DiscrepancyKind
+from pillarbox.ops.search.reconcile.discrepancies import DiscrepancyKind
 from tests.paths import ROOT
 
 OPERATIONS = ROOT / "docs" / "operations"

@@ -4,7 +4,7 @@ import re
 import shlex
 import subprocess
 
-from pillarbox.ops.diagnose import runbook
+from pillarbox.ops.status.diagnose import runbook
 from tests.acceptance.processes import Finished
 from tests.paths import ROOT
 from tests.procedures.workload import Workload, postgres_environment

@@ -18,7 +18,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
-from pillarbox.ops.sql.repair import replay
+from pillarbox.ops.repair.sql import replay
 from pillarbox_lab.memory_store.outbox import NEVER, MemoryOutbox, MemoryTransaction
 from pillarbox_lab.memory_store.store import MemoryStore
 

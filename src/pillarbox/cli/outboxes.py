@@ -17,7 +17,7 @@ from pillarbox.support.process.concurrency import map_concurrently
 from pillarbox.support.text.wording import adapt_commands
 
 if TYPE_CHECKING:
-    from pillarbox.ops.wiring.failures import FailureDatabases
+    from pillarbox.ops.repair.wiring import FailureDatabases
     from pillarbox.support.config import Config
 
 P = TypeVar("P")
@@ -32,7 +32,7 @@ _CODES_WORST_FIRST: Final = (
 
 def select_failures(context: CommandContext, consumer: str | None) -> dict[str, FailureDatabases]:
     """Return the selected outboxes, with the inboxes from `--inbox` and those of the application's consumers."""
-    from pillarbox.ops.wiring.failures import assign_inboxes
+    from pillarbox.ops.repair.wiring import assign_inboxes
     from pillarbox.support.config import Config
     from pillarbox.support.config.models import DEFAULT_OUTBOX
 

@@ -19,10 +19,10 @@ from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.db.queries.event_rows import DEAD_STATES
 from pillarbox.db.queries.outbox_state import record_scheduled_run
 from pillarbox.errors import ConfigError
-from pillarbox.ops.sql.facts import read_backlog
+from pillarbox.ops.queries.facts import read_backlog
+from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.ops.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
-from pillarbox.ops.wiring.monitoring import collect_backlog
 from pillarbox.support.config.locations import describe_location
 from pillarbox.support.config.models import DEFAULT_OUTBOX, Config
 from pillarbox.support.config.section import describe_settings

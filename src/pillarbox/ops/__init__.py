@@ -4,6 +4,6 @@ The CLI, the dashboard and the metrics all use this package, so they always repo
 """
 
 from pillarbox.core.retention.archive import ArchivedEvent
-from pillarbox.ops.dead_letters import AuditRecord, DeadLetter, DeadLetterDetails, DeadLetters
+from pillarbox.ops.repair.dead_letters import AuditRecord, DeadLetter, DeadLetterDetails, DeadLetters
 
 __all__ = ["ArchivedEvent", "AuditRecord", "DeadLetter", "DeadLetterDetails", "DeadLetters"]

@@ -8,8 +8,8 @@ from sqlalchemy import make_url
 
 from pillarbox.core.relay.store import SettleResult
 from pillarbox.events.destination import Destination
-from pillarbox.ops.sql.facts import count_deliveries
-from pillarbox.ops.sql.relay_failures import FailureFilter
+from pillarbox.ops.queries.facts import count_deliveries
+from pillarbox.ops.queries.relay_failures import FailureFilter
 from pillarbox_lab.conformance.store_harness import event, park
 from tests.dead_letters import replay_matching
 from tests.sql_outbox import SqlOutbox

@@ -24,7 +24,7 @@ from pillarbox.errors import (
     InvalidEventError,
     SerializationError,
 )
-from pillarbox.ops.effects import Decision, in_doubt, read_details, resolve
+from pillarbox.ops.repair.effects import Decision, in_doubt, read_details, resolve
 from pillarbox.support import faultpoints
 from tests.integration.shop import Order, count_events, count_orders, on_drivers, unique_order_name
 from tests.payment_server import Bank, payment_server

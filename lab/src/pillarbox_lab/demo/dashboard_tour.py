@@ -22,7 +22,7 @@ from pillarbox.effects import Effects
 from pillarbox.events.event import Event
 from pillarbox.ops.dashboard import DashboardOptions, User
 from pillarbox.ops.dashboard.standalone import serving
-from pillarbox.ops.status import acknowledge
+from pillarbox.ops.status.monitor import acknowledge
 from pillarbox.ops.telemetry.server import ListenAddress
 from pillarbox.support.config import Config
 from pillarbox.support.config.retry import RetryPolicy

@@ -24,7 +24,7 @@ from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_parked
 from pillarbox.errors import InvalidUrlError
-from pillarbox.ops.sql.facts import count_deliveries
+from pillarbox.ops.queries.facts import count_deliveries
 from pillarbox_lab.alarms import (
     application_tables,
     consumer_tables,

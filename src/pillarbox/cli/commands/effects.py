@@ -17,7 +17,7 @@ from pillarbox.cli.output import table
 from pillarbox.support.text.wording import adapt_commands
 
 if TYPE_CHECKING:
-    from pillarbox.ops.effects import EffectDetails
+    from pillarbox.ops.repair.effects import EffectDetails
 
 app = group("List or resolve external calls with an unknown outcome.")
 
@@ -39,7 +39,7 @@ def list_effects(
     Responses and error messages are omitted, because they may contain personal data.
     """
     from pillarbox.db.connections.transactions import Transactions
-    from pillarbox.ops.effects import in_doubt
+    from pillarbox.ops.repair.effects import in_doubt
 
     with context.open_inbox() as engine:
         effects = Transactions(engine).read(
@@ -59,7 +59,7 @@ def list_effects(
 def show_effect(context: CommandContext, effect_id: EffectId) -> Result:
     """Show an effect's last error, response and resolutions."""
     from pillarbox.db.connections.transactions import Transactions
-    from pillarbox.ops.effects import read_details
+    from pillarbox.ops.repair.effects import read_details
 
     with context.open_inbox() as engine:
         details = Transactions(engine).read(lambda connection: read_details(connection, effect_id))
@@ -100,7 +100,7 @@ def resolve_effect(
     if (done is not None) + not_done + refused != 1:
         raise typer.BadParameter("specify exactly one of --done JSON, --not-done and --refused")
     from pillarbox.db.connections.transactions import Transactions
-    from pillarbox.ops.effects import Decision, resolve
+    from pillarbox.ops.repair.effects import Decision, resolve
 
     decision = Decision("done" if done is not None else "refused" if refused else "not_done", by, reason, answer=done)
     with context.open_inbox() as engine:

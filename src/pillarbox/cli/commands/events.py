@@ -17,7 +17,7 @@ from pillarbox.errors import PillarboxError
 from pillarbox.support.text.wording import counted
 
 if TYPE_CHECKING:
-    from pillarbox.ops.erase import AggregateEvents
+    from pillarbox.ops.repair.erase import AggregateEvents
     from pillarbox.support.config import Config
 
 _CANCEL_MESSAGES: Final = {
@@ -52,7 +52,7 @@ def redirect(
     This includes scheduled events and dead letters. They keep their IDs, routing keys and order. Correct the
     application first, because events that it adds later are not redirected. Relays can keep running.
     """
-    from pillarbox.ops.redirect import Redirect
+    from pillarbox.ops.repair.redirect import Redirect
     from pillarbox.wiring.databases import open_tables
 
     request = Redirect(old, new, by, reason)
@@ -92,15 +92,15 @@ def cancel(
     The exit code is 0 only if the event will never be published. All configured outboxes are searched.
     """
     from pillarbox.core.outbox import CancelResult
-    from pillarbox.ops.find import parse_event_id
-    from pillarbox.ops.sql import repair
+    from pillarbox.ops.repair import sql as repair_sql
+    from pillarbox.ops.search.find import parse_event_id
     from pillarbox.wiring.databases import open_tables
 
     event_id = parse_event_id(event_id)
 
     def cancel_in(config: Config) -> Result:
         with open_tables(config) as transactions:
-            result = transactions.write(partial(repair.cancel, event_id=event_id, by=by, reason=reason))
+            result = transactions.write(partial(repair_sql.cancel, event_id=event_id, by=by, reason=reason))
         message, code = _CANCEL_MESSAGES[result].format(event_id=event_id), ExitCode.OK if result else ExitCode.FAILED
         return Result({"result": result.value}, lambda: message, code, empty=result is CancelResult.NOT_FOUND)
 
@@ -131,7 +131,7 @@ def erase(
     from pillarbox.db.connections.transactions import Transactions
     from pillarbox.db.errors import require_sqlite_file
     from pillarbox.db.inspection import check_schema
-    from pillarbox.ops.erase import Erasure
+    from pillarbox.ops.repair.erase import Erasure
     from pillarbox.support.config import Config
     from pillarbox.wiring.brokers import list_database_brokers
     from pillarbox.wiring.databases import open_engine, open_tables
@@ -201,7 +201,7 @@ def discard_unfinished(
     Run this on a production dump before staging starts. It discards unsent and scheduled events, all failures, and the
     database broker's messages. It cannot be undone. See `pillarbox runbook staging-copy`.
     """
-    from pillarbox.ops import unfinished
+    from pillarbox.ops.repair import unfinished
     from pillarbox.wiring.databases import open_installation
 
     with open_installation(context.settings()) as transactions:

@@ -76,9 +76,9 @@ def metrics(
     relay is running. The command only reads from the database and the broker.
     """
     from pillarbox.cli.signals import run_until_signaled
+    from pillarbox.ops.status.wiring import collect_backlog
     from pillarbox.ops.telemetry.backlog import BacklogCache
     from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
-    from pillarbox.ops.wiring.monitoring import collect_backlog
 
     outboxes = context.settings_by_outbox()
     queries = {name: partial(collect_backlog, settings, inbox or ()) for name, settings in outboxes.items()}

@@ -61,8 +61,8 @@ def reconcile(
     queries = _parse_applied(applied or [])
     if resume and out is None:
         raise typer.BadParameter("requires the --out file of the interrupted run", param_hint="--resume")
-    from pillarbox.ops import reconcile as ops
-    from pillarbox.ops.wiring.systems import open_systems
+    from pillarbox.ops.search import reconcile as ops
+    from pillarbox.ops.search.wiring import open_systems
     from pillarbox.support.config.models import config_by_outbox
 
     scope = ops.Scope(parse_time(since, "--since"), business, queries, tuple(topic or ()), grace)

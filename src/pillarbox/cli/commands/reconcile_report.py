@@ -12,7 +12,7 @@ from pillarbox.cli.commands.trace import (
 from pillarbox.support.text.wording import adapt_commands, counted
 
 if TYPE_CHECKING:
-    from pillarbox.ops.reconcile import Report
+    from pillarbox.ops.search.reconcile import Report
 
 # The meaning of each kind of discrepancy, and the suggested next step.
 _DISCREPANCIES: Final = {

@@ -20,7 +20,7 @@ from pillarbox.support.text.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.db.connections.transactions import Transactions
-    from pillarbox.ops.requeue import RequeueResult
+    from pillarbox.ops.repair.requeue import RequeueResult
     from pillarbox.support.config import Config
 
 
@@ -49,10 +49,10 @@ def requeue(
         raise typer.BadParameter("use only one of event IDs, --since and --file")
     if unapplied and file is None:
         raise typer.BadParameter("requires --file", param_hint="--unapplied")
-    from pillarbox.ops import requeue as ops
-    from pillarbox.ops.find import parse_event_id, resolve_time
-    from pillarbox.ops.reconcile.discrepancies import DiscrepancyKind, read_validated_file
-    from pillarbox.ops.sql.retention import describe_old_events
+    from pillarbox.ops.queries.retention import describe_old_events
+    from pillarbox.ops.repair import requeue as ops
+    from pillarbox.ops.search.find import parse_event_id, resolve_time
+    from pillarbox.ops.search.reconcile.discrepancies import DiscrepancyKind, read_validated_file
     from pillarbox.wiring.databases import open_tables
 
     kinds = {

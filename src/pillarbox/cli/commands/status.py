@@ -25,11 +25,11 @@ from pillarbox.support.text.wording import PROGRAM, adapt_commands, age, counted
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from pillarbox.ops.consumer_health import ConsumerFacts, ParkedGroup
-    from pillarbox.ops.facts import Facts, Finding
-    from pillarbox.ops.outboxes import OutboxHealth
-    from pillarbox.ops.states import StateCounts
-    from pillarbox.ops.status import Status
+    from pillarbox.ops.queries.consumer_health import ConsumerFacts, ParkedGroup
+    from pillarbox.ops.queries.snapshot import Facts, Finding
+    from pillarbox.ops.queries.states import StateCounts
+    from pillarbox.ops.status.monitor import Status
+    from pillarbox.ops.status.outboxes import OutboxHealth
     from pillarbox.support.config import Config
 
 _SEVERITY_COLORS: Final = {"critical": "red", "warning": "yellow", "notice": "cyan"}
@@ -49,7 +49,7 @@ def status(
     Each problem is shown with its start time, its cause and the suggested fix. The output also lists what could not
     be checked. The exit code is 1 if a problem is critical. Several outboxes are listed in a table, worst first.
     """
-    from pillarbox.ops.wiring.monitoring import open_monitor
+    from pillarbox.ops.status.wiring import open_monitor
 
     outboxes = context.settings_by_outbox()
     if len(outboxes) > 1:
@@ -68,8 +68,8 @@ def _to_result(outbox_status: Status) -> Result:
 
 
 def _read_outboxes(outboxes: Mapping[str, Config], inboxes: Sequence[str]) -> Result:
-    from pillarbox.ops.outboxes import OutboxHealth, sort_worst_first
-    from pillarbox.ops.wiring.monitoring import open_monitor
+    from pillarbox.ops.status.outboxes import OutboxHealth, sort_worst_first
+    from pillarbox.ops.status.wiring import open_monitor
 
     def read(config: Config) -> Status:
         with open_monitor(config, inboxes) as monitor:
@@ -99,7 +99,7 @@ def runbook(
 
     There is a runbook for each finding of `status`, and for failovers, restores, rollouts, database moves and sizing.
     """
-    from pillarbox.ops import diagnose
+    from pillarbox.ops.status import diagnose
 
     if name is not None:
         text = diagnose.runbook(name)
@@ -122,7 +122,7 @@ def ack(
 
     For the next four hours, `status` shows that you are working on the problem. Alerts are not silenced.
     """
-    from pillarbox.ops.status import acknowledge
+    from pillarbox.ops.status.monitor import acknowledge
     from pillarbox.wiring.databases import open_installation
 
     with open_installation(context.settings()) as transactions:
@@ -154,9 +154,9 @@ def retire(
     from pillarbox.core.inbox import heartbeats
     from pillarbox.core.inbox.operator_actions import Operator
     from pillarbox.db.queries.audit_log import Action, choose_table, record_retirement
-    from pillarbox.ops.status import discard_parked
-    from pillarbox.ops.wiring.monitoring import open_monitor
-    from pillarbox.ops.wiring.systems import open_systems
+    from pillarbox.ops.search.wiring import open_systems
+    from pillarbox.ops.status.monitor import discard_parked
+    from pillarbox.ops.status.wiring import open_monitor
     from pillarbox.wiring.brokers import list_database_brokers
 
     outboxes, names, running = context.settings_by_outbox(), set[str](), set[str]()
@@ -224,7 +224,7 @@ def _watch(read: Callable[[], Result], interval: float, *, as_json: bool) -> NoR
 
 
 def _to_json(outbox_status: Status) -> dict[str, object]:
-    from pillarbox.ops.coverage import list_checked, list_not_checked
+    from pillarbox.ops.status.coverage import list_checked, list_not_checked
 
     facts = outbox_status.facts
     return {
@@ -268,7 +268,7 @@ def _consumer_to_json(consumer: ConsumerFacts) -> dict[str, Any]:
 
 
 def _render_status(outbox_status: Status) -> Iterator[Table | str]:
-    from pillarbox.ops.coverage import list_checked, list_not_checked
+    from pillarbox.ops.status.coverage import list_checked, list_not_checked
 
     facts = outbox_status.facts
     for finding in outbox_status.findings:
@@ -329,7 +329,7 @@ def _render_consumer(consumer: ConsumerFacts) -> Iterator[str]:
 
 def _render_outboxes(outboxes: Sequence[OutboxHealth]) -> Iterator[str]:
     """Render a table of the outboxes, and then their findings. A finding that several outboxes share is shown once."""
-    from pillarbox.ops.coverage import list_not_checked
+    from pillarbox.ops.status.coverage import list_not_checked
 
     width = max(len("outbox"), *(len(outbox.name) for outbox in outboxes))
     line = f"{{:<{width}}}  {{:<11}} {{:>11}} {{:>13}} {{:>13}} {{:>7}}  {{}}"

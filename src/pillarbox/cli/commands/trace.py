@@ -31,11 +31,11 @@ from pillarbox.support.text.wording import adapt_commands
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from pillarbox.ops.find import SearchResult
-    from pillarbox.ops.sql.deliveries import DeliveryState
-    from pillarbox.ops.systems import Gap
-    from pillarbox.ops.trace import Trace
-    from pillarbox.ops.wiring.failures import FailureDatabases
+    from pillarbox.ops.queries.deliveries import DeliveryState
+    from pillarbox.ops.queries.systems import Gap
+    from pillarbox.ops.repair.wiring import FailureDatabases
+    from pillarbox.ops.search.find import SearchResult
+    from pillarbox.ops.search.trace import Trace
 
 Consumers = Annotated[
     list[str] | None,
@@ -69,10 +69,10 @@ def find(
     This searches the outbox, and the events that have failed in consumers. The newest events are listed first.
     The output names the consumers that have handled each event, and states how far back the search went.
     """
-    from pillarbox.ops import find as ops
-    from pillarbox.ops.sql.events import EventFilter
-    from pillarbox.ops.wiring.failures import open_failures
-    from pillarbox.ops.wiring.systems import open_systems
+    from pillarbox.ops.queries.events import EventFilter
+    from pillarbox.ops.repair.wiring import open_failures
+    from pillarbox.ops.search import find as ops
+    from pillarbox.ops.search.wiring import open_systems
 
     times = [
         None if text is None else parse_time(text, name) for text, name in ((since, "--since"), (until, "--until"))
@@ -160,8 +160,8 @@ def trace(
     The output shows where the event is, its timeline, and the command to run next. The exit code is 0 if the event
     was handled or is scheduled, 7 if it was published but no consumer is known to have handled it, and otherwise 1.
     """
-    from pillarbox.ops.trace import trace as trace_event
-    from pillarbox.ops.wiring.systems import open_systems
+    from pillarbox.ops.search.trace import trace as trace_event
+    from pillarbox.ops.search.wiring import open_systems
 
     with open_systems(context.settings_by_outbox(), inbox or (), parse_consumers(consumer), timeout=timeout) as systems:
         result = trace_event(systems, event_id)
@@ -180,7 +180,7 @@ def trace(
 
 
 def _render_trace(result: Trace) -> list[Table | str]:
-    from pillarbox.ops.trace.collect import NEIGHBOR_SEARCH_ROWS
+    from pillarbox.ops.search.trace.collect import NEIGHBOR_SEARCH_ROWS
 
     parts: list[Table | str] = [result.verdict.summary]
     if result.verdict.command:

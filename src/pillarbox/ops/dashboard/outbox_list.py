@@ -12,10 +12,10 @@ from pillarbox.ops.dashboard.http import NOT_FOUND, Fields, HttpError, Request, 
 from pillarbox.ops.dashboard.options import DashboardOptions
 from pillarbox.ops.dashboard.rendering import static_files
 from pillarbox.ops.dashboard.site import Site
-from pillarbox.ops.find import parse_event_id
-from pillarbox.ops.outboxes import OutboxHealth, sort_worst_first
-from pillarbox.ops.sql.events import EventFilter
-from pillarbox.ops.status import Status
+from pillarbox.ops.queries.events import EventFilter
+from pillarbox.ops.search.find import parse_event_id
+from pillarbox.ops.status.monitor import Status
+from pillarbox.ops.status.outboxes import OutboxHealth, sort_worst_first
 from pillarbox.support.config import Config
 
 

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from pillarbox.ops.consumer_health import ConsumerFacts
-from pillarbox.ops.consumers import InboxFacts
-from pillarbox.ops.facts import Facts, Finding
-from pillarbox.ops.status import Status
+from pillarbox.ops.dashboard.consumers import InboxFacts
+from pillarbox.ops.queries.consumer_health import ConsumerFacts
+from pillarbox.ops.queries.snapshot import Facts, Finding
+from pillarbox.ops.status.monitor import Status
 
 _MINUTE: Final = timedelta(minutes=1)
 _CAUSES_BLOCKING_ALL_DESTINATIONS: Final = {*("no-relay", "broker-unavailable", "lock", "crash-loop", "relay-stalled")}

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from pillarbox.ops.dashboard.overview import measure_handled
-from pillarbox.ops.facts import LATE_SECONDS
-from pillarbox.ops.status import Status
+from pillarbox.ops.queries.snapshot import LATE_SECONDS
+from pillarbox.ops.status.monitor import Status
 from pillarbox.support.text.i18n import gettext, ngettext
 
 # The stage that each cause stops. Any other cause, such as a dead letter, belongs to the outbox.

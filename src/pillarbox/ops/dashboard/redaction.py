@@ -14,21 +14,21 @@ from typing import Any, Final
 
 from pydantic_core import from_json
 
-from pillarbox.ops.audit import AuditEntry
-from pillarbox.ops.consumer_health import ParkedFacts
+from pillarbox.ops.dashboard.audit import AuditEntry
 from pillarbox.ops.dashboard.options import DashboardOptions, User
-from pillarbox.ops.diagnose.parked import CAUSES_QUOTING_HANDLERS
-from pillarbox.ops.effects import EffectDetails
-from pillarbox.ops.facts import Finding
-from pillarbox.ops.failures.reading import ConsumerMatches, FailureGroup, FailureSummary
-from pillarbox.ops.previews import ConsumerReasons, FailurePreview
-from pillarbox.ops.sql import parked_health
-from pillarbox.ops.sql.deliveries import ConsumerState, DeliveryState
-from pillarbox.ops.sql.events import EventContent
-from pillarbox.ops.sql.holds import HeldKey
-from pillarbox.ops.sql.inbox import EffectRow
-from pillarbox.ops.trace import Trace
-from pillarbox.ops.trace.collect import ConsumerRecord
+from pillarbox.ops.dashboard.previews import ConsumerReasons, FailurePreview
+from pillarbox.ops.queries import parked_health
+from pillarbox.ops.queries.consumer_health import ParkedFacts
+from pillarbox.ops.queries.deliveries import ConsumerState, DeliveryState
+from pillarbox.ops.queries.events import EventContent
+from pillarbox.ops.queries.failure_groups import ConsumerMatches, FailureGroup, FailureSummary
+from pillarbox.ops.queries.holds import HeldKey
+from pillarbox.ops.queries.inbox import EffectRow
+from pillarbox.ops.queries.snapshot import Finding
+from pillarbox.ops.repair.effects import EffectDetails
+from pillarbox.ops.search.trace import Trace
+from pillarbox.ops.search.trace.collect import ConsumerRecord
+from pillarbox.ops.status.diagnose.parked import CAUSES_QUOTING_HANDLERS
 from pillarbox.support.text.masking import MASK, mask_text
 
 SENSITIVE_NAMES: Final = (

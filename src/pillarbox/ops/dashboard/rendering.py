@@ -15,17 +15,17 @@ from markupsafe import Markup, escape
 
 from pillarbox.core.retention.inbox_pruner import OLD_EVENT_DAYS
 from pillarbox.errors import InvalidEventIdError
-from pillarbox.ops import previews
-from pillarbox.ops.consumer_health import count_last_hour
+from pillarbox.ops.dashboard import previews
 from pillarbox.ops.dashboard.http import Response, link
 from pillarbox.ops.dashboard.overview import find_blocker
 from pillarbox.ops.dashboard.redaction import make_printable, mask_json
 from pillarbox.ops.dashboard.translation import Translator
-from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
-from pillarbox.ops.diagnose.relays import format_ranges, is_unresponsive
-from pillarbox.ops.facts import LATE_SECONDS
-from pillarbox.ops.find import parse_event_id
-from pillarbox.ops.states import EventState
+from pillarbox.ops.queries.consumer_health import count_last_hour
+from pillarbox.ops.queries.snapshot import LATE_SECONDS
+from pillarbox.ops.queries.states import EventState
+from pillarbox.ops.search.find import parse_event_id
+from pillarbox.ops.status.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
+from pillarbox.ops.status.diagnose.relays import format_ranges, is_unresponsive
 from pillarbox.support.text.wording import adapt_commands
 
 _CONTENT_TYPES: Final = {

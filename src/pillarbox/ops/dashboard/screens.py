@@ -9,19 +9,19 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from pillarbox.errors import InvalidEventIdError
-from pillarbox.ops import audit, coverage, holds, previews
-from pillarbox.ops.dashboard import overview
+from pillarbox.ops.dashboard import audit, holds, overview, previews
 from pillarbox.ops.dashboard.cache import SHORT_WAIT_SECONDS, CachedQuery, QueryResult
 from pillarbox.ops.dashboard.http import BAD_REQUEST, NOT_FOUND, Fields, HttpError
 from pillarbox.ops.dashboard.pipeline import build_pipeline
 from pillarbox.ops.dashboard.sources import Sources
-from pillarbox.ops.diagnose import runbooks
-from pillarbox.ops.diagnose.database import count_rewound_minutes, diagnose_database_error
-from pillarbox.ops.failures import reading
-from pillarbox.ops.find import parse_event_id
-from pillarbox.ops.sql.deliveries import add_consumer_states
-from pillarbox.ops.sql.events import EventFilter
-from pillarbox.ops.sql.relay_failures import FailureFilter
+from pillarbox.ops.queries import failure_groups
+from pillarbox.ops.queries.deliveries import add_consumer_states
+from pillarbox.ops.queries.events import EventFilter
+from pillarbox.ops.queries.relay_failures import FailureFilter
+from pillarbox.ops.search.find import parse_event_id
+from pillarbox.ops.status import coverage
+from pillarbox.ops.status.diagnose import runbooks
+from pillarbox.ops.status.diagnose.database import count_rewound_minutes, diagnose_database_error
 from pillarbox.support.text.i18n import gettext
 
 T = TypeVar("T")
@@ -85,8 +85,8 @@ def event(sources: Sources, query: Fields) -> Context:
 
 
 def failures(sources: Sources, query: Fields) -> Context:
-    read_groups = partial(reading.group_by_reason, criteria=FailureFilter(), limit=previews.MAX_GROUPED)
-    relay_groups = sources.outbox("failures", read_groups, reading.FailureGroups())
+    read_groups = partial(failure_groups.group_by_reason, criteria=FailureFilter(), limit=previews.MAX_GROUPED)
+    relay_groups = sources.outbox("failures", read_groups, failure_groups.FailureGroups())
     inboxes = _wait_for_results(sources.each_inbox("failures", previews.group_for_consumers))
     by_consumer = [(name, reasons) for name, inbox in inboxes.items() for reasons in inbox.value or ()]
     return {"relay_groups": relay_groups.result(), "inboxes": inboxes, "by_consumer": by_consumer}

@@ -14,20 +14,21 @@ from sqlalchemy import Connection
 
 from pillarbox.db.inspection import check_schema, is_inbox_only
 from pillarbox.errors import DeadlineExceededError
-from pillarbox.ops import audit, consumers, doctor
+from pillarbox.ops import doctor
+from pillarbox.ops.dashboard import audit, consumers
 from pillarbox.ops.dashboard.cache import WAIT_SECONDS, CachedQuery, QueryCache
 from pillarbox.ops.dashboard.options import DashboardOptions
-from pillarbox.ops.failures.reading import ConsumerMatches, search_consumers
-from pillarbox.ops.find import SearchResult, find
-from pillarbox.ops.reconcile import Report, Scope, reconcile
-from pillarbox.ops.sql.consumer_states import read_consumer_states
-from pillarbox.ops.sql.deliveries import ConsumerState
-from pillarbox.ops.sql.events import EventFilter
-from pillarbox.ops.status import Status
-from pillarbox.ops.systems import InboxAccess, Systems
-from pillarbox.ops.trace import Trace, trace
-from pillarbox.ops.wiring.monitoring import open_monitor
-from pillarbox.ops.wiring.systems import open_systems
+from pillarbox.ops.queries.consumer_states import read_consumer_states
+from pillarbox.ops.queries.deliveries import ConsumerState
+from pillarbox.ops.queries.events import EventFilter
+from pillarbox.ops.queries.failure_groups import ConsumerMatches, search_consumers
+from pillarbox.ops.queries.systems import InboxAccess, Systems
+from pillarbox.ops.search.find import SearchResult, find
+from pillarbox.ops.search.reconcile import Report, Scope, reconcile
+from pillarbox.ops.search.trace import Trace, trace
+from pillarbox.ops.search.wiring import open_systems
+from pillarbox.ops.status.monitor import Status
+from pillarbox.ops.status.wiring import open_monitor
 from pillarbox.support.config import Config
 from pillarbox.support.text.i18n import gettext
 

@@ -13,7 +13,7 @@ from pillarbox.support.process.clock import Clock, SystemClock
 from pillarbox.support.text.logs import get_logger
 
 if TYPE_CHECKING:
-    from pillarbox.ops.facts import Backlog, Finding
+    from pillarbox.ops.queries.snapshot import Backlog, Finding
 
 log = get_logger("pillarbox.telemetry")
 

@@ -17,7 +17,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.effects import Effects, Lookup
 from pillarbox.effects.calls import idempotency_key
 from pillarbox.errors import EffectInDoubtError, EffectPendingError, EffectRefusedError
-from pillarbox.ops.effects import Decision, resolve
+from pillarbox.ops.repair.effects import Decision, resolve
 
 WAIT = 30.0
 HEADERS = {"id": "e-1", "eventType": "order.placed", "occurredAt": "2026-01-01T00:00:00Z"}

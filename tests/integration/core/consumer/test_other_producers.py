@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, ForeignMessage, ParsedMessage, Received
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.failures.actions import ConsumerSnapshot, replay_first
+from pillarbox.ops.repair.actions import ConsumerSnapshot, replay_first
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from services import connect, maven
 from services.layout import Layout

@@ -16,7 +16,7 @@ from pillarbox import Inbox, PillarboxError, Received
 from pillarbox.core.consumer.handling.once import OnceHandler
 from pillarbox.core.inbox.checks import CheckResult, record_and_check
 from pillarbox.core.retention.inbox_selection import read_page
-from pillarbox.ops.sql import inbox as inbox_queries
+from pillarbox.ops.queries import inbox as inbox_queries
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, write_effect
 from tests.integration.core.consumer import any_driver
 from tests.integration.core.consumer.any_driver import Service

@@ -13,7 +13,7 @@ from pillarbox.core.relay.store import Settlement
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
-from pillarbox.ops.sql.facts import count_deliveries
+from pillarbox.ops.queries.facts import count_deliveries
 from pillarbox_lab.conformance.store_harness import ManualRelay
 from tests.integration.shop import installed
 from tests.state_query import STATE_QUERY

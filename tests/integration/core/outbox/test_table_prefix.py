@@ -33,7 +33,7 @@ from pillarbox.errors import (
     TablesMissingError,
     TransactionAbortedError,
 )
-from pillarbox.ops.sql.facts import count_deliveries
+from pillarbox.ops.queries.facts import count_deliveries
 from pillarbox_lab.conformance.store_harness import ManualRelay
 from tests.integration.db.migrations.revisions import CURRENT, NEXT, add_next_revision, run_script
 from tests.pruning import run

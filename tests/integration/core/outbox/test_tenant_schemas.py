@@ -8,7 +8,7 @@ from sqlalchemy import Engine, MetaData, create_engine, inspect, make_url, text
 
 from pillarbox import Event, Inbox, Outbox, install, relay_for, tables
 from pillarbox.effects import Effects
-from pillarbox.ops.status import Monitor
+from pillarbox.ops.status.monitor import Monitor
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

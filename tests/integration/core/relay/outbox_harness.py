@@ -13,7 +13,7 @@ from pillarbox.core.relay import Relay
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.db.naming import Naming
-from pillarbox.ops.status import Monitor
+from pillarbox.ops.status.monitor import Monitor
 from pillarbox.support.config.retry import RetryPolicy
 from tests.state_query import DELIVERIES
 

@@ -10,7 +10,7 @@ import pytest
 
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.core.outbox.sql import insert
-from pillarbox.ops.status import Monitor
+from pillarbox.ops.status.monitor import Monitor
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.conformance.store_harness import event
 from tests.crash.relay_harness import RelayHarness

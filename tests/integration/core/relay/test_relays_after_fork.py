@@ -18,7 +18,7 @@ from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import UsedAfterForkError
-from pillarbox.ops.sql.facts import read_backlog
+from pillarbox.ops.queries.facts import read_backlog
 from pillarbox_lab.ports import free_port
 from tests.docs.test_documentation import ROOT, blocks
 from tests.waiting import wait_until

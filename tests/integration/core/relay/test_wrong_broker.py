@@ -19,8 +19,8 @@ from pillarbox.brokers.publishing import Publisher
 from pillarbox.core.relay import Relay
 from pillarbox.errors import BrokerMismatchError
 from pillarbox.frameworks.celery import CeleryPublisher
-from pillarbox.ops import audit
-from pillarbox.ops.status import Monitor, acknowledge
+from pillarbox.ops.dashboard import audit
+from pillarbox.ops.status.monitor import Monitor, acknowledge
 from pillarbox_lab.proxy import FaultProxy
 from tests.integration.core.relay.helpers import running
 from tests.integration.core.relay.outbox_harness import FAST_SETTINGS, OutboxHarness, findings, open_outbox_harness

@@ -31,7 +31,7 @@ from pillarbox.effects import Effects
 from pillarbox.errors import ConfigError
 from pillarbox.events.message import CONTENT_TYPE, ID, OCCURRED_AT, TYPE, VERSION
 from pillarbox.ops.doctor.sql.server import REQUIRED_PRIVILEGES
-from pillarbox.ops.sql.retention import describe_unpruned_consumers
+from pillarbox.ops.queries.retention import describe_unpruned_consumers
 from pillarbox.support.config.models import RetentionConfig
 from tests.acceptance.processes import Cli
 from tests.any_broker import open_broker

@@ -8,8 +8,8 @@ import pytest
 from pillarbox import Pillarbox, Relay, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops import audit
-from pillarbox.ops.status import Monitor
+from pillarbox.ops.dashboard import audit
+from pillarbox.ops.status.monitor import Monitor
 from tests.integration.ops.events import TOMORROW, add, statuses
 from tests.sql_outbox import SUBTRACT_SECONDS, SqlOutbox
 from tests.waiting import wait_until

@@ -13,7 +13,7 @@ from pillarbox.core.retention.selection import read_scope
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import ArchiveFailedError
-from pillarbox.ops.prune_preview import preview
+from pillarbox.ops.repair.prune_preview import preview
 from pillarbox.support import faultpoints
 from pillarbox.support.process.clock import SystemClock
 from tests.integration.core.retention.event_specs import (

@@ -25,7 +25,7 @@ from pillarbox.db.schema import SCHEMA_VERSION, outbox_metadata
 from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.events.event import Event
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox.ops.sql.facts import count_deliveries
+from pillarbox.ops.queries.facts import count_deliveries
 from tests.integration.db.migrations import comparison
 from tests.integration.db.migrations.revisions import (
     ADDED_COLUMNS,

@@ -10,9 +10,9 @@ import pytest
 
 from pillarbox import install
 from pillarbox.core.inbox import heartbeats
+from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogCache
 from pillarbox.ops.telemetry.metrics import RelayCollector
-from pillarbox.ops.wiring.monitoring import collect_backlog
 from pillarbox.support.config import Config
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop, parked_event

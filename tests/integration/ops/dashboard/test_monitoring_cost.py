@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, Engine, event
 
-from pillarbox.ops.status import Monitor
-from pillarbox.ops.wiring.monitoring import collect_backlog
+from pillarbox.ops.status.monitor import Monitor
+from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.support.config import Config
 from tests.integration.ops.dashboard.harness import DashboardHarness
 from tests.waiting import wait_until

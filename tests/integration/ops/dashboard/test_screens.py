@@ -16,8 +16,8 @@ from pillarbox.db.queries.backlog import MinuteStats
 from pillarbox.ops.dashboard import Dashboard, User, overview
 from pillarbox.ops.dashboard.cache import QueryCache
 from pillarbox.ops.dashboard.translation import Translator
-from pillarbox.ops.facts import Backlog, Facts, Finding
-from pillarbox.ops.status import Status
+from pillarbox.ops.queries.snapshot import Backlog, Facts, Finding
+from pillarbox.ops.status.monitor import Status
 from tests.acceptance.incidents import APPLICATION, until
 from tests.acceptance.processes import Cli
 from tests.integration.ops.dashboard.harness import SCREENS, SECRET, DashboardHarness, DashboardPage

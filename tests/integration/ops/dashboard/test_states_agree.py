@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
+from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogReading
 from pillarbox.ops.telemetry.metrics import RelayCollector, make_renderer
-from pillarbox.ops.wiring.monitoring import collect_backlog
 from pillarbox.support.config import Config
 from tests.acceptance.processes import Inline
 from tests.integration.ops.dashboard.harness import DashboardHarness

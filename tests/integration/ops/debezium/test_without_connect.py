@@ -27,9 +27,9 @@ from pillarbox.ops.debezium.receipts import (
     write_receipts,
 )
 from pillarbox.ops.debezium.switching import use_connector, use_relays
-from pillarbox.ops.sql.deliveries import read_deliveries
-from pillarbox.ops.sql.events import get_by_row_ids
-from pillarbox.ops.sql.repair import requeue_deliveries
+from pillarbox.ops.queries.deliveries import read_deliveries
+from pillarbox.ops.queries.events import get_by_row_ids
+from pillarbox.ops.repair.sql import requeue_deliveries
 from tests.acceptance.processes import Inline
 from tests.integration.core.relay.outbox_harness import findings, open_outbox_harness
 from tests.plain_drivers import open_client

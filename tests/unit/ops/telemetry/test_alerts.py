@@ -8,7 +8,7 @@ import pytest
 import typer
 
 from pillarbox.cli.app import make_app
-from pillarbox.ops.diagnose import CAUSES, runbook, runbooks
+from pillarbox.ops.status.diagnose import CAUSES, runbook, runbooks
 from pillarbox.ops.telemetry.metrics import metric_names
 from tests.prometheus import DEPLOY, assert_alerts_fire, promtool
 

@@ -29,7 +29,7 @@ from pillarbox.events.message import RESERVED_HEADERS, from_wire
 from pillarbox.ops.dashboard import translation
 from pillarbox.ops.dashboard.redaction import mask_json
 from pillarbox.ops.doctor.sql.server import _matches_like_pattern
-from pillarbox.ops.failures.reading import reason_id
+from pillarbox.ops.queries.failure_groups import reason_id
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.logs import get_logger
 from pillarbox.support.text.masking import MAX_TEXT, mask_text, mask_whole_url, printable_json

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 from pillarbox.ops.doctor.context import CheckContext
 from pillarbox.ops.doctor.report import Evidence, Verdict
-from pillarbox.ops.facts import Finding
-from pillarbox.ops.status import Status
+from pillarbox.ops.queries.snapshot import Finding
+from pillarbox.ops.status.monitor import Status
 
 CheckFunction = Callable[[CheckContext], Iterator[Evidence]]
 

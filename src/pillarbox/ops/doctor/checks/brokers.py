@@ -16,7 +16,7 @@ from pillarbox.ops.doctor.checks.database import check_durability
 from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckContext, Database, NotApplicableError
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.ops.doctor.sql import tables
-from pillarbox.ops.sql.facts import read_mode
+from pillarbox.ops.queries.facts import read_mode
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.wording import age, counted
 

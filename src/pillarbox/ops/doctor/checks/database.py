@@ -18,7 +18,7 @@ from pillarbox.ops.doctor.connection_estimate import estimate_for_consumers, est
 from pillarbox.ops.doctor.context import CannotCheckError, CheckContext, Database, NotApplicableError
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.ops.doctor.sql import server, tables
-from pillarbox.ops.sql.facts import read_mode
+from pillarbox.ops.queries.facts import read_mode
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.wording import age, counted
 

@@ -17,11 +17,11 @@ from pillarbox.brokers.url import open_url
 from pillarbox.core.relay.store import OutageCause
 from pillarbox.db import modes
 from pillarbox.errors import ConfigError, PrometheusUnavailableError
-from pillarbox.ops.diagnose import CAUSES_THAT_STOP_RELAYS
 from pillarbox.ops.doctor.checks import check, list_findings, passed, unknown, warned
 from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckContext
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.ops.doctor.sql import tables
+from pillarbox.ops.status.diagnose import CAUSES_THAT_STOP_RELAYS
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.wording import age, counted
 

@@ -11,7 +11,7 @@ from pillarbox.ops.doctor.checks import built_in, check, failed, list_findings, 
 from pillarbox.ops.doctor.context import CannotCheckError, CheckContext, Database
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.ops.doctor.sql import server, tables
-from pillarbox.ops.status import Status
+from pillarbox.ops.status.monitor import Status
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.wording import age, counted
 

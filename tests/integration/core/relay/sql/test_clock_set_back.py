@@ -7,8 +7,8 @@ from pillarbox.core.inbox import heartbeats
 from pillarbox.core.relay.store import Span
 from pillarbox.db import clock
 from pillarbox.db.queries import incidents
-from pillarbox.ops.sql.facts import read_relays
-from pillarbox.ops.status import Monitor, acknowledge
+from pillarbox.ops.queries.facts import read_relays
+from pillarbox.ops.status.monitor import Monitor, acknowledge
 from pillarbox_lab.conformance.store_harness import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
 

@@ -1,0 +1,1 @@
+"""The queries and values that several of the operators' tools share."""

@@ -1,0 +1,318 @@
+"""Combine the consumers' heartbeats with what the broker reports about them. These functions do no I/O.
+
+Each running consumer process (an *instance*) writes a heartbeat to the consumer's database. The broker knows the
+*members* of a consumer group and the waiting messages, also of consumers that are down or use another database.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import Final, Literal, NamedTuple
+
+from pillarbox.brokers.subscriptions import Subscription
+from pillarbox.core.inbox.heartbeats import INTERVAL_SECONDS, Heartbeat
+from pillarbox.events.queue_traits import QueueTraits
+from pillarbox.ops.queries.states import StateCounts
+
+GRACE_SECONDS: Final = 20.0
+"""How long a consumer may be absent, blocked or behind before that is a finding. Restarts and bursts are shorter."""
+
+_NO_LAG_SECONDS: Final = 3.0
+_SILENT_MEMBER_SECONDS: Final = 60.0  # how long a broker may take to notice that a process was killed
+_STOPPED_MEMBER_SECONDS: Final = 20.0
+"""The same for a process that has stopped normally. If its request to leave the group is lost, Kafka lists it until its
+session expires after 10 s, and that answer may have been cached."""
+
+
+class HandlerTotals(NamedTuple):
+    """A number of applied events, and of failed attempts."""
+
+    handled: int
+    failed: int
+
+
+class ParkedGroup(NamedTuple):
+    """A consumer's parked events from one source that have the same state, and whose holds have the same state.
+
+    Attributes:
+        state: RETRY, DEAD or HELD.
+        hold: "dead" if the key's first event is a dead letter, and "backoff" if it waits for its next attempt.
+            Otherwise the events are "due" and wait only for a worker, or are "running".
+        size: The total size in bytes.
+        age: The seconds since the oldest of the events was parked.
+        overdue: The longest time in seconds for which one of the holds has been due.
+        is_pending: The events are stored as HELD, but no earlier event of their key is failing. For example, they are
+            running in a handler without a transaction.
+    """
+
+    source: str
+    state: str
+    hold: Literal["dead", "backoff", "due", "running"]
+    events: int
+    keys: int
+    size: int
+    age: float
+    overdue: float = 0.0
+    is_pending: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ParkedFacts:
+    """The events that one consumer has acknowledged to the broker, but has not finished.
+
+    Attributes:
+        database: The URL of the consumer's database, without the password.
+        errors: The error of the newest event in the states RETRY and DEAD, by state.
+        causes: The `pillarbox_inbox_parked.cause` of those events, if they have one.
+        unknown_types: Some of the event types and tasks that are parked because they have no handler.
+        parked_in_a_row: The events that were parked since the last success, or 0 if none of them has failed.
+            Only the newest 100 of each state are counted.
+        since_success: The seconds since the consumer last applied an event, if that is known.
+    """
+
+    consumer: str
+    database: str
+    groups: Sequence[ParkedGroup]
+    errors: Mapping[str, str] = field(default_factory=dict)
+    unknown_types: Sequence[str] = ()
+    parked_in_a_row: int = 0
+    since_success: float | None = None
+    causes: Mapping[str, str] = field(default_factory=dict)
+
+    def select(self, *states: str) -> list[ParkedGroup]:
+        """Return the groups in these states, or all groups."""
+        return [group for group in self.groups if group.state in states or not states]
+
+    def count(self, *states: str) -> int:
+        return sum(group.events for group in self.select(*states))
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerFacts:
+    """One consumer on one topic or queue.
+
+    Attributes:
+        name: The consumer's name. For a queue whose consumer is unknown, this is the queue's name.
+        heartbeats: The latest heartbeat of each of the consumer's current and recent instances, newest first.
+        subscription: The broker's view, or None if it is not visible.
+        readers: The heartbeats of all instances that the broker would count as members of the subscription.
+        parked: The parked events from this source.
+    """
+
+    name: str
+    source: str
+    heartbeats: Sequence[Heartbeat] = ()
+    subscription: Subscription | None = None
+    readers: Sequence[Heartbeat] = ()
+    parked: Sequence[ParkedGroup] = ()
+
+    @property
+    def running(self) -> list[Heartbeat]:
+        return [beat for beat in self.heartbeats if is_running(beat)]
+
+    @property
+    def members(self) -> int | None:
+        return self.subscription.members if self.subscription else None
+
+    @property
+    def instances(self) -> int | None:
+        """The number of running processes, or None if it is unknown."""
+        return len(self.running) if self.heartbeats else self.members
+
+    @property
+    def _traits(self) -> list[QueueTraits]:
+        return [beat.report.queues.get(self.source, QueueTraits()) for beat in self.running]
+
+    @property
+    def standby(self) -> int:
+        """The number of running instances that receive nothing, because only one instance at a time fetches."""
+        return max(0, sum(traits.leased or traits.single_active for traits in self._traits) - 1)
+
+    @property
+    def unordered_reason(self) -> str:
+        """Why the events of one key can be handled out of order, or an empty string."""
+        return max((traits.unordered_reason for traits in self._traits), default="")
+
+    @property
+    def discards(self) -> Sequence[str]:
+        """The ways in which the queue can discard events. The broker's answer is more recent than an instance's."""
+        if self.subscription and self.subscription.discards is not None:
+            return self.subscription.discards
+        return sorted({text for traits in self._traits for text in traits.discards})
+
+    @property
+    def unknown_members(self) -> int:
+        """The number of members that send no heartbeat to the database that the consumer's other instances use."""
+        accounted_for = sum(
+            beat.age < (_STOPPED_MEMBER_SECONDS if beat.report.stopped else _SILENT_MEMBER_SECONDS)
+            for beat in self.readers
+        )
+        # A frozen instance can still be a member after another one has taken over its lease.
+        all_respond = all(beat.age < 2 * INTERVAL_SECONDS for beat in self.running)
+        if all_respond and all(traits.leased for traits in self._traits):
+            accounted_for -= self.standby
+        return max(0, (self.members or 0) - accounted_for) if self.running else 0
+
+    @property
+    def counts(self) -> StateCounts:
+        if not (self.heartbeats or self.parked):  # The consumer's database is not known.
+            return StateCounts(self.in_broker, oldest_age=self.lag)
+        events = Counter[str]()
+        for group in self.parked:
+            events["PENDING" if group.is_pending else group.state] += group.events
+        pending = self._add_to_broker_count(events["PENDING"])
+        return StateCounts(pending, events["RETRY"], events["HELD"], events["DEAD"], self.lag)
+
+    @property
+    def in_broker(self) -> int | None:
+        """The messages that the consumer has not acknowledged, or None if the broker is not visible."""
+        return self.subscription.waiting if self.subscription else None
+
+    @property
+    def waiting(self) -> int | None:
+        """The lag in events, including the parked events except dead letters. None if nothing is known."""
+        return self._add_to_broker_count(sum(group.events for group in self.parked if group.state != "DEAD"))
+
+    @property
+    def ready(self) -> int | None:
+        """The part of the lag that more workers would reduce, because it waits neither for a retry nor for a replay."""
+        groups = (group for group in self.parked if group.state != "DEAD" and group.hold in ("due", "running"))
+        return self._add_to_broker_count(sum(group.events for group in groups))
+
+    def _add_to_broker_count(self, parked: int) -> int | None:
+        return (parked or None) if self.in_broker is None else self.in_broker + parked
+
+    @property
+    def lag(self) -> float | None:
+        """How many seconds the oldest waiting event has waited at least, or None if that is unknown."""
+        ages = [group.age for group in self.parked if group.state != "DEAD"]
+        return max([self._broker_lag or 0.0, *ages]) if ages else self._broker_lag
+
+    @property
+    def ready_lag(self) -> float | None:
+        """The same for the `ready` events. The wait of a parked event counts from when it became due."""
+        ages = [group.overdue for group in self.parked if group.hold == "due"]
+        return max([self._broker_lag or 0.0, *ages]) if ages else self._broker_lag
+
+    @property
+    def _broker_lag(self) -> float | None:
+        broker_age = self.subscription.oldest_age if self.subscription else None
+        # Without the management API, RabbitMQ does not count the messages that an instance has already fetched.
+        ages = [beat.report.lag for beat in self.running if len(beat.report.sources) == 1 or broker_age is None]
+        if broker_age is None:
+            return max(ages, default=0.0) or None
+        return max([broker_age, *ages])
+
+    @property
+    def rate(self) -> float | None:
+        """The messages finished per second, from all of the consumer's sources. None without heartbeats."""
+        return sum(beat.report.rate for beat in self.running) if self.heartbeats else None
+
+    @property
+    def last_hour(self) -> HandlerTotals | None:
+        """The totals for all of the consumer's sources, or None without heartbeats."""
+        return count_last_hour(self.heartbeats) if self.heartbeats else None
+
+    @property
+    def dropped_types(self) -> Counter[str]:
+        """The events without a handler that current and recent instances have dropped, for all sources."""
+        return sum((Counter(beat.report.dropped_types) for beat in self.heartbeats), Counter[str]())
+
+    @property
+    def busiest(self) -> Heartbeat | None:
+        """The instance that has been handling one message from this source for the longest time."""
+        busy = (beat for beat in self.running if beat.report.handling_source == self.source)
+        return max(busy, key=lambda beat: beat.report.handling_seconds, default=None)
+
+    @property
+    def handling_seconds(self) -> float | None:
+        """The duration of the longest handler call in progress. None without heartbeats."""
+        if not self.heartbeats:
+            return None
+        return self.busiest.report.handling_seconds if self.busiest else 0.0
+
+    @property
+    def may_drop(self) -> bool:
+        return any(beat.report.may_drop for beat in self.heartbeats)
+
+    @property
+    def should_have_all_events(self) -> bool:
+        """True if the consumer has no lag on the broker, so that it should have received all but the latest events."""
+        running, subscription = self.running, self.subscription
+        if not running or subscription is None or self.may_drop:
+            return False
+        if self.members not in (None, len(running), len(running) - self.standby):
+            return False
+        # The report of an instance that has just started or failed does not show the messages that it has fetched.
+        reports = [beat.report for beat in running]
+        if any(report.problem or report.paused or report.uptime < 2 * INTERVAL_SECONDS for report in reports):
+            return False
+        is_flowing = (
+            subscription.oldest_age is not None and subscription.waiting <= (self.rate or 0.0) * _NO_LAG_SECONDS
+        )
+        return (is_flowing or not subscription.waiting) and (self._broker_lag or 0.0) < _NO_LAG_SECONDS
+
+    @property
+    def recent_crashes(self) -> list[Heartbeat]:
+        """The instances that have ended abruptly, back to and including the latest one that ran for a while."""
+        crashed = []
+        for beat in takewhile(lambda beat: not beat.report.stopped, self.heartbeats):
+            if beat.age > 2 * INTERVAL_SECONDS:
+                crashed.append(beat)
+            if beat.report.uptime > GRACE_SECONDS:
+                break
+        return crashed
+
+
+def count_last_hour(heartbeats: Sequence[Heartbeat]) -> HandlerTotals:
+    minutes = [row for beat in heartbeats for row in beat.report.history if beat.age + row.age <= 3_600]
+    return HandlerTotals(sum(row.handled for row in minutes), sum(row.failed for row in minutes))
+
+
+def is_overdue(age: float, interval: float) -> bool:
+    """Return True if a scheduled run is missing. The last one ended `age` seconds ago, and a run itself takes time."""
+    return age > 2 * interval
+
+
+def is_running(beat: Heartbeat) -> bool:
+    return not beat.report.stopped and beat.age <= GRACE_SECONDS
+
+
+def group_by_source(heartbeats: Sequence[Heartbeat]) -> dict[tuple[str, str], list[Heartbeat]]:
+    """Group heartbeats by consumer and source, newest first. Omit sources that only replaced instances have read."""
+    by_consumer = defaultdict(list)
+    for beat in sorted(heartbeats, key=lambda beat: beat.age):
+        by_consumer[beat.consumer].append(beat)
+    return {
+        (name, source): [beat for beat in beats if source in beat.report.sources]
+        for name, beats in by_consumer.items()
+        for current in [*filter(is_running, beats)] or beats[:1]
+        for source in current.report.sources
+    }
+
+
+def combine(
+    heartbeats: Sequence[Heartbeat], subscriptions: Sequence[Subscription], schemes: set[str]
+) -> list[ConsumerFacts]:
+    """Return one entry for each consumer and source. `schemes` are the URL schemes that the queried broker has."""
+    by_name = {(subscription.consumer, subscription.source): subscription for subscription in subscriptions}
+    on_broker = [beat for beat in heartbeats if beat.report.broker in schemes]
+    consumers = []
+    for (name, source), beats in group_by_source(heartbeats).items():
+        subscription = (by_name.get((name, source)) or by_name.get(("", source))) if beats[0] in on_broker else None
+        if subscription and not subscription.consumer:  # a queue, which consumers with different names can read
+            readers = [beat for beat in on_broker if source in beat.report.sources]
+        else:
+            readers = [beat for beat in heartbeats if beat.consumer == name]
+        consumers.append(ConsumerFacts(name, source, beats, subscription, readers))
+    matched, names = [consumer.subscription for consumer in consumers], {beat.consumer for beat in on_broker}
+    consumers += [
+        ConsumerFacts(subscription.consumer or subscription.source, subscription.source, subscription=subscription)
+        for subscription in subscriptions
+        # If the consumer has heartbeats, an unmatched subscription is left over from a source that it no longer reads.
+        if subscription not in matched and subscription.consumer not in names
+    ]
+    return sorted(consumers, key=lambda consumer: (consumer.name, consumer.source))

@@ -1,0 +1,62 @@
+"""Read what the consumers of one database have done with a page of events."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from sqlalchemy import Connection, Select, literal_column, null, select, union_all
+
+from pillarbox.core.inbox import heartbeats
+from pillarbox.db.dialects import with_index
+from pillarbox.db.inspection import has_table
+from pillarbox.db.raw_sql import chunked
+from pillarbox.db.schema import inbox_event, inbox_parked, inbox_repair
+from pillarbox.ops.queries.consumer_health import group_by_source
+from pillarbox.ops.queries.deliveries import ConsumerState
+from pillarbox.ops.queries.inbox import list_consumers_with_records
+from pillarbox.ops.queries.parked_health import select_failed_states
+
+_IDS_PER_STATEMENT: Final = 200
+
+
+def read_consumer_states(connection: Connection, event_ids: Sequence[str]) -> list[ConsumerState]:
+    """Return the consumers in which these events are handled, retrying, held, dead letters or discarded.
+
+    The number of queries does not depend on the number of consumers. The database does not need to have an inbox.
+    """
+    if not (event_ids and has_table(connection, inbox_parked.name)):
+        return []
+    sources_by_consumer = defaultdict(list)
+    for consumer, source in group_by_source(heartbeats.read(connection)):
+        sources_by_consumer[consumer].append(source)
+    states: dict[tuple[str, str], ConsumerState] = {}
+    for event_id, consumer, code, source, error in _read_rows(connection, event_ids):
+        # Discarding an event also writes its inbox record, so every other state takes precedence over HANDLED.
+        if code != "HANDLED" or (event_id, consumer) not in states:
+            sources = sources_by_consumer[consumer] if source is None else [source]
+            states[event_id, consumer] = ConsumerState(event_id, consumer, code, sources, error)
+    return [*states.values()]
+
+
+def _read_rows(connection: Connection, event_ids: Sequence[str]) -> Iterator[Sequence[Any]]:
+    """Read the three tables in one statement, so that an event that is being discarded cannot appear as handled."""
+    consumers = list_consumers_with_records(connection)
+    for ids in chunked(sorted({*event_ids}), _IDS_PER_STATEMENT):
+        query = union_all(select_failed_states(ids), _select_discarded(ids), _select_handled(ids, consumers))
+        yield from connection.execute(query).all()
+
+
+def _select_discarded(event_ids: Sequence[str]) -> Select[Any]:
+    repair = inbox_repair.c
+    query = select(*repair["event_id", "consumer"], literal_column("'DISCARDED'"), null(), null())
+    return query.where(repair.event_id.in_(event_ids), repair.action.in_(("discard", "erase")))
+
+
+def _select_handled(event_ids: Sequence[str], consumers: Sequence[str]) -> Select[Any]:
+    """Naming the consumers lets the server use the primary key. A record without `applied_at` is unfinished."""
+    record = inbox_event.c
+    query = select(*record["event_id", "consumer"], literal_column("'HANDLED'"), null(), null())
+    query = query.where(record.consumer.in_(consumers), record.event_id.in_(event_ids), record.applied_at.is_not(None))
+    return with_index(query, inbox_event)

@@ -1,0 +1,283 @@
+"""List, search and group the failures of the relay, or of one consumer.
+
+A failure is a dead letter, or an event that waits for a retry. With the argument `consumer`, the connection must lead
+to the database of that consumer's inbox. Without it, the functions read the outbox, where an event can have one failure
+for each destination.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import Connection, select
+
+from pillarbox.db.clock import aware
+from pillarbox.db.inspection import has_table
+from pillarbox.db.schema import inbox_parked, outbox_event
+from pillarbox.errors import FailureNotFoundError
+from pillarbox.events.message import Message
+from pillarbox.ops.queries import consumer_failures
+from pillarbox.ops.queries.consumer_failures import ConsumerFailureRow, ParkedMessage
+from pillarbox.ops.queries.events import EventFilter, RepairRecord, read_repairs
+from pillarbox.ops.queries.relay_failures import (
+    FailureFilter,
+    FailureRow,
+    count_held,
+    iter_failed_rows,
+    read_failed_or_discarded,
+)
+
+Selection = FailureFilter | Sequence[str]
+"""A filter, or event IDs."""
+
+EXAMPLES_PER_GROUP: Final = 20
+
+_NUMBERS_AND_IDS: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|\d[\d,.]*")
+_MAX_GROUPS: Final = 1_000
+
+
+class FailureSummary(NamedTuple):
+    """An event that the relay could not publish, or that a consumer could not process.
+
+    Attributes:
+        event_id: If the event was deleted from the outbox, this has the form `row:<row ID>`.
+        destination: For a consumer, the topic or queue that it reads.
+        state: DEAD or RETRY. `read_details` also returns the relay's DISCARDED and a consumer's HELD events.
+        consumer: None for the relay.
+        cause: The kind of failure, as stored in `pillarbox_parked` or `pillarbox_inbox_parked`.
+        due_at: The time of the next attempt. Only `read_page` and `read_details` set this and `held`.
+        held: The number of later events with the same key that wait for this event.
+    """
+
+    event_id: str
+    event_type: str
+    destination: str
+    destination_no: int
+    attempts: int
+    error: str
+    error_at: datetime | None
+    replays: int
+    state: str
+    consumer: str | None
+    cause: str | None
+    key: str | None
+    due_at: datetime | None = None
+    held: int | None = None
+
+
+class FailureDetails(NamedTuple):
+    message: Message | ParkedMessage
+    failures: list[FailureSummary]
+    repairs: list[RepairRecord]
+    traceback: str = ""
+
+
+def read_page(
+    connection: Connection, criteria: Selection, limit: int, offset: int = 0, consumer: str | None = None
+) -> tuple[list[FailureSummary], int]:
+    """Skip up to `offset` failures. Return the next `limit` failures, and the number that was skipped."""
+    if consumer is None:
+        rows = iter_failed_rows(connection, criteria, include_deleted=True)
+        skipped = sum(1 for _ in islice(rows, offset))
+        return _add_relay_holds(connection, [*islice(rows, limit)]), skipped
+    parked_rows = consumer_failures.iter_failed_rows(connection, consumer, criteria)
+    skipped = sum(1 for _ in islice(parked_rows, offset))
+    return _add_consumer_holds(connection, consumer, [*islice(parked_rows, limit)]), skipped
+
+
+def _add_relay_holds(connection: Connection, rows: Sequence[FailureRow]) -> list[FailureSummary]:
+    return [
+        from_outbox_row(row)._replace(due_at=row.due_at and aware(row.due_at), held=count_held(connection, row))
+        for row in rows
+    ]
+
+
+def _add_consumer_holds(
+    connection: Connection, consumer: str, rows: Sequence[ConsumerFailureRow]
+) -> list[FailureSummary]:
+    holds = consumer_failures.read_holds(connection, consumer, [row.key_hash for row in rows])
+    by_head = {hold.head_event_id: hold for hold in holds}
+    return [
+        failure._replace(due_at=hold.due_at, held=hold.waiting) if (hold := by_head.get(failure.event_id)) else failure
+        for failure in map(from_parked_row, rows)
+    ]
+
+
+class ConsumerMatches(NamedTuple):
+    """The consumers' failures that match `criteria`. If `complete` is False, there are older ones."""
+
+    criteria: EventFilter
+    failures: list[FailureSummary]
+    complete: bool = True
+
+
+def search_consumers(
+    connection: Connection, criteria: EventFilter, limit: int, consumer: str | None = None
+) -> ConsumerMatches:
+    """Return the newest matching failures of one or all consumers. The database does not need to have an inbox."""
+    if not has_table(connection, inbox_parked.name):
+        return ConsumerMatches(criteria, [])
+    rows = consumer_failures.search(connection, criteria, limit + 1, consumer)
+    return ConsumerMatches(criteria, [*map(from_parked_row, rows[:limit])], complete=len(rows) <= limit)
+
+
+def read_details(connection: Connection, event_id: str, *, consumer: str | None = None) -> FailureDetails | None:
+    """Return the details of a failed or discarded event, or of any event that the consumer has parked.
+
+    Raises:
+        FailureNotFoundError: The event was deleted from the outbox (PB-050).
+    """
+    if consumer is not None:
+        return _read_parked_details(connection, consumer, event_id)
+    if not (rows := read_failed_or_discarded(connection, event_id)):
+        return None
+    event = connection.execute(select(outbox_event).where(outbox_event.c.id == rows[0].id)).one_or_none()
+    if event is None:
+        raise FailureNotFoundError(
+            f"The event of {event_id} was deleted manually. Only its error remains: {rows[0].error}.",
+            fix=f"Run `pillarbox failures discard {event_id}`. `prune --keep-dead` then removes the row.",
+        )
+    repairs = read_repairs(connection, event.id, limit=None)
+    return FailureDetails(_to_message(event), _add_relay_holds(connection, rows), repairs)
+
+
+def _read_parked_details(connection: Connection, consumer: str, event_id: str) -> FailureDetails | None:
+    rows = consumer_failures.read_rows(connection, consumer, [event_id])
+    message = consumer_failures.read_message(connection, consumer, event_id)
+    if message is None or not rows:
+        return None
+    return FailureDetails(
+        message,
+        _add_consumer_holds(connection, consumer, rows),
+        consumer_failures.read_repairs(connection, consumer, event_id),
+        consumer_failures.read_tracebacks(connection, consumer, [event_id]).get(event_id, ""),
+    )
+
+
+def from_outbox_row(row: FailureRow) -> FailureSummary:
+    event = row.name, row.event_type or "", row.destination.name, row.destination_no
+    attempts = row.attempts, row.error, aware(row.error_at), row.replays
+    return FailureSummary(*event, *attempts, row.state, None, row.cause, row.key)
+
+
+def from_parked_row(row: ConsumerFailureRow) -> FailureSummary:
+    event = row.event_id, row.event_type or "", row.source, 0
+    attempts = row.attempts, row.error, row.error_at, row.replays
+    return FailureSummary(*event, *attempts, row.state, row.consumer, row.cause, row.key)
+
+
+def _to_message(event: Any) -> Message:
+    return Message(
+        event.event_id,
+        event.event_type,
+        event.schema_version,
+        event.aggregate_type,
+        event.aggregate_id,
+        event.event_key,
+        aware(event.occurred_at),
+        event.headers,
+        event.content_type,
+        bytes(event.payload),
+        event.destination,
+        event.routing_key,
+    )
+
+
+# Grouping by error
+
+
+@dataclass(slots=True)
+class FailureGroup:
+    """One owner's failures with the same type and destination, whose errors differ only in numbers and IDs.
+
+    Attributes:
+        event_type: None if the events were deleted, or are malformed messages without a type.
+        error: The error of the first failure.
+        event_id: The event ID of the first failure.
+        reason_id: See `reason_id`.
+        dead: The number of dead letters among the `count` failures.
+        examples: The first failures.
+    """
+
+    consumer: str | None
+    event_type: str | None
+    destination: str
+    reason_id: str
+    error: str
+    event_id: str
+    last_at: datetime
+    count: int = 0
+    dead: int = 0
+    examples: list[FailureSummary] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class FailureGroups:
+    """Groups of failures (`reasons`), largest first. `complete` is False if a limit may have left failures out."""
+
+    reasons: tuple[FailureGroup, ...] = ()
+    complete: bool = True
+
+    @property
+    def counted(self) -> int:
+        return sum(group.count for group in self.reasons)
+
+    @classmethod
+    def merge(cls, parts: Sequence[FailureGroups]) -> FailureGroups:
+        reasons = sorted((group for part in parts for group in part.reasons), key=lambda group: -group.count)
+        return cls(tuple(reasons), all(part.complete for part in parts))
+
+
+def reason_id(error: str) -> str:
+    """Return a short hash that is the same for errors that differ only in numbers and IDs."""
+    return hashlib.sha256(_NUMBERS_AND_IDS.sub("#", error).encode()).hexdigest()[:16]
+
+
+class Grouper:
+    """Sorts failures into at most 1,000 groups."""
+
+    def __init__(self) -> None:
+        self.complete = True
+        self._groups: dict[object, FailureGroup] = {}
+
+    def add(self, failure: FailureSummary) -> None:
+        at = failure.error_at
+        assert at is not None  # Only a held event has no time.
+        key = (failure.consumer, failure.event_type or None, failure.destination, reason_id(failure.error))
+        if (group := self._groups.get(key)) is None:
+            if len(self._groups) >= _MAX_GROUPS:
+                self.complete = False
+                return
+            group = self._groups[key] = FailureGroup(*key, failure.error, failure.event_id, at)
+        group.count += 1
+        group.dead += failure.state == "DEAD"
+        group.last_at = max(at, group.last_at)
+        if len(group.examples) < EXAMPLES_PER_GROUP:
+            group.examples.append(failure)
+
+    def result(self) -> FailureGroups:
+        return FailureGroups(tuple(sorted(self._groups.values(), key=lambda group: -group.count)), self.complete)
+
+
+def group_by_reason(
+    connection: Connection, criteria: FailureFilter, *, limit: int, consumer: str | None = None
+) -> FailureGroups:
+    """Group the oldest `limit` dead letters and the oldest `limit` retries by error."""
+    grouper = Grouper()
+    for in_state in (replace(criteria, state=state) for state in criteria.states):
+        if consumer is None:
+            failures = map(from_outbox_row, iter_failed_rows(connection, in_state, include_deleted=True))
+        else:
+            failures = map(from_parked_row, consumer_failures.iter_failed_rows(connection, consumer, in_state))
+        for count, failure in enumerate(failures, 1):
+            grouper.add(failure)
+            if count == limit:
+                grouper.complete = False
+                break
+    return grouper.result()

@@ -1,0 +1,1 @@
+"""Change events: replay, discard, requeue, redirect or erase them, and resolve their external effects."""

@@ -1,0 +1,261 @@
+"""Replay, discard or release the failures of the relay, or of one consumer.
+
+An action has two steps. `take_snapshot` records which failures match, so that the operator can confirm them. `apply`
+then changes exactly those. Events that fail after the snapshot are left out.
+"""
+
+from __future__ import annotations
+
+import time
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from functools import partial
+from itertools import islice
+from typing import Final, Literal, NamedTuple
+
+from sqlalchemy import Connection
+
+from pillarbox.core.inbox import operator_actions
+from pillarbox.db import clock as database_clock
+from pillarbox.db.clock import aware
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.events.partitions import UNORDERED
+from pillarbox.ops.queries import consumer_failures, relay_failures
+from pillarbox.ops.queries.consumer_failures import ConsumerFailureRow
+from pillarbox.ops.queries.deliveries import read_deliveries
+from pillarbox.ops.queries.events import get_by_row_ids
+from pillarbox.ops.queries.failure_groups import FailureSummary, Grouper, Selection, from_outbox_row, from_parked_row
+from pillarbox.ops.queries.relay_failures import PAGE_SIZE, FailureRow
+from pillarbox.ops.queries.retention import count_old_events
+from pillarbox.ops.repair import sql as repair_sql
+from pillarbox.support.process.clock import Clock, SystemClock
+
+Action = Literal["replay", "discard", "release"]
+"""A replay gives a dead letter a new set of attempts, and makes a retry due now. A discard ends all attempts. A release
+lets the later events of a key overtake its dead letter."""
+
+BATCH_SIZE: Final = 200
+"""The maximum number of failures changed in one transaction."""
+
+REPLAY_RATE: Final = 500.0
+"""The default number of replays per second."""
+
+_POLL_INTERVAL: Final = 0.2
+
+
+class Unfinished(NamedTuple):
+    """A replayed event that has not succeeded. `has_failed` is False while it still waits for its attempt."""
+
+    event_id: str
+    state: str
+    error: str | None
+    has_failed: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RelayFailureSnapshot:
+    """A fixed set of the relay's failures, stored compactly (11 bytes each). It supports `len` and slicing.
+
+    Attributes:
+        was_dead: For each failure, 1 if it was a dead letter, and 0 if it was being retried.
+        last_failed_at: The time of the latest failure in the set. To continue an interrupted action, even in another
+            process, pass this time to `take_snapshot`. The new snapshot then excludes later failures.
+        possibly_delivered: The number of events that the broker may have received, because it did not respond to
+            an attempt.
+        old_events: The number of events that consumers may have pruned from their inboxes.
+    """
+
+    row_ids: Sequence[int] = field(repr=False)
+    destination_nos: Sequence[int] = field(repr=False)
+    was_dead: Sequence[int] = field(repr=False)
+    last_failed_at: datetime | None
+    possibly_delivered: int = 0
+    old_events: int = 0
+
+    @classmethod
+    def of(cls, connection: Connection, rows: Iterable[FailureRow]) -> RelayFailureSnapshot:
+        row_ids, destination_nos, was_dead, remaining = array("q"), array("h"), array("b"), iter(rows)
+        last_failed_at, possibly_delivered, old_events = None, 0, 0
+        while page := list(islice(remaining, PAGE_SIZE)):
+            row_ids.extend(row.id for row in page)
+            destination_nos.extend(row.destination_no for row in page)
+            was_dead.extend(row.state == "DEAD" for row in page)
+            latest = aware(max(row.error_at for row in page))
+            last_failed_at = max(latest, last_failed_at or latest)
+            possibly_delivered += relay_failures.count_possibly_delivered(connection, page)
+            old_events += count_old_events(connection, (row.id for row in page))
+        return cls(row_ids, destination_nos, was_dead, last_failed_at, possibly_delivered, old_events)
+
+    def __len__(self) -> int:
+        return len(self.row_ids)
+
+    def __getitem__(self, part: slice) -> RelayFailureSnapshot:
+        return replace(
+            self, row_ids=self.row_ids[part], destination_nos=self.destination_nos[part], was_dead=self.was_dead[part]
+        )
+
+    def apply(self, connection: Connection, action: Action, by: str, reason: str) -> int:
+        """Change the rows that are still the same failure, and return their number."""
+        was_dead = dict(zip(zip(self.row_ids, self.destination_nos, strict=True), self.was_dead, strict=True))
+        rows = [
+            row
+            for row in relay_failures.read_by_row_ids(connection, self.row_ids)
+            if (row.id, row.destination_no) in was_dead
+            and _is_same_failure(row, was_dead[row.id, row.destination_no], self.last_failed_at)
+        ]
+        changes = {
+            "replay": repair_sql.replay_rows,
+            "discard": repair_sql.discard_rows,
+            "release": repair_sql.release_rows,
+        }
+        return changes[action](connection, rows, by=by, reason=reason)
+
+    def read_first(self, connection: Connection, replayed_at: datetime) -> Unfinished | None:
+        """Return the state of the first event after its replay, or None if it has succeeded."""
+        deliveries = read_deliveries(connection, get_by_row_ids(connection, [self.row_ids[0]]))
+        first = next((state for state in deliveries if state.destination_no == self.destination_nos[0]), None)
+        if first is None or first.state == "SENT":  # None: the event was published and has already been pruned.
+            return None
+        has_failed = first.state == "DEAD" or (first.state == "RETRY" and (first.at or replayed_at) > replayed_at)
+        return Unfinished(first.event.event_id, first.state, first.error, has_failed)
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerSnapshot:
+    """Like `RelayFailureSnapshot`, for a consumer's failures."""
+
+    consumer: str
+    event_ids: Sequence[str] = field(repr=False)
+    was_dead: Sequence[int] = field(repr=False)
+    last_failed_at: datetime | None
+    possibly_delivered: int = 0  # The inbox prevents duplicates.
+    old_events: int = 0  # The records and effects of a parked event are never pruned.
+
+    @classmethod
+    def of(cls, consumer: str, rows: Iterable[ConsumerFailureRow]) -> ConsumerSnapshot:
+        found = {row.event_id: (row.state == "DEAD", row.error_at) for row in rows}
+        last_failed_at = max((at for _, at in found.values() if at), default=None)
+        return cls(consumer, [*found], [int(is_dead) for is_dead, _ in found.values()], last_failed_at)
+
+    def __len__(self) -> int:
+        return len(self.event_ids)
+
+    def __getitem__(self, part: slice) -> ConsumerSnapshot:
+        return replace(self, event_ids=self.event_ids[part], was_dead=self.was_dead[part])
+
+    def apply(self, connection: Connection, action: Action, by: str, reason: str) -> int:
+        was_dead = dict(zip(self.event_ids, self.was_dead, strict=True))
+        rows = consumer_failures.lock_rows(connection, self.consumer, self.event_ids)
+        rows = [row for row in rows if _is_same_failure(row, was_dead[row.event_id], self.last_failed_at)]
+        dead = [row.event_id for row in rows if row.state == "DEAD"]
+        retrying = [row.event_id for row in rows if row.state == "RETRY"]
+        act = partial(operator_actions.act, connection, self.consumer, by=operator_actions.Operator(by, reason))
+        if action == "replay":
+            return len(act(dead, "replay")) + len(act(retrying, "retry"))
+        if action == "release":
+            return len(act([row.event_id for row in rows if row.key_hash < UNORDERED], "release"))
+        return len(act(dead + retrying, "discard"))
+
+    def read_first(self, connection: Connection, replayed_at: datetime) -> Unfinished | None:
+        event_id = self.event_ids[0]
+        rows = consumer_failures.read_rows(connection, self.consumer, [event_id])
+        if not rows and (new_id := consumer_failures.find_new_id(connection, self.consumer, event_id)):
+            event_id, rows = new_id, consumer_failures.read_rows(connection, self.consumer, [new_id])
+        for row in rows:
+            # The first failure is the result, because the consumer would retry the event for hours.
+            has_failed = row.state == "DEAD" or _failed_after(row, replayed_at)
+            return Unfinished(event_id, row.state, row.error, has_failed)
+        is_discarded = consumer_failures.is_discarded(connection, self.consumer, event_id)
+        return Unfinished(event_id, "DISCARDED", None, has_failed=False) if is_discarded else None
+
+
+FailureSnapshot = RelayFailureSnapshot | ConsumerSnapshot
+
+
+def _is_same_failure(row: FailureRow | ConsumerFailureRow, was_dead: int, last_failed_at: datetime | None) -> bool:
+    """A retry is expected to fail again. A dead letter changes only if another operator has acted on it."""
+    return not was_dead or (row.state == "DEAD" and not _failed_after(row, last_failed_at))
+
+
+def _failed_after(row: FailureRow | ConsumerFailureRow, cutoff: datetime | None) -> bool:
+    return cutoff is not None and row.error_at is not None and aware(row.error_at) > cutoff
+
+
+def take_snapshot(
+    connection: Connection,
+    selection: Selection,
+    *,
+    dead_by: datetime | None = None,
+    consumer: str | None = None,
+    only: Callable[[FailureSummary], bool] | None = None,
+) -> tuple[FailureSnapshot, Grouper]:
+    """Record the selected failures, and group them by error.
+
+    With `dead_by`, include only the events that had become dead letters by that time. With `only`, include only the
+    failures for which that function returns True.
+    """
+    grouper = Grouper()
+
+    def accept(row: FailureRow | ConsumerFailureRow) -> bool:
+        if dead_by is not None and (row.state != "DEAD" or _failed_after(row, dead_by)):
+            return False
+        failure = from_outbox_row(row) if isinstance(row, FailureRow) else from_parked_row(row)
+        if only is not None and not only(failure):
+            return False
+        grouper.add(failure)
+        return True
+
+    if consumer is None:
+        rows = relay_failures.iter_failed_rows(connection, selection)
+        return RelayFailureSnapshot.of(connection, filter(accept, rows)), grouper
+    parked_rows = consumer_failures.iter_failed_rows(connection, consumer, selection)
+    return ConsumerSnapshot.of(consumer, filter(accept, parked_rows)), grouper
+
+
+def apply(
+    transactions: Transactions,
+    snapshot: FailureSnapshot,
+    action: Action,
+    *,
+    by: str,
+    reason: str,
+    rate: float = 0.0,
+    clock: Clock | None = None,
+    sleep: Callable[[float], None] = time.sleep,
+) -> Iterator[int]:
+    """Change up to `rate` failures per second (0 means no limit), yielding the size of each committed batch.
+
+    A dead letter that another operator has replayed or discarded in the meantime is skipped, even if it has failed
+    again. If the caller stops iterating early, the committed batches stay changed.
+
+    Raises:
+        ConfigError: `by` is empty or too long (PB-001).
+    """
+    repair_sql.check_operator_name(by)
+    clock = clock or SystemClock()
+    size = BATCH_SIZE if rate <= 0 else max(1, min(BATCH_SIZE, int(rate)))
+    for batch in (snapshot[start : start + size] for start in range(0, len(snapshot), size)):
+        started = clock.monotonic()  # The rate is applied per batch, so a slow batch is not followed by a burst.
+        if changed := transactions.write(partial(batch.apply, action=action, by=by, reason=reason)):
+            yield changed
+            if rate > 0:
+                sleep(max(0.0, started + changed / rate - clock.monotonic()))
+
+
+def replay_first(
+    transactions: Transactions, snapshot: FailureSnapshot, timeout: float, *, by: str, reason: str
+) -> tuple[int, Unfinished | None]:
+    """Replay only the first event (a canary), and wait up to `timeout` seconds until it succeeds or fails.
+
+    Returns:
+        The number of replayed events (0 or 1), and the event's state unless it was published or processed.
+    """
+    replayed_at, deadline = transactions.read(database_clock.read), time.monotonic() + timeout
+    replayed = sum(apply(transactions, snapshot[:1], "replay", by=by, reason=reason))
+    while True:
+        first = transactions.read(partial(snapshot.read_first, replayed_at=replayed_at))
+        if first is None or first.has_failed or first.state == "DISCARDED" or time.monotonic() > deadline:
+            return replayed, first
+        time.sleep(_POLL_INTERVAL)

@@ -1,0 +1,289 @@
+"""Erase the payloads, headers and error messages of one aggregate's events, for a data protection request.
+
+The events' rows remain with an empty payload, so that `trace` and `reconcile` can still account for the events. They
+also keep their aggregate ID, so an erasure that was interrupted can be repeated.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import ColumnElement, Connection, Table, case, select, update
+
+from pillarbox.core.inbox import operator_actions
+from pillarbox.db import modes
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.inspection import has_table
+from pillarbox.db.queries.audit_log import Action
+from pillarbox.db.queries.backlog import PARKED_STATES
+from pillarbox.db.queries.event_rows import ERASED_CONTENT_TYPE, read_partition_count
+from pillarbox.db.raw_sql import chunked, execute
+from pillarbox.db.schema import (
+    inbox_audit,
+    inbox_effect,
+    inbox_erasure,
+    inbox_parked,
+    inbox_repair,
+    outbox_archive,
+    outbox_archive_delivery,
+    outbox_attempt,
+    outbox_audit,
+    outbox_event,
+    outbox_hold,
+    outbox_parked,
+    outbox_repair,
+)
+from pillarbox.errors import UnsentEventsError
+from pillarbox.ops.queries import events
+from pillarbox.ops.queries.deliveries import DeliveryState, read_deliveries
+from pillarbox.ops.queries.events import EventFilter, EventRow, in_list
+from pillarbox.ops.queries.facts import read_mode
+from pillarbox.ops.repair import sql as repair_sql
+from pillarbox.ops.repair.unsent import read_queued, remove_queued
+from pillarbox.support.text.wording import counted
+
+ERASED: Final = "(erased)"
+"""The text that replaces an error message or an operator's reason."""
+
+_BATCH_SIZE: Final = 200
+_SCAN_SIZE: Final = 10_000
+_FINAL_STATES: Final = ("SENT", "DISCARDED", "CANCELED")
+_EMPTY_EVENT: Final = {"payload": b"", "headers": None, "content_type": ERASED_CONTENT_TYPE}
+
+
+class AggregateEvents(NamedTuple):
+    """The events of one aggregate in one outbox.
+
+    Attributes:
+        archived_ids: The IDs of its events in `pillarbox_archive`.
+        unsent: The number of its unsent deliveries in each state.
+        destinations: The destinations that may have received its events.
+    """
+
+    events: list[EventRow]
+    archived_ids: list[str]
+    unsent: Counter[str]
+    destinations: set[str]
+
+    @property
+    def event_ids(self) -> set[str]:
+        return {*(event.event_id for event in self.events), *self.archived_ids}
+
+
+@dataclass(frozen=True, slots=True)
+class Erasure:
+    """Erases one aggregate. Call `find` on every outbox and `find_parked` on every inbox, then the other methods.
+
+    Attributes:
+        cancel_unsent: Cancel the aggregate's scheduled events and discard its other unsent ones, instead of refusing.
+    """
+
+    aggregate_type: str
+    aggregate_id: str
+    by: str
+    reason: str
+    cancel_unsent: bool = False
+
+    def find(self, transactions: Transactions) -> AggregateEvents:
+        """Search the outbox and its archive tables in short transactions. The aggregate's columns have no index.
+
+        Raises:
+            UnsentEventsError: The aggregate has unsent events that may not or cannot be canceled (PB-159).
+        """
+        criteria = EventFilter(aggregate_type=self.aggregate_type, aggregate_id=self.aggregate_id)
+        row_ids = transactions.read(partial(events.row_ids_between, since=None))
+        windows = events.scan_oldest_first(
+            transactions,
+            row_ids,
+            lambda conn, window: read_deliveries(conn, events.search_window(conn, criteria, window, len(window))),
+        )
+        deliveries = [delivery for _, found in windows for delivery in found if self._is_exact_match(delivery.event)]
+        if unsent := sorted({delivery.event for delivery in deliveries if delivery.state not in _FINAL_STATES}):
+            transactions.read(partial(self._read_unsent, batch=unsent))
+        archive = outbox_archive.c
+        is_match = (archive.aggregate_type == self.aggregate_type) & (archive.aggregate_id == self.aggregate_id)
+        rows = _scan(transactions, outbox_archive, "destination", "aggregate_type", "aggregate_id", where=is_match)
+        archived = [*filter(self._is_exact_match, rows)]
+        return AggregateEvents(
+            sorted({delivery.event for delivery in deliveries}),
+            [row.event_id for row in archived],
+            Counter(delivery.state for delivery in deliveries if delivery.state not in _FINAL_STATES),
+            {delivery.destination.name for delivery in deliveries if delivery.state not in ("SCHEDULED", "CANCELED")}
+            | {row.destination for row in archived},
+        )
+
+    def erase_outbox(self, transactions: Transactions, found: AggregateEvents) -> None:
+        """Erase the events from the outbox's tables, one batch per transaction."""
+        repair_sql.check_operator_name(self.by)
+        action = self._new_action()
+        transactions.write(partial(action.record, count=0))
+        for batch in chunked(found.events, _BATCH_SIZE):
+            transactions.write(partial(self._erase_events, batch=batch, action=action))
+        # This also covers the events that a pruner has archived since the search.
+        for event_ids in chunked(sorted(found.event_ids), _BATCH_SIZE):
+            transactions.write(partial(_erase_archived, event_ids=event_ids))
+        transactions.write(partial(action.record, count=len(found.archived_ids)))
+        if found.event_ids:
+            transactions.write(partial(_erase_audit_texts, table=outbox_audit, event_ids=found.event_ids))
+
+    def find_parked(self, transactions: Transactions, event_ids: Collection[str] = ()) -> list[tuple[str, str]]:
+        """Return the consumer and ID of each parked event that belongs to the aggregate or has one of these IDs.
+
+        A parked event can outlive its row in the outbox, or come from another producer.
+        """
+        rows = _scan(transactions, inbox_parked, "consumer", "aggregate_type", "aggregate_id", key="event_id")
+        return [(row.consumer, row.event_id) for row in rows if row.event_id in event_ids or self._is_exact_match(row)]
+
+    def erase_parked(self, transactions: Transactions, event_ids: Collection[str]) -> int:
+        """Delete these events from the consumers' parked events, and return the number of deleted rows."""
+        if not transactions.read(lambda connection: has_table(connection, inbox_erasure.name)):
+            return 0
+        # A running handler may fail and park its event at any time. A consumer reads `pillarbox_inbox_erasure` again
+        # after it has parked an event. These rows are committed before the search, so either the consumer or the search
+        # finds it.
+        for batch in chunked(sorted(event_ids), _BATCH_SIZE):
+            transactions.write(partial(_record_erasure, event_ids=batch))
+        ids_by_consumer, count = defaultdict(list), 0
+        for consumer, event_id in self.find_parked(transactions, event_ids):
+            ids_by_consumer[consumer].append(event_id)
+        erase = partial(operator_actions.act, action="erase", by=operator_actions.Operator(self.by, self.reason))
+        for consumer, parked_ids in ids_by_consumer.items():
+            for batch in chunked(parked_ids, _BATCH_SIZE):
+                count += len(transactions.write(partial(erase, consumer=consumer, event_ids=batch)))
+        erased_ids = {*event_ids}.union(*ids_by_consumer.values())
+        for batch in chunked(sorted(erased_ids), _BATCH_SIZE):
+            transactions.write(partial(_erase_action_texts, event_ids=batch))
+        transactions.write(partial(_erase_audit_texts, table=inbox_audit, event_ids=erased_ids))
+        return count
+
+    def erase_inbox(self, transactions: Transactions, event_ids: Collection[str], *, dry_run: bool) -> int:
+        """Erase the stored results and errors of these events' effects, and return the number of effects."""
+        rows = _scan(transactions, inbox_effect, "event_id") if event_ids else ()
+        effect_ids = [row.effect_id for row in rows if row.event_id in event_ids]
+        action = self._new_action()
+        for batch in () if dry_run else chunked(effect_ids, _BATCH_SIZE):
+            transactions.write(partial(_erase_effects, effect_ids=batch, action=action))
+        return len(effect_ids)
+
+    def _is_exact_match(self, event: Any) -> bool:
+        """MySQL and MariaDB ignore trailing spaces in a comparison, so a query can also return other aggregates."""
+        return bool(event.aggregate_type == self.aggregate_type and event.aggregate_id == self.aggregate_id)
+
+    def _new_action(self) -> Action:
+        return Action("erase", f"{self.aggregate_type} {self.aggregate_id}", self.by, self.reason)
+
+    def _read_unsent(self, connection: Connection, batch: Sequence[EventRow]) -> list[DeliveryState]:
+        """Return the unsent deliveries if they can be canceled. Otherwise raise UnsentEventsError."""
+        unsent = [delivery for delivery in read_deliveries(connection, batch) if delivery.state not in _FINAL_STATES]
+        if unsent and not self.cancel_unsent:
+            raise UnsentEventsError(
+                f"The aggregate has {counted(len({delivery.event for delivery in unsent}), 'unsent event')}, such as"
+                f" {unsent[0].event.event_id} ({unsent[0].state})."
+            )
+        pending_ids = {delivery.event.id for delivery in unsent if delivery.state == "PENDING"}
+        if pending_ids and read_mode(connection) == modes.DEBEZIUM:
+            raise UnsentEventsError(
+                f"The aggregate has {counted(len(pending_ids), 'event')} that Debezium may still publish."
+                " Such events cannot be canceled.",
+                fix="Run `pillarbox debezium confirm`, and try again.",
+            )
+        return unsent
+
+    def _erase_events(self, connection: Connection, batch: Sequence[EventRow], action: Action) -> None:
+        row_ids = [event.id for event in batch]
+        if self._read_unsent(connection, batch) or read_queued(connection, row_ids):
+            remove_queued(connection, row_ids)
+        is_head = in_list(outbox_hold.c.head_id, row_ids)
+        connection.execute(update(outbox_hold).where(is_head).values(reason=ERASED))
+        is_parked = outbox_parked.c.state.in_(PARKED_STATES) & in_list(outbox_parked.c.id, row_ids)
+        connection.execute(update(outbox_parked).where(is_parked, outbox_parked.c.error != "").values(error=ERASED))
+        connection.execute(update(outbox_event).where(in_list(outbox_event.c.id, row_ids)).values(_EMPTY_EVENT))
+        # The events are locked now, so `requeue` cannot queue them any more. It may have done so just before.
+        if unsent := self._read_unsent(connection, batch):
+            if any(delivery.state != "ORPHAN" for delivery in unsent):
+                raise UnsentEventsError("An event was queued again during the erasure.", fix="Repeat the command.")
+            repair_sql.insert_parked(connection, unsent, read_partition_count(connection), state="DISCARDED")
+        connection.execute(update(outbox_attempt).where(in_list(outbox_attempt.c.id, row_ids)).values(error=ERASED))
+        is_repair = in_list(outbox_repair.c.id, row_ids)
+        connection.execute(update(outbox_repair).where(is_repair).values(error=ERASED, reason=ERASED))
+        action.record(connection, len(batch))
+
+
+def _scan(
+    transactions: Transactions, table: Table, *columns: str, where: ColumnElement[bool] | None = None, key: str = ""
+) -> Iterator[Any]:
+    """Yield the key and these columns of each matching row, in short transactions. The table is optional.
+
+    `key` names an indexed text column, and defaults to the primary key.
+    """
+    (column,) = [table.c[key]] if key else table.primary_key
+
+    def read_page(connection: Connection, after: str) -> tuple[Sequence[Any], str | None]:
+        query = select(column, *table.c[columns]).where(column > after).order_by(column)
+        last = connection.scalar(query.offset(_SCAN_SIZE - 1).limit(1))
+        query = query if last is None else query.where(column <= last)
+        return connection.execute(query if where is None else query.where(where)).all(), last
+
+    after = "" if transactions.read(lambda connection: has_table(connection, table.name)) else None
+    while after is not None:
+        rows, after = transactions.read(partial(read_page, after=after))
+        yield from rows
+
+
+def _erase_archived(connection: Connection, event_ids: Sequence[str]) -> None:
+    if has_table(connection, outbox_archive.name):
+        connection.execute(update(outbox_archive).where(outbox_archive.c.event_id.in_(event_ids)).values(_EMPTY_EVENT))
+        has_error = outbox_archive_delivery.c.event_id.in_(event_ids), outbox_archive_delivery.c.error != ""
+        connection.execute(update(outbox_archive_delivery).where(*has_error).values(error=ERASED))
+
+
+def _erase_audit_texts(connection: Connection, table: Table, event_ids: Collection[str]) -> None:
+    """Erase the reasons and details of the operators' actions on these event IDs.
+
+    After a replay that failed again, the detail is the event's error. The entry does not say which event that was, so
+    the details of all such entries are erased.
+    """
+    entry = table.c
+    query = select(*entry["action_id", "event_id", "outcome", "reason", "detail"])
+    is_candidate = entry.event_id.is_not(None) | (entry.outcome == "failed_again")
+    for row in connection.execute(query.where(is_candidate)).all():
+        erased = ["detail"] if row.outcome == "failed_again" else []
+        if row.event_id in event_ids:
+            erased = ["detail", "reason"]
+        if changes := {name: ERASED for name in erased if getattr(row, name)}:
+            connection.execute(update(table).where(entry.action_id == row.action_id).values(changes))
+
+
+def _record_erasure(connection: Connection, event_ids: Sequence[str]) -> None:
+    dialect = dialect_of(connection)
+    rows = ", ".join([f"(?, {dialect.now})"] * len(event_ids))
+    on_conflict = dialect.on_conflict_update("event_id", ["erased_at"])
+    execute(
+        connection, f"INSERT INTO pillarbox_inbox_erasure (event_id, erased_at) VALUES {rows}{on_conflict}", *event_ids
+    )
+
+
+def _erase_action_texts(connection: Connection, event_ids: Sequence[str]) -> None:
+    """Erase the errors and reasons that were recorded when operators retried, replayed or discarded parked events."""
+    statement = update(inbox_repair).where(inbox_repair.c.event_id.in_(event_ids), inbox_repair.c.action != "erase")
+    connection.execute(statement.values(error=ERASED, reason=ERASED))
+
+
+def _erase_effects(connection: Connection, effect_ids: Sequence[str], action: Action) -> None:
+    """Erase the texts but keep each effect's state, so that a redelivered event does not repeat the call."""
+    effect, resolution = inbox_effect.c, inbox_audit.c
+
+    def replace(column: ColumnElement[Any], replacement: str = ERASED) -> ColumnElement[Any]:
+        return case((column.is_not(None), replacement))
+
+    answer = replace(effect.answer, "null")  # An answer is JSON.
+    statement = update(inbox_effect).where(effect.effect_id.in_(effect_ids))
+    connection.execute(statement.values(answer=answer, refusal=replace(effect.refusal), error=replace(effect.error)))
+    statement = update(inbox_audit).where(resolution.effect_id.in_(effect_ids))
+    connection.execute(statement.values(reason=ERASED, error=replace(resolution.error)))
+    action.record_in_inbox(connection, len(effect_ids))

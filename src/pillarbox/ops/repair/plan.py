@@ -1,0 +1,192 @@
+"""Plan an action on the failures of the relay and of all consumers, so that it can be shown before it is applied."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import partial
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection
+
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.raw_sql import chunked
+from pillarbox.ops.queries import consumer_failures, relay_failures
+from pillarbox.ops.queries.deliveries import read_deliveries
+from pillarbox.ops.queries.events import get_by_event_ids
+from pillarbox.ops.queries.failure_groups import FailureGroups, FailureSummary, Selection
+from pillarbox.ops.queries.failures import Failures, Owner
+from pillarbox.ops.queries.relay_failures import FailureFilter
+from pillarbox.ops.queries.states import STATE_NAMES
+from pillarbox.ops.repair import actions, requeue, unsent
+from pillarbox.ops.repair import sql as repair_sql
+from pillarbox.ops.repair.actions import Action, FailureSnapshot, Unfinished
+from pillarbox.ops.search.find import TimeOrAge, resolve_time
+
+NO_SUCH_EVENT: Final = "no such event"
+
+_EVENT_DELETED: Final = "its event was deleted, so it can only be discarded"
+_ANY_TIME: Final = datetime.max.replace(tzinfo=UTC)
+
+
+class Applied(NamedTuple):
+    """The number of changed events, and the canary that stopped a replay, if any."""
+
+    changed: int
+    canary: Unfinished | None = None
+
+
+@dataclass(slots=True)
+class Plan:
+    """The events that an action will change. `len` returns their number.
+
+    Attributes:
+        groups: The failures in `snapshots`, grouped by error.
+        orphans: The orphans that were selected by ID. They can be replayed or discarded like dead letters.
+        waiting: The events that were selected by ID for a discard, and wait to be published without having failed.
+        left_out: The selected IDs that the action does not apply to, each with the event's state.
+        old_events: For a replay, the number of events that consumers may have pruned from their inboxes.
+    """
+
+    action: Action
+    snapshots: list[tuple[Owner, FailureSnapshot]] = field(default_factory=list)
+    groups: FailureGroups = field(default_factory=FailureGroups)
+    orphans: list[str] = field(default_factory=list)
+    waiting: list[str] = field(default_factory=list)
+    left_out: dict[str, str] = field(default_factory=dict)
+    old_events: int = 0
+
+    def __len__(self) -> int:
+        return sum(len(snapshot) for _, snapshot in self.snapshots) + len(self.orphans) + len(self.waiting)
+
+    @property
+    def possibly_delivered(self) -> int:
+        return sum(snapshot.possibly_delivered for _, snapshot in self.snapshots)
+
+    @property
+    def last_failed_at(self) -> datetime | None:
+        return max(filter(None, (snapshot.last_failed_at for _, snapshot in self.snapshots)), default=None)
+
+    def apply(
+        self,
+        *,
+        by: str,
+        reason: str,
+        rate: float = 0.0,
+        canary_timeout: float | None = None,
+        on_progress: Callable[[int, int], None] = lambda _changed, _total: None,
+    ) -> Applied:
+        """Change the events, and record each change in the audit log.
+
+        Args:
+            rate: The maximum number of events per second. 0 means no limit.
+            canary_timeout: For a replay, first replay one event of each owner. Continue only if each succeeds within
+                this many seconds.
+        """
+        changed, remaining = 0, self.snapshots
+        if canary_timeout is not None and self.action == "replay":
+            for owner, snapshot in (pair for pair in self.snapshots if pair[1]):
+                count, canary = actions.replay_first(owner.transactions, snapshot, canary_timeout, by=by, reason=reason)
+                changed += count
+                if canary:
+                    return Applied(changed, canary)
+            remaining = [(owner, snapshot[1:]) for owner, snapshot in self.snapshots]
+        for owner, snapshot in remaining:
+            if owner.consumer is None:
+                # This comes first, because discarding a failure lets the relay publish the events behind it.
+                changed += self._discard_waiting(owner.transactions, by, reason)
+            for count in actions.apply(owner.transactions, snapshot, self.action, by=by, reason=reason, rate=rate):
+                changed += count
+                on_progress(changed, len(self))
+            if owner.consumer is None:
+                changed += self._apply_to_orphans(owner.transactions, by, reason)
+        return Applied(changed)
+
+    def _apply_to_orphans(self, outbox: Transactions, by: str, reason: str) -> int:
+        if self.action == "replay":
+            orphans = requeue.find_orphans_by_id(outbox, self.orphans)
+            return requeue.requeue(outbox, orphans, by=by, reason=reason).requeued
+        count = 0
+        for batch in chunked(self.orphans, actions.BATCH_SIZE):
+            count += outbox.write(partial(repair_sql.discard, names=batch, by=by, reason=reason))
+        return count
+
+    def _discard_waiting(self, outbox: Transactions, by: str, reason: str) -> int:
+        count = 0
+        for batch in chunked(self.waiting, actions.BATCH_SIZE):
+            count += len(outbox.write(partial(unsent.discard_waiting, event_ids=batch, by=by, reason=reason)))
+        return count
+
+
+def make_plan(
+    failures: Failures,
+    action: Action,
+    selection: Selection,
+    dead_by: TimeOrAge | None = None,
+    *,
+    only: Callable[[FailureSummary], bool] | None = None,
+) -> Plan:
+    """Find the selected failures.
+
+    Args:
+        dead_by: Find only the events that had become dead letters by that time.
+        only: Find only the failures for which this function returns True, and no orphans or waiting events.
+    """
+    plan = Plan(action)
+    if not isinstance(selection, FailureFilter):
+        selection = _classify_ids(failures, plan, [*dict.fromkeys(selection)])
+    if only is not None:
+        plan.orphans, plan.waiting = [], []
+    if action == "release":  # It applies only to dead letters.
+        dead_by = dead_by or _ANY_TIME
+    for owner in failures.owners:
+        cutoff = None if dead_by is None else resolve_time(owner.transactions, dead_by)
+        read = partial(actions.take_snapshot, selection=selection, dead_by=cutoff, consumer=owner.consumer, only=only)
+        snapshot, grouper = owner.transactions.read(read)
+        plan.snapshots.append((owner, snapshot))
+        plan.groups = FailureGroups.merge([plan.groups, grouper.result()])
+        if action == "replay" and owner.consumer is None:
+            orphans = requeue.find_orphans_by_id(owner.transactions, plan.orphans) if plan.orphans else ()
+            plan.old_events += snapshot.old_events + requeue.count_old(owner.transactions, orphans)
+    return plan
+
+
+def _classify_ids(failures: Failures, plan: Plan, event_ids: Sequence[str]) -> list[str]:
+    """Return the IDs of the events that have failed, and add the others to the plan's lists."""
+    states, relay_states = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+    for batch in chunked(event_ids, relay_failures.PAGE_SIZE):
+        for transactions, consumer in failures.owners:
+            for event_id, state in transactions.read(partial(_read_states, event_ids=batch, consumer=consumer)):
+                states[event_id].add(state)
+                if consumer is None:
+                    relay_states[event_id].add(state)
+    accepted = {"replay": {"DEAD", "RETRY"}, "discard": {"DEAD", "RETRY", _EVENT_DELETED}, "release": {"DEAD"}}
+    failed = []
+    for event_id in event_ids:
+        if states[event_id] & accepted[plan.action]:
+            failed.append(event_id)
+        elif relay_states[event_id] == {"ORPHAN"} and plan.action != "release":
+            plan.orphans.append(relay_failures.normalize_name(event_id))
+        elif relay_states[event_id].intersection(unsent.WAITING_TO_SEND) and plan.action == "discard":
+            plan.waiting.append(relay_failures.normalize_name(event_id))
+        else:
+            names = sorted(STATE_NAMES.get(state, state) for state in states[event_id])
+            plan.left_out[event_id] = " and ".join(names) or NO_SUCH_EVENT
+    return failed
+
+
+def _read_states(connection: Connection, event_ids: Sequence[str], consumer: str | None) -> list[tuple[str, str]]:
+    """Return pairs of an event ID and one of its states."""
+    if consumer is not None:
+        return [(row.event_id, row.state) for row in consumer_failures.read_rows(connection, consumer, event_ids)]
+    given = {relay_failures.normalize_name(event_id): event_id for event_id in event_ids}
+    failed = relay_failures.iter_failed_rows(connection, event_ids)
+    states = [(row.name, row.state if row.event_id else _EVENT_DELETED) for row in failed]
+    others = get_by_event_ids(connection, sorted(given.keys() - dict(states)))
+    # A retry that is not among the failures was replayed or requeued, and only waits for a relay.
+    states += [
+        (row.event.event_id, row.state.replace("RETRY", "PENDING")) for row in read_deliveries(connection, others)
+    ]
+    return [(given[name], state) for name, state in states if name in given]

@@ -1,0 +1,191 @@
+"""Change the destination of unsent events, for example because its name is misspelled.
+
+The redirected deliveries stay in `pillarbox_parked`, behind a released hold on the new destination. The relay therefore
+treats them like events after an outage: it publishes them in order, and before the newer events of that destination.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from sqlalchemy import Connection, bindparam, literal, null, or_, select, text, update
+
+from pillarbox.core.relay.store import EVERY_KEY
+from pillarbox.db import clock, modes
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.dialects import dialect_of, with_index
+from pillarbox.db.queries.audit_log import Action
+from pillarbox.db.queries.event_rows import WAITING_STATES, destination_of, read_highest_id, read_partition_count
+from pillarbox.db.schema import outbox_event, outbox_hold, outbox_parked, outbox_ready
+from pillarbox.errors import ConfigError, UnsupportedWithDebeziumError
+from pillarbox.events.destination import Topic
+from pillarbox.events.partitions import hash_of
+from pillarbox.ops.queries.facts import read_mode
+from pillarbox.ops.repair.sql import check_operator_name, write_audit_records
+from pillarbox.ops.repair.unsent import revoke_leases, update_parked
+
+BATCH_SIZE: Final = 1_000
+"""The most deliveries that one transaction changes. The transaction makes the partition's relay wait."""
+
+_event: Final = outbox_event.c
+
+
+@dataclass(frozen=True, slots=True)
+class Redirect:
+    """Redirects the unsent deliveries of the destination `old`, including scheduled ones and dead letters, to `new`.
+
+    Raises:
+        ConfigError: The two names are equal, or `by` is empty or too long (PB-001).
+        NoDestinationError: `new` is not a valid name.
+    """
+
+    old: str
+    new: str
+    by: str
+    reason: str
+
+    def __post_init__(self) -> None:
+        check_operator_name(self.by)
+        if Topic(self.new).name == self.old:
+            raise ConfigError(f"Both destinations are {self.old!r}.", fix="Pass the wrong name, then the right name.")
+
+    def count(self, transactions: Transactions) -> int:
+        """Return the number of deliveries that `run` would redirect."""
+        partition_nos, highest_id = transactions.read(_read_scope)
+        return sum(
+            transactions.read(lambda conn, no=no: sum(1 for _ in self._iter_rows(conn, no, highest_id)))  # type: ignore[misc]
+            for no in partition_nos
+        )
+
+    def run(self, transactions: Transactions) -> int:
+        """Redirect the deliveries that exist now, and return their number. It is safe to interrupt and to repeat this.
+
+        Raises:
+            UnsupportedWithDebeziumError: Debezium publishes the outbox (PB-114).
+        """
+        partition_nos, highest_id = transactions.read(_read_scope)
+        action = Action("redirect", f"{self.old} → {self.new}", self.by, self.reason)
+        total = 0
+        for partition_no in partition_nos:
+            read_batch = partial(self._read_batch, partition_no=partition_no, highest_id=highest_id)
+            while transactions.read(read_batch):  # Leave the relay alone if its partition has nothing to redirect.
+                redirect = partial(self._redirect_batch, partition_no=partition_no, read=read_batch, action=action)
+                total += transactions.write(redirect)
+        return total
+
+    def _read_batch(self, connection: Connection, partition_no: int, highest_id: int) -> list[Any]:
+        """Return one row more than fits into a batch, which shows whether the batch is the last one."""
+        return [*self._iter_rows(connection, partition_no, highest_id, BATCH_SIZE + 1)][: BATCH_SIZE + 1]
+
+    def _iter_rows(
+        self, connection: Connection, partition_no: int, highest_id: int, enough: int | None = None
+    ) -> Iterator[Any]:
+        """Yield a partition's unsent deliveries, the oldest of each key first. Stop some time after `enough` rows."""
+        in_json = _event.more_destinations.contains(json.dumps(self.old, ensure_ascii=False), autoescape=True)
+        parked_columns = select(*outbox_parked.c["state", "cause", "error"])
+        queries = {
+            outbox_parked: parked_columns.where(outbox_parked.c.state.in_((*WAITING_STATES, "DEAD"))),
+            outbox_ready: select(literal("PENDING").label("state"), null().label("cause"), literal("").label("error")),
+        }
+        matches = 0
+        for table, columns in queries.items():
+            query = (
+                with_index(columns, table)
+                .add_columns(*table.c["partition_no", "key_hash", "id", "destination_no", "attempts"])
+                .add_columns(_event.destination, _event.more_destinations)
+                .select_from(table.join(outbox_event, _event.id == table.c.id))
+                .where(table.c.partition_no == partition_no, table.c.id <= highest_id)
+                .where(or_((table.c.destination_no == 0) & (_event.destination == self.old), in_json))
+                .order_by(*table.primary_key)
+            )
+            offset, page_size = 0, 10 * BATCH_SIZE if enough is None else enough
+            while enough is None or matches < enough:
+                page = connection.execute(query.offset(offset).limit(page_size)).all()
+                for row in page:
+                    if destination_of(row.destination_no, row.destination, None, row.more_destinations)[0] == self.old:
+                        matches += 1
+                        yield row
+                if len(page) < page_size:
+                    break
+                offset += page_size
+
+    def _redirect_batch(
+        self,
+        connection: Connection,
+        partition_no: int,
+        read: Callable[[Connection], list[Any]],
+        action: Action,
+    ) -> int:
+        revoke_leases(connection, [partition_no])
+        remaining = read(connection)
+        if not (rows := remaining[:BATCH_SIZE]):
+            return 0
+        failed = [row for row in rows if row.state not in ("SCHEDULED", "PENDING")]
+        if len(remaining) == len(rows):
+            _release_holds(connection, partition_no, self.old)
+        if failed:
+            _add_released_hold(connection, partition_no, self.new, min(row.id for row in failed))
+        # A row that an operator has discarded in the meantime must stay discarded.
+        is_unsent, new_hash = outbox_parked.c.state != "DISCARDED", hash_of(self.new)
+        update_parked(connection, [row for row in rows if row.state == "SCHEDULED"], destination_hash=new_hash)
+        held = {"state": "HELD", "due_at": None, "attempts": 0, "cause": None, "error": f"redirected from {self.old}"}
+        update_parked(connection, failed, where=is_unsent, destination_hash=new_hash, **held)
+        _rename_destination(connection, rows, self.new)
+        history = [
+            {"id": row.id, "destination_no": row.destination_no, "attempts": row.attempts}
+            | {"cause": row.cause, "error": row.error or f"waiting for {self.old}"}
+            for row in rows
+        ]
+        write_audit_records(connection, history, "redirect", self.by, self.reason)
+        action.record(connection, len(rows))
+        return len(rows)
+
+
+def _read_scope(connection: Connection) -> tuple[range, int]:
+    """Return the partition numbers and the highest row ID."""
+    if read_mode(connection) == modes.DEBEZIUM:
+        raise UnsupportedWithDebeziumError(
+            "Debezium reads each event's destination from the transaction log, so events cannot be redirected.",
+            fix="Create the topic, and add it to the sources of your consumers.",
+        )
+    return range(read_partition_count(connection)), read_highest_id(connection)
+
+
+def _release_holds(connection: Connection, partition_no: int, destination: str) -> None:
+    """Release a destination's holds. The relay removes each of them when it finds that no event is left behind it."""
+    matches = outbox_hold.c.partition_no == partition_no, outbox_hold.c.destination_hash == hash_of(destination)
+    connection.execute(update(outbox_hold).where(*matches).values(mode="drain", due_at=text(clock.now(connection))))
+
+
+def _add_released_hold(connection: Connection, partition_no: int, destination: str, head_id: int) -> None:
+    """Add a released hold on the whole destination, unless the destination already has a hold."""
+    dialect = dialect_of(connection)
+    sql = (
+        "INSERT INTO pillarbox_hold (partition_no, key_hash, destination_hash, mode, head_id, due_at,"
+        " since, destination,"
+        f" reason) VALUES ({partition_no:d}, {EVERY_KEY}, {hash_of(destination):d}, 'drain', {head_id:d},"
+        f" {dialect.now}, {dialect.now}, :destination, 'redirected'){dialect.on_conflict_ignore('head_id')}"
+    )
+    connection.execute(text(sql), {"destination": destination})
+
+
+def _rename_destination(connection: Connection, rows: Sequence[Any], name: str) -> None:
+    """Change the destination's name in the events. The routing key stays the same."""
+    if first_ids := sorted(row.id for row in rows if row.destination_no == 0):
+        connection.execute(update(outbox_event).where(_event.id.in_(first_ids)).values(destination=name))
+    others: dict[int, list[list[str | None]]] = {}
+    for row in rows:
+        if row.destination_no > 0:
+            others.setdefault(row.id, json.loads(row.more_destinations))[row.destination_no - 1][0] = name
+    if others:
+        connection.execute(
+            update(outbox_event).where(_event.id == bindparam("row_id")),
+            [
+                {"row_id": row_id, "more_destinations": json.dumps(pairs, ensure_ascii=False, separators=(",", ":"))}
+                for row_id, pairs in sorted(others.items())
+            ],
+        )

@@ -1,0 +1,93 @@
+"""Find the relay and the consumers whose failures an operator can list and repair."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import NamedTuple
+
+from pillarbox.db.connections.credentials import Database, url_of
+from pillarbox.db.errors import parse_url
+from pillarbox.db.inspection import is_inbox_only
+from pillarbox.errors import FailureNotFoundError
+from pillarbox.ops.queries.failures import Failures, Owner
+from pillarbox.ops.queries.inbox import list_consumers
+from pillarbox.ops.repair.dead_letters import DeadLetters
+from pillarbox.support.config import Config
+from pillarbox.support.config.models import DEFAULT_OUTBOX
+from pillarbox.wiring.databases import open_installation, open_tables, resolve_database
+
+
+class FailureDatabases(NamedTuple):
+    """The configured database, whether to read its inbox, and further databases that have an inbox."""
+
+    config: Config
+    with_inbox: bool = True
+    inboxes: Sequence[Database] = ()
+
+
+def assign_inboxes(outboxes: Mapping[str, Config], inboxes: Sequence[Database]) -> dict[str, FailureDatabases]:
+    """Assign each inbox to one outbox, so that no failure is listed twice. The first gets the separate inboxes."""
+    if inboxes and not any(config.database for config in outboxes.values()):
+        outboxes = {DEFAULT_OUTBOX: Config(database=inboxes[0])}
+    assigned, seen = {}, set()
+    for name, config in outboxes.items():
+        location = _locate(resolve_database(config))  # Outboxes with different table prefixes share an inbox.
+        assigned[name] = FailureDatabases(config, with_inbox=location not in seen)
+        seen.add(location)
+    separate = {_locate(inbox): inbox for inbox in inboxes if _locate(inbox) not in seen}
+    first = next(iter(assigned))
+    return assigned | {first: assigned[first]._replace(inboxes=[*separate.values()])}
+
+
+def _locate(database: Database) -> str:
+    url = parse_url(url_of(database))
+    return str(url.set(drivername=url.get_backend_name()))
+
+
+@contextmanager
+def open_failures(databases: FailureDatabases, consumer: str | None = None) -> Iterator[Failures]:
+    """Connect to the databases, and provide the failures of the relay and of all consumers, or of only one consumer.
+
+    Raises:
+        FailureNotFoundError: The consumer has never run on these databases (PB-050).
+    """
+    with ExitStack() as stack:
+        main = stack.enter_context(open_installation(databases.config))
+        inboxes = [stack.enter_context(open_tables(Config(database=inbox), "inbox")) for inbox in databases.inboxes]
+        owners = [
+            Owner(inbox, name)
+            for inbox in ([main, *inboxes] if databases.with_inbox else inboxes)
+            for name in inbox.read(partial(list_consumers, optional=True)) or ()
+        ]
+        if consumer is None:
+            yield Failures(owners if main.read(is_inbox_only) else [Owner(main), *owners])
+        elif selected := [owner for owner in owners if owner.consumer == consumer]:
+            yield Failures(selected)
+        else:
+            known = ", ".join(str(owner.consumer) for owner in owners) or "none"
+            raise FailureNotFoundError(
+                f"The database has no consumer {consumer!r}. Its consumers are: {known}.",
+                fix="Check the name. If the consumer has its own database, use that one (in a command: --inbox URL).",
+            )
+
+
+def dead_letters_for(database: Database, *, table_prefix: str = "") -> DeadLetters:
+    """Access the dead letters of the relay and of all consumers in a database. This does not connect yet.
+
+    Args:
+        database: An ``Engine``, an ``AsyncEngine`` or a URL. The database needs an outbox, an inbox, or both.
+        table_prefix: The same prefix as that of the ``Outbox``. Defaults to no prefix.
+
+    Returns:
+        A `pillarbox.ops.DeadLetters`, which lists, shows, replays and discards them.
+
+    Example:
+        >>> from pillarbox import install
+        >>> applied = install("sqlite:///shop.db")
+        >>> dead_letters_for("sqlite:///shop.db").list()
+        []
+    """
+    config = Config(database=database, table_prefix=table_prefix)
+    return DeadLetters(partial(open_failures, FailureDatabases(config)))

@@ -1,0 +1,1 @@
+"""Search for events: `pillarbox find`, `trace` and `reconcile`."""

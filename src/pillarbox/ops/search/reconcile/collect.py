@@ -1,0 +1,437 @@
+"""Collect the data for a reconciliation, which compares the outbox, the business table, the broker and the inboxes.
+
+These systems are read in that order. Each event ID that is found is saved as an `Observation` in a scratch SQLite file.
+To apply an event means to process it in a consumer.
+
+A source is anything that is read separately: the outbox, a topic, a user's query, or a part of an inbox. Each source
+has its own checkpoint, so an interrupted run can be resumed. A system that could not be read completely is left out of
+the `Expectations`, and no event is reported as missing from it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, Final
+
+from sqlalchemy import Connection
+
+from pillarbox.brokers.consuming import TopicReader
+from pillarbox.core.inbox import event_types, heartbeats
+from pillarbox.db import clock
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries.audit_log import read_responses
+from pillarbox.errors import SourceMissingError
+from pillarbox.events.destination import Destination
+from pillarbox.ops.queries import events, inbox, parked_health
+from pillarbox.ops.queries.deliveries import DeliveryState, read_deliveries, read_oldest_published
+from pillarbox.ops.queries.events import EventFilter, EventRow
+from pillarbox.ops.queries.states import STATE_NAMES
+from pillarbox.ops.queries.systems import (
+    BROKER,
+    NO_INBOX,
+    Gap,
+    InboxAccess,
+    OutboxAccess,
+    Systems,
+    build_unreadable_broker_gap,
+    record_failure,
+)
+from pillarbox.ops.search.find import TimeOrAge
+from pillarbox.ops.search.reconcile.classify import ConsumerState, Expectations, TopicState
+from pillarbox.ops.search.reconcile.consumers import ConsumerRecords, ConsumerScope, join_names
+from pillarbox.ops.search.reconcile.scratch import Observation, ScratchStore
+from pillarbox.ops.search.reconcile.user_query import stream_event_ids
+
+_TIME_MARGIN: Final = timedelta(seconds=60)
+"""Business rows precede their events and clocks differ, so other systems are read from this long before `since`."""
+
+_SAMPLE_SIZE: Final = 500
+"""How many of the newest events, and how many of the oldest, are sampled to find the outbox's topics and consumers.
+
+The sample is needed because the period to compare may have no events, for example after a restore.
+"""
+
+_MAX_RETIREMENTS: Final = 1_000
+_FINISHED: Final = True  # the checkpoint of a source that was read completely
+
+_Batches = Iterator[tuple[Sequence[Observation], object]]
+"""Batches of observations. Each comes with a checkpoint, which is where reading continues after that batch."""
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """The options of a reconciliation.
+
+    Attributes:
+        since: The start of the period to compare.
+        business: A query on the business tables whose first column is an event ID.
+        applied: For each consumer, a query on the tables that its handler writes. The first column is an event ID.
+        topics: Topics to read in addition to those that the outbox has published to.
+        grace: The number of seconds that a consumer may take to apply an event.
+        outboxes: The names of the outboxes to check, which must have the same broker. Defaults to all.
+    """
+
+    since: TimeOrAge = timedelta(hours=1)
+    business: str | None = None
+    applied: Mapping[str, str] = field(default_factory=dict)
+    topics: tuple[str, ...] = ()
+    grace: float = 60.0
+    outboxes: tuple[str, ...] = ()
+
+
+class Collector:
+    """Reads all systems once. An error from an outbox is raised. Anything else that cannot be checked is a `Gap`.
+
+    Args:
+        outboxes: The outboxes to check.
+        since: The start of the period, by the clock of the first outbox's database.
+        on_progress: Receives the number of rows that this run has read so far.
+
+    Attributes:
+        gaps: The systems that could not be read.
+        unchecked: The published events that may be missing from a consumer, although its inbox was read.
+    """
+
+    def __init__(
+        self,
+        systems: Systems,
+        outboxes: Sequence[OutboxAccess],
+        scope: Scope,
+        store: ScratchStore,
+        since: datetime,
+        on_progress: Callable[[int], None],
+    ) -> None:
+        self.gaps = list(systems.unavailable)
+        self.unchecked: list[Gap] = []
+        self._systems = systems
+        self._outboxes = outboxes
+        self._outbox = outboxes[0]  # Its clock and its broker apply to all outboxes.
+        self._scope = scope
+        self._store = store
+        self._since = since
+        self._on_progress = on_progress
+        self._rows_read = 0
+
+    def collect(self, row_ids: Mapping[str, range], started_at: float) -> Expectations:
+        """Store the events with these row IDs and the contents of the other systems. `started_at` is a Unix time."""
+        broker = self._outbox.broker
+        sample: list[EventRow] = []
+        for outbox in self._outboxes:
+            size = max(_SAMPLE_SIZE // len(self._outboxes), 20)
+            sample += outbox.transactions.read(partial(_read_sample, below=row_ids[outbox.name].stop, size=size))
+        with broker.open_reader() if broker and broker.open_reader else nullcontext() as reader:
+            for outbox in self._outboxes:
+                self._read_outbox(
+                    outbox, row_ids[outbox.name], reader.topic_of if reader else lambda destination: destination.name
+                )
+            business_was_read = self._read_business_rows()
+            topics = self._read_topics(reader, {destination for event in sample for destination in event.destinations})
+        records = self._read_inboxes([event.event_id for event in sample])
+        consumers = self._decide_expected_events(records)
+        business_matches = self._store.matching_routes("business") if business_was_read else []
+        if business_was_read and not business_matches:
+            self.gaps.append(Gap("business", "the query returns no event from this period"))
+        return Expectations(
+            in_flight_after=started_at - self._scope.grace,
+            pruned_before=max(outbox.transactions.read(self._read_pruned_before) for outbox in self._outboxes),
+            topics=topics,
+            consumers=consumers,
+            business_types={(match.route.event_type, match.route.routing_key) for match in business_matches},
+            unrelated_consumers={
+                name for name, state in consumers.items() if not (records[name].uses_outbox or state.routes)
+            },
+        )
+
+    # The outbox and the user's queries
+
+    def _read_outbox(self, outbox: OutboxAccess, row_ids: range, topic_of: Callable[[Destination], str]) -> None:
+        def read_window(connection: Connection, window: range) -> list[Observation]:
+            rows = events.search_window(connection, EventFilter(since=self._since), window, len(window), ascending=True)
+            deliveries = read_deliveries(connection, rows)
+            return [_observe_delivery(delivery, topic_of(delivery.destination)) for delivery in deliveries]
+
+        def read_batches(first_id: int | None) -> _Batches:
+            remaining = range(first_id or row_ids.start, row_ids.stop)
+            for next_id, observations in events.scan_oldest_first(outbox.transactions, remaining, read_window):
+                yield observations, next_id
+
+        self._read_resumable(f"outbox {outbox.name}", read_batches)
+
+    def _read_pruned_before(self, connection: Connection) -> float:
+        """Return the Unix time before which events may have been pruned.
+
+        This is the start of the retention period. If the table shows that pruning has gone further, for example with a
+        shorter `--keep`, it is the time of the oldest published event that remains.
+        """
+        oldest = read_oldest_published(connection)
+        # `oldest` is (row ID, time). If row 1 still exists, nothing has been pruned.
+        pruned_until = oldest[1].timestamp() if oldest and oldest[0] > 1 else 0.0
+        return max(pruned_until, clock.read(connection).timestamp() - self._outbox.keep)
+
+    def _read_business_rows(self) -> bool:
+        if self._scope.business is None:
+            self.gaps.append(Gap("business", "no query was given (--business SQL)"))
+            return False
+        with record_failure("business", self.gaps):
+            for outbox in self._outboxes:
+                self._run_user_query(
+                    outbox.transactions, self._scope.business, "business", "", f"business {outbox.name}"
+                )
+            return True
+        return False
+
+    def _run_user_query(self, transactions: Transactions, sql: str, system: str, name: str, source: str) -> None:
+        """Store the rows of a user's query. Such a query cannot be resumed, so it starts again if interrupted."""
+        if self._store.read_checkpoint(source) is _FINISHED:
+            return
+        since = self._compute_start_time(transactions)
+
+        def save(event_ids: list[str]) -> None:
+            self._save(
+                source, "started", [Observation(event_id, system, name, detail=source) for event_id in event_ids]
+            )
+
+        def run(connection: Connection) -> None:
+            if self._store.read_checkpoint(source):
+                self._store.delete_observations(system, source)
+            stream_event_ids(connection, sql, since, save)
+
+        transactions.read(run)
+        self._store.save(source, _FINISHED)
+
+    # The broker
+
+    def _read_topics(self, reader: TopicReader | None, sampled: set[Destination]) -> dict[str, TopicState]:
+        if reader is None:
+            self.gaps.append(build_unreadable_broker_gap(self._outbox.broker))
+            return {}
+        receipt_offsets, topics = self._store.lowest_offsets(), {}
+        required = {*receipt_offsets, *self._scope.topics}
+        names = {*required, *map(reader.topic_of, sampled)}
+        if not names:
+            self.gaps.append(Gap(BROKER, "the outbox has no topics to read (--topic NAME)"))
+        with record_failure(BROKER, self.gaps):
+            for name in sorted(names):
+                try:
+                    topics[name] = self._read_topic(reader, name, receipt_offsets.get(name, {}))
+                except SourceMissingError as error:
+                    self.gaps.append(Gap(f"topic {name}", error.message, failed=name in required))
+        return topics
+
+    def _read_topic(self, reader: TopicReader, topic: str, receipt_offsets: Mapping[int, int | None]) -> TopicState:
+        def offsets_to_read() -> dict[int, range]:
+            # Record timestamps come from a relay's clock, which may be wrong. The outbox's receipts (records of
+            # published events) contain offsets. If a receipt has a lower offset than the search by timestamp
+            # finds, start at the receipt's offset.
+            retained, wanted = reader.offsets(topic), reader.offsets(topic, self._since - _TIME_MARGIN)
+            for partition, offsets in wanted.items():
+                if (lowest := receipt_offsets.get(partition)) is not None:
+                    wanted[partition] = range(max(retained[partition].start, min(offsets.start, lowest)), offsets.stop)
+            return wanted
+
+        def read_batches(checkpoint: list[list[int]] | None) -> _Batches:
+            # The checkpoint has one [partition, next offset, end offset] list for each partition.
+            remaining = offsets_to_read() if checkpoint is None else {row[0]: range(*row[1:]) for row in checkpoint}
+            for batch in reader.read(topic, dict(remaining)):
+                observations = []
+                for record in batch:
+                    remaining[record.partition] = range(record.offset + 1, remaining[record.partition].stop)
+                    if record.event_id:
+                        observations.append(
+                            Observation(record.event_id, "broker", topic, record.at, record.partition, record.offset)
+                        )
+                yield observations, [[number, offsets.start, offsets.stop] for number, offsets in remaining.items()]
+
+        self._read_resumable(f"topic {topic}", read_batches)
+        retained = reader.offsets(topic)  # after reading, because retention may have removed records in the meantime
+        expired_before = _read_expired_before(reader, topic, retained) if receipt_offsets else 0.0
+        return TopicState(retained, reader.is_compacted(topic), expired_before)
+
+    # The inboxes
+
+    def _read_inboxes(self, sample_ids: Sequence[str]) -> dict[str, ConsumerRecords]:
+        """Return the consumers that were read completely."""
+        records: dict[str, ConsumerRecords] = defaultdict(ConsumerRecords)
+        databases_by_consumer: dict[str, list[InboxAccess]] = {}
+        has_inbox: list[bool] = []  # One item for each database that responded.
+        for database in self._systems.inboxes:
+            with record_failure(f"inbox {database.name}", self.gaps):
+                consumers = self._read_inbox(database, sample_ids)
+                has_inbox.append(consumers is not None)
+                for name, found in (consumers or {}).items():
+                    records[name].event_types |= found.event_types
+                    records[name].heartbeats += found.heartbeats
+                    records[name].uses_outbox |= found.uses_outbox
+                    databases_by_consumer.setdefault(name, []).append(database)
+        # The user may have named a consumer that was not found. If every database has responded, that consumer has no
+        # inbox records, so it counts as completely read.
+        if len(has_inbox) == len(self._systems.inboxes):
+            if any(has_inbox):
+                for name in self._systems.consumers:
+                    records[name].uses_outbox = True
+            if not records:
+                self.gaps.append(NO_INBOX)
+        for name, sql in self._scope.applied.items():
+            # Run the query in the databases that have the consumer's inbox records, or else in the last database.
+            last = (self._systems.inboxes or [self._outbox])[-1]
+            readers: Sequence[InboxAccess | OutboxAccess] = databases_by_consumer.get(name, ()) or (last,)
+            with record_failure(f"the query of {name}", self.gaps):
+                for reader in readers:
+                    self._run_user_query(reader.transactions, sql, "applied", name, f"applied {name} {reader.name}")
+        return records
+
+    def _read_inbox(self, database: InboxAccess, sample_ids: Sequence[str]) -> dict[str, ConsumerRecords] | None:
+        consumers = database.transactions.read(partial(inbox.list_consumers, optional=database.optional))
+        if consumers is None:
+            return None
+        records = {}
+        for name in filter(self._systems.includes_consumer, consumers):
+            # Read the parked events first, because an event gets its inbox record before it is removed from them.
+            self._read_parked(database, name)
+            self._read_inbox_records(database, name)
+            applied_sample = partial(inbox.has_applied_any, consumer=name, event_ids=sample_ids)
+            records[name] = ConsumerRecords(
+                database.transactions.read(partial(event_types.read_handled, consumer=name)),
+                database.transactions.read(partial(heartbeats.read, consumer=name)),
+                name in self._systems.consumers or not sample_ids or database.transactions.read(applied_sample),
+            )
+        for state in inbox.IN_DOUBT_STATES:
+            self._read_effects(database, state)
+        return records
+
+    def _read_parked(self, database: InboxAccess, consumer: str) -> None:
+        since = self._compute_start_time(database.transactions)
+        read_page = partial(parked_health.read_page, consumer=consumer)
+
+        def read_batches(after: str | None) -> _Batches:
+            while page := database.transactions.read(partial(read_page, after=after or "")):
+                after = page[-1].event_id
+                yield [_observe_parked(row) for row in page if row.parked_at >= since], after
+
+        self._read_resumable(f"unfinished events of {consumer} in {database.name}", read_batches)
+
+    def _read_inbox_records(self, database: InboxAccess, consumer: str) -> None:
+        scan = partial(inbox.scan_records, consumer=consumer, since=self._compute_start_time(database.transactions))
+
+        def read_batches(after: str | None) -> _Batches:
+            after = after or ""
+            while after is not None:
+                records, after = database.transactions.read(partial(scan, after=after))
+                observations = [Observation(event_id, "inbox", consumer, at.timestamp()) for event_id, at in records]
+                yield observations, after or _FINISHED
+
+        self._read_resumable(f"records of {consumer} in {database.name}", read_batches)
+
+    def _read_effects(self, database: InboxAccess, state: str) -> None:
+        """Store the effects that are in this state.
+
+        Effects that were "started" less than `Scope.grace` seconds ago are omitted, because they may still be running.
+        """
+        grace_start = database.transactions.read(clock.read) - timedelta(seconds=self._scope.grace)
+        read_page = partial(inbox.read_effects_page, state=state)
+
+        def read_batches(checkpoint: tuple[float, str] | None) -> _Batches:
+            since, after = checkpoint or (self._compute_start_time(database.transactions).timestamp(), "")
+            while page := database.transactions.read(
+                partial(read_page, since=datetime.fromtimestamp(since, UTC), after=after)
+            ):
+                since, after = page[-1].started_at.timestamp(), page[-1].effect_id
+                not_running = (effect for effect in page if state != "started" or effect.started_at <= grace_start)
+                wanted = (effect for effect in not_running if self._systems.includes_consumer(effect.consumer))
+                yield [*map(_observe_effect, wanted)], (since, after)
+
+        self._read_resumable(f"{state} effects in {database.name}", read_batches)
+
+    def _decide_expected_events(self, records: Mapping[str, ConsumerRecords]) -> dict[str, ConsumerState]:
+        """Work out which events each consumer should apply, and add the undecided events to `unchecked`."""
+        if not records:
+            return {}
+        all_matches = sorted(self._store.matching_routes("inbox"), key=lambda match: match.last_sent_at or 0.0)
+        published, retired = self._store.published_routes(), self._read_retired_names()
+        unread_topics = {route.topic for route in published} - retired
+        consumers = {}
+        for name in sorted(records):
+            matches = [match for match in all_matches if match.name == name]
+            applied = {match.route for match in matches}
+            scope = ConsumerScope(name, records[name], self._systems.consumers.get(name, ()), applied)
+            # For each topic and partition: when the newest event that the consumer has applied was published.
+            caught_up_to = {(match.route.topic, match.partition): match.last_sent_at or 0.0 for match in matches}
+            consumers[name] = ConsumerState({*filter(scope.expects, published | applied)}, caught_up_to)
+            unread_topics -= {route.topic for route in published if scope.receives(route)}
+            is_retired = name in retired and not records[name].heartbeats
+            if not is_retired and (reasons := scope.describe_unchecked(published)):
+                self.unchecked += [Gap(f"consumer {name}", reason) for reason in reasons]
+            elif not consumers[name].routes:
+                reason = f"it has handled none of these events; if it should have, pass --consumer {name}=DESTINATION"
+                self.gaps.append(Gap(f"consumer {name}", reason))
+        if unread_topics and not self._systems.consumers:
+            reason = "no consumer was found; add its database (--inbox URL), or pass --consumer NAME=DESTINATION"
+            self.unchecked.append(Gap(f"the events in {join_names(unread_topics)}", reason))
+        return consumers
+
+    def _read_retired_names(self) -> set[str]:
+        responses = self._outbox.transactions.read(partial(read_responses, limit=_MAX_RETIREMENTS))
+        return {response.retired_name for response in responses if response.retired_name}
+
+    # Checkpoints
+
+    def _compute_start_time(self, transactions: Transactions) -> datetime:
+        """Return the time from which another database's rows are read, adjusted to that database's clock."""
+        clock_offset = transactions.read(clock.read) - self._outbox.transactions.read(clock.read)
+        return self._since + clock_offset - _TIME_MARGIN
+
+    def _read_resumable(self, source: str, read_batches: Callable[[Any], _Batches]) -> None:
+        checkpoint = self._store.read_checkpoint(source)
+        if checkpoint is not _FINISHED:
+            for observations, next_checkpoint in read_batches(checkpoint):
+                self._save(source, next_checkpoint, observations)
+            self._store.save(source, _FINISHED)
+
+    def _save(self, source: str, checkpoint: object, observations: Sequence[Observation]) -> None:
+        self._store.save(source, checkpoint, observations)
+        self._rows_read += len(observations)
+        self._on_progress(self._rows_read)
+
+
+def _read_sample(connection: Connection, below: int, size: int) -> list[EventRow]:
+    search = partial(events.search_window, connection, EventFilter(), range(below), size)
+    return [*search(), *search(ascending=True)]
+
+
+def _read_expired_before(reader: TopicReader, topic: str, retained: Mapping[int, range]) -> float:
+    """Return the Unix time before which retention may have removed records. Used for receipts without an offset."""
+    # NATS numbers its messages from 1, so only a higher first offset shows that records were removed.
+    truncated = {partition: offsets[:1] for partition, offsets in retained.items() if offsets.start > 1}
+    oldest = {record.partition: record.at for batch in reader.read(topic, truncated) for record in batch}
+    return max((oldest.get(partition) or float("inf") for partition in truncated), default=0.0)
+
+
+def _observe_delivery(delivery: DeliveryState, topic: str) -> Observation:
+    return Observation(
+        delivery.event.event_id,
+        "outbox",
+        topic,
+        (delivery.at or delivery.event.recorded_at).timestamp(),
+        delivery.partition or 0,
+        delivery.offset,
+        "ERASED" if delivery.event.is_erased else delivery.state,  # It cannot be requeued, so it is not checked.
+        delivery.destination_no,
+        event_type=delivery.event.event_type,
+        routing_key=delivery.destination.routing_key or "",
+        detail=delivery.error or "",
+    )
+
+
+def _observe_parked(row: parked_health.ParkedRow) -> Observation:
+    detail = f"{STATE_NAMES[row.state]} from {row.source}: {row.error}".removesuffix(": ")
+    return Observation(row.event_id, "parked", row.consumer, row.parked_at.timestamp(), state=row.state, detail=detail)
+
+
+def _observe_effect(effect: inbox.EffectRow) -> Observation:
+    detail, started_at = f"{effect.step}, effect {effect.effect_id}", effect.started_at.timestamp()
+    return Observation(effect.event_id, "effect", effect.consumer, started_at, state=effect.state, detail=detail)

@@ -1,0 +1,264 @@
+"""Query the outbox, the broker and the inboxes about one event.
+
+The systems are queried in the order in which the event passes through them. So if one system reports that it has passed
+the event on, the next system already has the event when it is queried.
+
+A `Gap` names a system that could not be checked, and the reason.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Final, Literal
+
+from sqlalchemy import Connection
+
+from pillarbox.brokers.consuming import TopicReader
+from pillarbox.core.inbox import heartbeats
+from pillarbox.db import clock, modes
+from pillarbox.db.inspection import check_installation
+from pillarbox.ops.queries import events, inbox, parked_health
+from pillarbox.ops.queries.consumer_health import group_by_source
+from pillarbox.ops.queries.consumer_states import read_consumer_states
+from pillarbox.ops.queries.deliveries import ConsumerState, DeliveryState, add_consumer_states, read_deliveries
+from pillarbox.ops.queries.events import EventFilter, EventRow
+from pillarbox.ops.queries.facts import read_mode
+from pillarbox.ops.queries.systems import (
+    BROKER,
+    NO_INBOX,
+    BrokerAccess,
+    Gap,
+    Systems,
+    build_unreadable_broker_gap,
+    record_failure,
+)
+from pillarbox.support.text.i18n import gettext
+
+NEIGHBOR_SEARCH_ROWS: Final = 20_000
+"""The search for events with the same key covers this many rows before and after the traced event."""
+_MAX_NEIGHBORS: Final = 3
+
+Presence = Literal["there", "expired", "missing"]
+"""Whether the broker has the event at its offset. "expired" means that retention or compaction has removed it."""
+
+
+@dataclass(frozen=True, slots=True)
+class OutboxRecord:
+    """The event as stored in an outbox.
+
+    Attributes:
+        name: The name of the outbox.
+        age: The time since the event was added, by the clock of the outbox's database.
+        neighbors: The deliveries of this event and of the nearest events with the same key.
+        by_debezium: True if Debezium publishes this outbox instead of a relay.
+    """
+
+    name: str
+    event: EventRow
+    age: timedelta
+    content: events.EventContent | None
+    deliveries: tuple[DeliveryState, ...]
+    attempts: tuple[events.FailedAttempt, ...]
+    repairs: tuple[events.RepairRecord, ...]
+    neighbors: tuple[DeliveryState, ...]
+    by_debezium: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerRecord:
+    """The event's state in one consumer.
+
+    Attributes:
+        expected: True if the consumer should apply (process) the event: the caller named it, or its heartbeat lists
+            one of the event's destinations and a handler for its type.
+        parked: The event's row among the consumer's parked events, if it has one.
+        traceback: The traceback of the parked event's latest failure, or an empty string.
+        actions: What operators did with the parked event, oldest first.
+        inbox: The masked URL of the consumer's database, if it was specified with `--inbox`.
+    """
+
+    name: str
+    expected: bool
+    applied_at: datetime | None = None
+    effects: tuple[inbox.EffectRow, ...] = ()
+    parked: parked_health.ParkedRow | None = None
+    actions: tuple[parked_health.ActionRow, ...] = ()
+    inbox: str | None = None
+    traceback: str = ""
+
+    @property
+    def is_discarded(self) -> bool:
+        return any(row.action in ("discard", "erase") for row in self.actions)
+
+
+@dataclass(frozen=True, slots=True)
+class TraceFacts:
+    """Everything found about an event.
+
+    `at_broker` shows, for each published delivery, whether the broker still has the event at the recorded offset.
+    """
+
+    event_id: str
+    outbox: OutboxRecord | None = None
+    archived_at: datetime | None = None
+    at_broker: tuple[tuple[DeliveryState, Presence], ...] = ()
+    consumers: tuple[ConsumerRecord, ...] = ()
+    gaps: tuple[Gap, ...] = ()
+    has_outbox: bool = True
+
+
+def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
+    """Query all systems. Those that fail or cannot be checked are listed in `gaps`."""
+    gaps = list(systems.unavailable)
+    facts, broker = TraceFacts(event_id), None
+    for outbox in systems.outboxes:
+        broker = outbox.broker
+        with record_failure(outbox.name, gaps):
+            facts = outbox.transactions.read(partial(_read_outbox, name=outbox.name, event_id=event_id))
+        if facts.outbox or facts.archived_at:
+            break
+    if facts.outbox is None and facts.has_outbox:
+        gaps.append(Gap(BROKER, gettext("the event's offset is not recorded; use `reconcile` to search whole topics")))
+    at_broker = _check_broker(broker, facts.outbox.deliveries if facts.outbox else (), gaps)
+    return replace(_read_inboxes(systems, facts, gaps), at_broker=tuple(at_broker), gaps=tuple(gaps))
+
+
+def _read_outbox(connection: Connection, name: str, event_id: str) -> TraceFacts:
+    if not check_installation(connection):
+        return TraceFacts(event_id, has_outbox=False)
+    deliveries = read_deliveries(connection, events.get_by_event_ids(connection, [event_id]))
+    if not deliveries:
+        return TraceFacts(event_id, archived_at=events.read_archived_at(connection, event_id))
+    event = deliveries[0].event
+    record = OutboxRecord(
+        name,
+        event,
+        age=clock.read(connection) - event.recorded_at,
+        content=events.read_content(connection, event.id),
+        deliveries=tuple(deliveries),
+        attempts=tuple(events.read_attempts(connection, event.id)),
+        repairs=tuple(events.read_repairs(connection, event.id)),
+        neighbors=() if event.key is None else tuple(read_deliveries(connection, _with_neighbors(connection, event))),
+        by_debezium=read_mode(connection) == modes.DEBEZIUM,
+    )
+    return TraceFacts(event_id, record)
+
+
+def _with_neighbors(connection: Connection, event: EventRow) -> list[EventRow]:
+    search = partial(events.search_window, connection, EventFilter(key=event.key), limit=_MAX_NEIGHBORS)
+    before = search(range(event.id - NEIGHBOR_SEARCH_ROWS, event.id))
+    after = search(range(event.id + 1, event.id + NEIGHBOR_SEARCH_ROWS + 1), ascending=True)
+    return [*reversed(before), event, *after]
+
+
+def _check_broker(
+    broker: BrokerAccess | None, deliveries: tuple[DeliveryState, ...], gaps: list[Gap]
+) -> list[tuple[DeliveryState, Presence]]:
+    """Return whether the broker still has each published delivery."""
+    published = [delivery for delivery in deliveries if delivery.state == "SENT"]
+    presences = list[tuple[DeliveryState, Presence]]()
+    if published and broker and broker.open_reader:
+        with record_failure(BROKER, gaps), broker.open_reader() as reader:
+            for delivery in published:
+                if delivery.offset is None:
+                    reason = gettext("the event's offset is not recorded; use `reconcile` to search whole topics")
+                    gaps.append(Gap(BROKER, reason))
+                else:
+                    presences.append((delivery, _check_position(reader, delivery, delivery.offset)))
+    elif published:
+        gaps.append(build_unreadable_broker_gap(broker))
+    return presences
+
+
+def _check_position(reader: TopicReader, delivery: DeliveryState, offset: int) -> Presence:
+    topic, partition = reader.topic_of(delivery.destination), delivery.partition or 0
+    retained = reader.offsets(topic).get(partition, range(0))
+    if offset not in retained:
+        return "expired" if offset < retained.start else "missing"
+    batches = reader.read(topic, {partition: range(offset, offset + 1)})
+    event_ids = [record.event_id for batch in batches for record in batch]
+    if event_ids == [delivery.event.event_id]:
+        return "there"
+    return "expired" if not event_ids and reader.is_compacted(topic) else "missing"
+
+
+def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> TraceFacts:
+    records = list[ConsumerRecord]()
+    states = list[ConsumerState]()
+    has_inbox = list[bool]()  # One entry for each database that responded.
+    for database in systems.inboxes:
+        with record_failure(f"inbox {database.name}", gaps):
+            if not (facts.outbox or facts.archived_at or any(record.applied_at or record.parked for record in records)):
+                resolve = partial(inbox.resolve_producer_id, event_id=facts.event_id)
+                facts = replace(facts, event_id=database.transactions.read(resolve))
+            read = partial(_read_inbox, optional=database.optional, systems=systems, facts=facts)
+            inbox_records = database.transactions.read(read)
+            url = None if database.optional else database.name
+            records += [replace(record, inbox=url) for record in inbox_records or ()]
+            if inbox_records and facts.outbox:
+                event_ids = [facts.event_id, *(delivery.event.event_id for delivery in facts.outbox.neighbors)]
+                states += database.transactions.read(partial(read_consumer_states, event_ids=event_ids))
+            has_inbox.append(inbox_records is not None)
+    if outbox := facts.outbox:
+        states = [state for state in states if systems.includes_consumer(state.consumer)]
+        add = partial(add_consumer_states, states=states, complete=0 < len(has_inbox) == len(systems.inboxes))
+        outbox = replace(outbox, deliveries=add(outbox.deliveries), neighbors=add(outbox.neighbors))
+        facts = replace(facts, outbox=outbox)
+    # If a database did not respond, it may have a consumer's record. So report missing records only if all responded.
+    if len(has_inbox) == len(systems.inboxes):
+        if any(has_inbox):
+            without_records = systems.consumers.keys() - {record.name for record in records}
+            records += [ConsumerRecord(name, expected=True) for name in sorted(without_records)]
+        if not records:
+            gaps.append(NO_INBOX)
+    return replace(facts, consumers=tuple(_merge_by_consumer(records)))
+
+
+def _merge_by_consumer(records: list[ConsumerRecord]) -> list[ConsumerRecord]:
+    """Merge the records of a consumer that keeps its effects and its inbox records in different databases."""
+    merged: list[ConsumerRecord] = []
+    for record in sorted(records, key=lambda record: (record.name, not record.applied_at, not record.parked)):
+        if merged and merged[-1].name == record.name and not record.applied_at:
+            merged[-1] = replace(merged[-1], effects=merged[-1].effects + record.effects)
+        else:
+            merged.append(record)
+    return merged
+
+
+def _read_inbox(
+    connection: Connection, optional: bool, systems: Systems, facts: TraceFacts
+) -> list[ConsumerRecord] | None:
+    """Return the records, or None if the database has no inbox."""
+    consumers = inbox.list_consumers(connection, optional=optional)
+    if consumers is None:
+        return None
+    # Read the parked event first, because it gets its inbox record before it is removed.
+    parked, actions = parked_health.find_event(connection, facts.event_id)
+    tracebacks = parked_health.read_tracebacks(connection, facts.event_id) if parked else {}
+    applied_at = inbox.read_applied_times(connection, facts.event_id, consumers)
+    effects = inbox.find_effects(connection, facts.event_id)
+    subscribed = _find_subscribed(connection, facts.outbox.event) if facts.outbox else set()
+    return [
+        ConsumerRecord(
+            name,
+            expected=name in systems.consumers or name in subscribed,
+            applied_at=applied_at.get(name),
+            effects=tuple(effect for effect in effects if effect.consumer == name),
+            parked=next((row for row in parked if row.consumer == name and name not in applied_at), None),
+            traceback=tracebacks.get(name, ""),
+            actions=tuple(row for row in actions if row.consumer == name),
+        )
+        for name in sorted({*consumers, *(effect.consumer for effect in effects)})
+        if systems.includes_consumer(name)
+    ]
+
+
+def _find_subscribed(connection: Connection, event: EventRow) -> set[str]:
+    destinations = {destination.name for destination in event.destinations}
+    return {
+        name
+        for (name, source), beats in group_by_source(heartbeats.read(connection)).items()
+        if source in destinations and event.event_type in beats[0].report.event_types
+    }

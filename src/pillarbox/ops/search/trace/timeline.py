@@ -1,0 +1,301 @@
+"""Turn the facts about one event into a timeline and a verdict. These functions do no I/O."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Literal
+
+from pillarbox.ops.queries.deliveries import DeliveryState
+from pillarbox.ops.queries.inbox import IN_DOUBT_STATES
+from pillarbox.ops.queries.parked_health import ParkedRow
+from pillarbox.ops.queries.states import STATE_NAMES
+from pillarbox.ops.queries.systems import format_consumer_options
+from pillarbox.ops.search.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
+from pillarbox.support.text.i18n import gettext
+
+StepOutcome = Literal["good", "bad", "open", "operator"]
+"""The step succeeded ("good"), failed ("bad"), is unfinished ("open"), or was an operator's action ("operator")."""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One entry of an event's timeline.
+
+    Attributes:
+        at: The time, by the clock of the system where it happened. None if the step describes the current state.
+        system: The name of the outbox, broker or consumer.
+        detail: The server's error message or the operator's reason, verbatim.
+    """
+
+    at: datetime | None
+    system: str
+    description: str
+    detail: str = ""
+    outcome: StepOutcome = "good"
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The conclusion about an event.
+
+    Attributes:
+        name: A stable identifier for scripts, such as "applied" or "dead".
+        summary: The conclusion in words.
+        command: The command to run next, if any.
+        ok: True if no action is needed.
+        unverified: True if nothing is known to be wrong, but no consumer is known to have applied the event either.
+    """
+
+    name: str
+    summary: str
+    command: str | None = None
+    ok: bool = False
+    unverified: bool = False
+
+
+def build_verdict(facts: TraceFacts) -> Verdict:
+    """Return the verdict. If no problem was found but a system did not respond, the verdict is "unknown"."""
+    if facts.outbox and {delivery.state for delivery in facts.outbox.deliveries} == {"CANCELED"}:
+        return Verdict("canceled", gettext("Canceled while it was scheduled. It will never be published."), ok=True)
+    if facts.outbox and facts.outbox.event.is_erased:
+        is_applied = any(consumer.applied_at and not consumer.is_discarded for consumer in facts.consumers)
+        return Verdict("erased", gettext("Its payload was erased, so it cannot be published again."), ok=is_applied)
+    if problem := next(_find_problems(facts), None):
+        return problem
+    if unavailable := ", ".join(dict.fromkeys(gap.system for gap in facts.gaps if gap.failed)):
+        return Verdict("unknown", gettext("Unknown: no response from {systems}.", systems=unavailable))
+    applied_by = ", ".join(consumer.name for consumer in facts.consumers if consumer.applied_at)
+    if facts.outbox is None:
+        return _verdict_when_not_in_outbox(facts, applied_by)
+    for delivery in facts.outbox.deliveries:
+        if delivery.state == "SCHEDULED":
+            summary = gettext("Scheduled for {time:%F %T} UTC.", time=delivery.due_at)
+            return Verdict("scheduled", summary, ok=True)
+    if late_consumers := ", ".join(
+        consumer.name for consumer in facts.consumers if consumer.expected and not consumer.applied_at
+    ):
+        summary = gettext("Published, but not yet handled by {consumers}.", consumers=late_consumers)
+        return Verdict("not_applied", summary, _reconcile_command(facts.outbox))
+    if applied_by:
+        return Verdict("applied", gettext("Published, and handled by {consumers}.", consumers=applied_by), ok=True)
+    summary = gettext("The broker confirmed it. No consumer is known to have handled it.")
+    return Verdict("sent", summary, "pillarbox status", unverified=True)
+
+
+def _verdict_when_not_in_outbox(facts: TraceFacts, applied_by: str) -> Verdict:
+    if not facts.has_outbox and applied_by:
+        return Verdict("applied", gettext("Handled by {consumers}.", consumers=applied_by), ok=True)
+    if not facts.has_outbox:
+        return Verdict("not_found", gettext("Not found. No consumer has received it, or its inbox record was pruned."))
+    if facts.archived_at and applied_by:
+        summary = gettext("Pruned and archived; handled by {consumers}.", consumers=applied_by)
+        return Verdict("archived", summary, ok=True)
+    if facts.archived_at:
+        return Verdict("archived", gettext("Pruned and archived."), unverified=True)
+    if applied_by:
+        summary = gettext(
+            "Handled by {consumers}, but not in the outbox."
+            " It was pruned, belongs to another outbox, or was lost in a restore.",
+            consumers=applied_by,
+        )
+        return Verdict("not_in_outbox", summary, "pillarbox reconcile --since 1h")
+    return Verdict("not_found", gettext("Not found. It was never committed, was pruned, or belongs to another outbox."))
+
+
+def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
+    deliveries = facts.outbox.deliveries if facts.outbox else ()
+    # A consumer can fail an event before its receipt is written. The failure then matters more.
+    deliveries = tuple(
+        delivery for delivery in deliveries if delivery.state != "PENDING" or not delivery.has_failed_in_consumer
+    )
+    if facts.outbox and facts.outbox.by_debezium and deliveries and deliveries[0].state == "PENDING":
+        summary = gettext("Committed. Debezium may have published it already; receipts are written later.")
+        yield Verdict("pending", summary, "pillarbox debezium confirm")
+    for state in ("ORPHAN", "DEAD", "HELD", "RETRY", "PENDING", "DISCARDED"):
+        yield from (_unpublished_verdict(delivery) for delivery in deliveries if delivery.state == state)
+    for delivery, presence in facts.at_broker:
+        if presence == "missing" and facts.outbox:
+            summary = gettext(
+                "The receipt points to {position}, but the broker does not have the event there.",
+                position=_format_position(delivery),
+            )
+            yield Verdict("lost", summary, _reconcile_command(facts.outbox))
+    for consumer in facts.consumers:
+        for effect in consumer.effects:
+            if effect.state in IN_DOUBT_STATES:
+                summary = gettext(
+                    "{consumer} started {step!r}, and the outcome is unknown.", consumer=consumer.name, step=effect.step
+                )
+                yield Verdict("in_doubt", summary, f"pillarbox effects show {effect.effect_id}")
+        if consumer.parked:
+            yield _parked_verdict(consumer.parked, format_consumer_options(consumer.name, consumer.inbox))
+    for consumer in facts.consumers:
+        if consumer.is_discarded:
+            summary = gettext("Discarded by an operator. {consumer} will not apply it.", consumer=consumer.name)
+            yield Verdict("consumer_discarded", summary)
+
+
+def _parked_verdict(parked: ParkedRow, selection: str) -> Verdict:
+    consumer, state = parked.consumer, _describe_parked(parked)
+    match parked.state:
+        case "DEAD":
+            summary = gettext("Dead letter in {consumer}: {error}", consumer=consumer, error=parked.error)
+            return Verdict("consumer_dead_letter", summary, f"pillarbox failures replay {parked.event_id} {selection}")
+        case "RETRY":
+            summary = gettext("Retrying in {consumer}: {state}.", consumer=consumer, state=state)
+            return Verdict("consumer_retry", summary, f"pillarbox failures list {selection}")
+        case "HELD":
+            summary = gettext("Held in {consumer}: {state}.", consumer=consumer, state=state)
+            return Verdict("consumer_held", summary, f"pillarbox failures list {selection}")
+        case _:
+            summary = gettext("Pending in {consumer}: {state}.", consumer=consumer, state=state)
+            return Verdict("not_applied", summary, "pillarbox status")
+
+
+def _describe_parked(parked: ParkedRow) -> str:
+    if parked.state == "DEAD":
+        return gettext("no longer retried")
+    if parked.is_claimed:
+        return gettext("the events of its key are running")
+    if parked.due_at is None:
+        return gettext("behind a dead letter")
+    if parked.state == "RETRY":
+        return gettext("attempt {number} is due at {time:%F %T} UTC", number=parked.attempts + 1, time=parked.due_at)
+    return gettext("behind a failed event") if parked.state == "HELD" else gettext("waiting for a worker")
+
+
+def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
+    destination, event_id, error = delivery.destination.name, delivery.event.event_id, delivery.error
+    match delivery.state:
+        case "ORPHAN":
+            summary = gettext("Not queued for {to} and has no receipt, so no relay will publish it.", to=destination)
+            return Verdict("orphan", summary, f"pillarbox requeue {event_id}")
+        case "DEAD":
+            summary = gettext("Dead letter in the relay, for {to}: {error}", to=destination, error=error)
+            return Verdict("dead", summary, f"pillarbox failures replay {event_id}")
+        case "HELD":
+            summary = gettext("Held in the relay, for {to}: {error}", to=destination, error=error)
+            return Verdict(
+                "held", summary, f"pillarbox failures list --destination {shlex.quote(delivery.destination.name)}"
+            )
+        case "RETRY":
+            summary = gettext("Retrying in the relay, for {to}: {error}", to=destination, error=error)
+            return Verdict("retry", summary, f"pillarbox failures show {event_id}")
+        case "DISCARDED":
+            return Verdict(
+                "discarded", gettext("Discarded by an operator. It will not be published to {to}.", to=destination)
+            )
+        case _:
+            summary = gettext("Committed, and waiting for a relay to publish it to {to}.", to=destination)
+            return Verdict("pending", summary, "pillarbox status")
+
+
+def _reconcile_command(outbox: OutboxRecord) -> str:
+    return f"pillarbox reconcile --since {outbox.event.recorded_at:%Y-%m-%dT%H:%M:%S}Z"
+
+
+def build_timeline(facts: TraceFacts) -> tuple[Step, ...]:
+    """Return the steps grouped by system, and in time order within each system.
+
+    Sorting all steps by time would be misleading. The clocks differ, and a relay often records an event as published
+    only after a consumer has applied it.
+    """
+    steps = _outbox_steps(facts.outbox) if facts.outbox else []
+    if facts.archived_at:
+        steps.append(Step(facts.archived_at, gettext("outbox"), gettext("pruned, and copied to pillarbox_archive")))
+    steps += [_broker_step(delivery, presence) for delivery, presence in facts.at_broker]
+    is_erased = facts.outbox is not None and facts.outbox.event.is_erased
+    for consumer in facts.consumers:
+        steps += _sort_by_time(_consumer_steps(consumer, is_erased=is_erased))
+    return tuple(steps)
+
+
+def _outbox_steps(outbox: OutboxRecord) -> list[Step]:
+    event = outbox.event
+    destination_names = {
+        destination_no: destination.name for destination_no, destination in enumerate(event.destinations)
+    }
+    history = []
+    for attempt in outbox.attempts:
+        destination = destination_names.get(attempt.destination_no)
+        if attempt.outcome == "unknown":
+            description = gettext("no response from {to} (relay {relay})", to=destination, relay=attempt.relay)
+        else:
+            description = gettext("rejected by {to} (relay {relay})", to=destination, relay=attempt.relay)
+        history.append(Step(attempt.attempted_at, outbox.name, description, attempt.error, "bad"))
+    for repair in outbox.repairs:
+        destination, user = destination_names.get(repair.destination_no), repair.acted_by
+        description = {
+            "replay": gettext("replayed for {to} by {user}", to=destination, user=user),
+            "retry": gettext("replayed for {to} by {user}", to=destination, user=user),
+            "release": gettext("its key was released for {to} by {user}", to=destination, user=user),
+            "discard": gettext("discarded for {to} by {user}", to=destination, user=user),
+            "requeue": gettext("requeued for {to} by {user}", to=destination, user=user),
+            "redirect": gettext("redirected to {to} by {user}", to=destination, user=user),
+            "cancel": gettext("canceled for {to} by {user}", to=destination, user=user),
+        }[repair.action]
+        detail = f"{repair.reason} (was: {repair.error})"
+        history.append(Step(repair.acted_at, outbox.name, description, detail, "operator"))
+    added = gettext("{type} added and committed, row {row}", type=event.event_type, row=event.id)
+    current_steps = [_delivery_step(delivery, outbox.name) for delivery in outbox.deliveries]
+    return [Step(event.recorded_at, outbox.name, added), *_sort_by_time(history), *current_steps]
+
+
+def _delivery_step(delivery: DeliveryState, outbox_name: str) -> Step:
+    if delivery.state == "SENT":
+        position = _format_position(delivery)
+        description = gettext("published to {position} (relay {relay})", position=position, relay=delivery.relay)
+        return Step(delivery.at, outbox_name, description)
+    state, destination = STATE_NAMES.get(delivery.state, delivery.state), delivery.destination.name
+    if delivery.due_at:
+        description = gettext("{state} for {to}, due {time:%F %T}", state=state, to=destination, time=delivery.due_at)
+    else:
+        description = gettext("{state} for {to}", state=state, to=destination)
+    since = delivery.at if delivery.state in ("DEAD", "HELD", "CANCELED") else None
+    outcome: StepOutcome = "bad" if delivery.state in ("DEAD", "ORPHAN") else "open"
+    return Step(since, outbox_name, description, delivery.error or "", outcome)
+
+
+def _broker_step(delivery: DeliveryState, presence: Presence) -> Step:
+    position = _format_position(delivery)
+    if presence == "missing":
+        return Step(None, gettext("broker"), gettext("not found at {position}", position=position), outcome="bad")
+    if presence == "expired":
+        description = gettext("removed by retention or compaction from {position}", position=position)
+    else:
+        description = gettext("read back at {position}", position=position)
+    return Step(None, gettext("broker"), description)
+
+
+def _consumer_steps(consumer: ConsumerRecord, *, is_erased: bool) -> Iterator[Step]:
+    for effect in consumer.effects:
+        description = gettext(
+            "effect {step}: {state} (attempt {number})", step=effect.step, state=effect.state, number=effect.attempts
+        )
+        outcome: StepOutcome = "bad" if effect.error else "good" if effect.state == "done" else "open"
+        yield Step(effect.started_at, consumer.name, description, effect.error or "", outcome)
+    for row in consumer.actions:
+        description = gettext("{action} by {user}", action=row.action, user=row.acted_by)
+        detail = f"{row.reason} (was: {row.error})" if row.error else row.reason
+        yield Step(row.acted_at, consumer.name, description, row.new_event_id or detail, "operator")
+    if parked := consumer.parked:
+        yield Step(parked.parked_at, consumer.name, gettext("received"), outcome="open")
+        description = gettext("{state}: {detail}", state=STATE_NAMES[parked.state], detail=_describe_parked(parked))
+        yield Step(None, consumer.name, description, parked.error, "bad" if parked.error else "open")
+    elif not consumer.applied_at:
+        yield Step(None, consumer.name, gettext("no inbox record"), outcome="open")
+    elif not consumer.is_discarded:  # Discarding also writes an inbox record.
+        description = gettext("handled, or skipped because it was erased") if is_erased else gettext("handled")
+        yield Step(consumer.applied_at, consumer.name, description)
+
+
+def _format_position(delivery: DeliveryState) -> str:
+    numbers = "/".join(str(number) for number in (delivery.partition, delivery.offset) if number is not None)
+    return f"{delivery.destination.name} {numbers}".strip()
+
+
+def _sort_by_time(steps: Iterable[Step]) -> list[Step]:
+    return sorted(steps, key=lambda step: step.at.timestamp() if step.at else float("inf"))

@@ -1,0 +1,88 @@
+"""Build `Systems`, the database and broker connections that `pillarbox trace` and `pillarbox reconcile` query."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+
+from pillarbox.brokers.registry import load_topic_reader_factory
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.connections.engines import Timeouts
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.errors import mask_database_url, require_sqlite_file
+from pillarbox.errors import DatabaseError
+from pillarbox.ops.queries.systems import BrokerAccess, Gap, InboxAccess, OutboxAccess, Systems
+from pillarbox.support.config import Config
+from pillarbox.support.process.concurrency import map_concurrently
+from pillarbox.wiring.brokers import resolve_consumer_broker
+from pillarbox.wiring.databases import check_database_responds, open_engine, open_installation
+
+
+@contextmanager
+def open_systems(
+    outboxes: Mapping[str, Config],
+    inboxes: Sequence[Database] = (),
+    consumers: Mapping[str, tuple[str, ...]] | None = None,
+    *,
+    timeout: int = 5,
+) -> Iterator[Systems]:
+    """Prepare access to outboxes, brokers and inboxes. Connections are opened on first use.
+
+    If there are several outboxes, they are first checked concurrently. Those that fail are in `Systems.unavailable`.
+
+    Args:
+        outboxes: The configuration of each outbox, by name.
+        inboxes: Databases with inboxes, in addition to the databases of the outboxes.
+        consumers: The consumers to check, with their topics or queues. Defaults to all consumers in the inboxes.
+        timeout: The timeout for each query, in seconds.
+
+    Raises:
+        ConfigError: A setting is missing or invalid (PB-001).
+        InvalidUrlError: A URL is invalid (PB-002).
+        MissingDependencyError: A driver or client is not installed (PB-003).
+        TablesMissingError: A SQLite file does not exist (PB-006).
+    """
+    timeouts = Timeouts(connect=min(timeout, 5), statement=timeout, lock=min(timeout, 5))
+    checks = map_concurrently(_check_outbox, outboxes) if len(outboxes) > 1 else {}
+    errors = {name: error for name, error in checks.items() if error is not None}
+    if setup_error := next((error for error in errors.values() if not isinstance(error, DatabaseError)), None):
+        raise setup_error
+    outboxes = {name: config for name, config in outboxes.items() if name not in errors}
+    with ExitStack() as stack:
+
+        def open_database(config: Config) -> tuple[str, Transactions]:
+            """Return the database's URL, with secrets masked, and an object that runs transactions on it."""
+            engine = stack.enter_context(open_engine(config, timeouts=timeouts))
+            require_sqlite_file(engine.url)
+            return mask_database_url(engine.url), Transactions(engine, tries=2)
+
+        outbox_databases = {name: open_database(config) for name, config in outboxes.items()}
+        inbox_databases = dict(open_database(Config(database=url)) for url in inboxes)
+        all_databases = dict(outbox_databases.values()) | inbox_databases
+        yield Systems(
+            tuple(
+                OutboxAccess(name, outbox_databases[name][1], _broker_access(config, timeout), config.retention.keep)
+                for name, config in outboxes.items()
+            ),
+            tuple(
+                InboxAccess(url, transactions, optional=url not in inbox_databases)
+                for url, transactions in all_databases.items()
+            ),
+            consumers or {},
+            tuple(Gap.from_error(name, error) for name, error in errors.items()),
+        )
+
+
+def _check_outbox(config: Config) -> None:
+    check_database_responds(config)
+    with open_installation(config):  # This checks the tables.
+        pass
+
+
+def _broker_access(config: Config, timeout: int) -> BrokerAccess | None:
+    if config.broker is None:
+        return None
+    url = resolve_consumer_broker(config)
+    reader_factory = load_topic_reader_factory(url)
+    open_reader = None if reader_factory is None else lambda: closing(reader_factory(url, timeout=timeout))
+    return BrokerAccess(open_reader)

@@ -1,1 +1,0 @@
-"""The SQL statements behind the operator commands and the dashboard."""

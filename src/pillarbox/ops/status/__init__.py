@@ -1,0 +1,1 @@
+"""Report the health of relays and consumers, for `pillarbox status`, the dashboard and the metrics."""

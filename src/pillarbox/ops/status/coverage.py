@@ -1,0 +1,56 @@
+"""Describe what a status covers, so that "healthy" claims only what was checked. These functions do no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.support.text.i18n import gettext, ngettext
+
+
+def list_checked(facts: Facts) -> Iterator[str]:
+    """Yield a phrase for each part of the pipeline that was examined."""
+    if facts.backlog:
+        yield gettext("the outbox")
+    if not facts.has_outbox:
+        yield gettext("the inbox (this database has no outbox)")
+    elif facts.mode != "debezium" and "relays" not in facts.read_errors:
+        yield ngettext("{n} relay", "{n} relays", len(facts.active_relays()))
+    if names := _join(name for name, _ in facts.missed):
+        yield gettext("a sample of the events for {names}", names=names)
+    if names := _join(consumer.name for consumer in facts.consumers if consumer.subscription):
+        yield gettext("the lag of {names}", names=names)
+    if names := _join(consumer.name for consumer in facts.consumers if consumer.heartbeats):
+        yield gettext("the handlers of {names}", names=names)
+
+
+def list_not_checked(facts: Facts) -> Iterator[str]:
+    """Yield a phrase for each part of the pipeline that could not be examined, with the reason."""
+    if facts.mode == "debezium":
+        yield gettext("the Debezium connector (run `pillarbox debezium check`)")
+    if facts.broker_problem:
+        yield gettext("consumers on the broker: {reason}", reason=facts.broker_problem)
+    elif names := _join(consumer.name for consumer in facts.consumers if not consumer.subscription):
+        yield gettext("the lag of {names}: not found on this broker", names=names)
+    if names := _join(consumer.name for consumer in facts.consumers if not consumer.heartbeats):
+        yield gettext(
+            "the handlers and dead letters of {names}: no heartbeat found; add the database with `--inbox URL`",
+            names=names,
+        )
+    if names := _join(consumer.name for consumer in facts.consumers if consumer.may_drop):
+        yield gettext("whether {names} missed events: the failure policy can drop or postpone them", names=names)
+    if facts.forced_prune:
+        yield gettext(
+            "whether events were processed twice after `prune --force` (run `pillarbox reconcile --applied NAME=SQL`)"
+        )
+    if not facts.consumers:
+        yield gettext("whether events are handled: no consumer was found")
+    elif names := _join(facts.unconsumed):
+        yield gettext("whether the events of {names} are handled: no consumer was found", names=names)
+    if names := _join(facts.retired):
+        yield gettext("{names}: retired by an operator", names=names)
+
+
+def _join(names: Iterable[str]) -> str:
+    unique = [*dict.fromkeys(names)]
+    return ", ".join(unique[:10]) + (", …" if len(unique) > 10 else "")

@@ -1,0 +1,124 @@
+"""Derive findings (detected problems) from `Facts`, a snapshot of an outbox's state.
+
+A rule is a function that takes the facts and yields findings. It uses neither a database nor a clock. Each finding has
+a `cause`, which names the kind of problem. To add a cause, list it in `CAUSES`, list its rule in `RULES`, and write a
+runbook with the same name as the cause.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from importlib.resources import files
+from typing import Final, get_args
+
+from pillarbox.errors import ConfigError
+from pillarbox.ops.queries.failure_groups import reason_id
+from pillarbox.ops.queries.snapshot import Facts, Finding, Severity
+from pillarbox.ops.status.diagnose import consumers, database, debezium, events, parked, queues, relays, retention
+
+RULES: Final = (
+    database.check_revisions,
+    database.check_read_errors,
+    database.check_locks,
+    database.check_rewind,
+    debezium.check_skipped,
+    debezium.check_unconfirmed,
+    relays.check_crash_loop,
+    relays.check_reported_errors,
+    relays.check_missing_relays,
+    relays.check_broker_changed,
+    events.check_destinations,
+    events.check_orphans,
+    events.check_dead_letters,
+    events.check_held_keys,
+    events.check_retries,
+    database.check_handler_locks,
+    consumers.check_consumer_health,
+    queues.check_queue_settings,
+    consumers.check_missed_events,
+    consumers.check_unconsumed,
+    parked.check_parked_events,
+    events.check_effects,
+    retention.check_table_growth,
+)
+"""The rules in display order: root causes come before their consequences."""
+
+CAUSES: Final = (
+    *("database-unavailable", "access-denied", "tables-outdated", "partial-view", "lock", "database-rewound"),
+    *("crash-loop", "broker-unavailable", "relay-stalled", "no-relay", "backlog", "wrong-broker", "broker-changed"),
+    *("debezium-skipped", "debezium-unconfirmed"),
+    *("destination-missing", "too-few-replicas", "destination-rejects", "orphans"),
+    *("consumer-down", "consumer-shared", "handler-stuck", "consumer-behind", "destination-unconsumed"),
+    *("consumer-missed-events", "consumer-failing", "consumer-held-keys", "consumer-parked-limit", "consumer-retries"),
+    *("queue-discards", "queue-unordered"),
+    *("dead-letters", "held-keys", "retries", "consumer-dead-letters", "effects-in-doubt", "table-growth"),
+)
+
+MANUALLY_CLOSED_CAUSES: Final = ("database-rewound", "broker-changed", "consumer-missed-events")
+"""Causes that an operator closes manually, because the database cannot always show that they are resolved."""
+
+CAUSES_THAT_STOP_RELAYS: Final = {
+    *("lock", "crash-loop", "broker-unavailable", "access-denied", "relay-stalled", "no-relay"),
+    *("wrong-broker", "debezium-skipped", "debezium-unconfirmed"),
+}
+_RELATED_CAUSES: Final = (
+    {"held-keys", "dead-letters", "retries"},
+    {"consumer-parked-limit", *parked.CAUSES_QUOTING_HANDLERS},
+)
+_MAX_ACK_AGE_SECONDS: Final = 4 * 3600.0
+
+
+def diagnose(facts: Facts) -> list[Finding]:
+    """Return all findings, the most severe first. The list is empty if the outbox is healthy."""
+    findings = [finding for rule in RULES for finding in rule(facts)]
+    if not any(finding.cause in CAUSES_THAT_STOP_RELAYS for finding in findings):
+        findings += relays.check_backlog(facts)
+    # The next rule reports "no-relay" for outboxes in other schemas. Such a finding must not suppress this outbox's
+    # backlog check, so the rule is not in RULES.
+    findings += relays.check_other_schemas(facts)
+    findings.sort(key=lambda finding: get_args(Severity).index(finding.severity))
+    return [_attach_ack(finding, facts) for finding in findings]
+
+
+def group_related(findings: Sequence[Finding]) -> list[list[Finding]]:
+    """Group the findings that one repair resolves, such as dead letters and the keys that they hold. Keep the order."""
+    groups: list[list[Finding]] = []
+    for finding in findings:
+        for group in groups:
+            if any(_are_related(finding, other) for other in group):
+                group.append(finding)
+                break
+        else:
+            groups.append([finding])
+    return groups
+
+
+def _are_related(first: Finding, second: Finding) -> bool:
+    causes = {first.cause, second.cause}
+    if first.subject != second.subject or not any(causes <= related for related in _RELATED_CAUSES):
+        return False
+    first_errors, second_errors = ({*map(reason_id, finding.evidence)} for finding in (first, second))
+    return "consumer-parked-limit" in causes or not first_errors.isdisjoint(second_errors)
+
+
+def runbooks() -> list[str]:
+    """Return the names of all runbooks: one for each cause, and a few for planned maintenance."""
+    return sorted(path.name.removesuffix(".md") for path in (files("pillarbox.ops") / "runbooks").iterdir())
+
+
+def runbook(name: str) -> str:
+    """Return a runbook as Markdown. Raises ConfigError (PB-001) if the name is unknown."""
+    if name not in runbooks():
+        raise ConfigError(f"Unknown runbook {name!r}.", fix=f"Choose from {', '.join(runbooks())}.")
+    return (files("pillarbox.ops") / "runbooks" / f"{name}.md").read_text(encoding="utf-8")
+
+
+def _attach_ack(finding: Finding, facts: Facts) -> Finding:
+    """Attach the newest acknowledgment (`pillarbox ack`) of the finding's cause.
+
+    Ignore acknowledgments that have expired or are older than the finding.
+    """
+    max_age = _MAX_ACK_AGE_SECONDS if finding.since is None else min(_MAX_ACK_AGE_SECONDS, facts.age(finding.since))
+    acks = (response for response in facts.responses if (response.action, response.cause) == ("ack", finding.cause))
+    return replace(finding, ack=next((ack for ack in acks if facts.age(ack.acted_at) <= max_age), None))

@@ -1,0 +1,294 @@
+"""Findings about events that were published, but that no handler is processing.
+
+A consumer's process is an *instance* if it sends heartbeats, and a *member* if the broker lists it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+from shlex import join
+from typing import Final
+
+from pillarbox.ops.queries.consumer_health import GRACE_SECONDS, ConsumerFacts, is_overdue, is_running
+from pillarbox.ops.queries.snapshot import Facts, Finding, Severity
+from pillarbox.support.text.i18n import gettext
+from pillarbox.support.text.wording import age, counted
+
+CRITICAL_SECONDS: Final = 300.0
+"""A consumer that is this far behind, or a handler that has run for this long, is critical instead of a warning."""
+
+
+def check_consumer_health(facts: Facts) -> Iterator[Finding]:
+    """Report the root cause for each consumer and source. For example, a stuck consumer is not also "behind"."""
+    for consumer in facts.consumers:
+        if _is_between_runs(consumer):
+            continue
+        checks = (
+            _check_shared,
+            _check_crashing,
+            _check_read_only,
+            _check_down,
+            _check_blocked,
+            _check_stuck,
+            _check_behind,
+        )
+        if finding := next(filter(None, (check(consumer, facts) for check in checks)), None):
+            yield finding
+
+
+def check_missed_events(facts: Facts) -> Iterator[Finding]:
+    """Report events that a consumer has not received, although the broker has no more messages for it."""
+    for consumer in facts.consumers:
+        for missed in facts.missed.get((consumer.name, consumer.source), ()):
+            since = ["--since", f"{math.ceil(facts.age(missed.since) / 60) + 5}m"]
+            yield Finding(
+                "consumer-missed-events",
+                "critical",
+                gettext(
+                    "Consumer {name!r} has missed events of {source!r}", name=consumer.name, source=missed.destination
+                ),
+                gettext(
+                    "The broker has deleted them, or no longer delivers them to this consumer."
+                    " Find all missed events, and publish them again."
+                ),
+                commands=_list_requeue_commands(consumer, [missed.destination], facts, *since),
+                evidence=[
+                    f"the consumer has no lag, but its inbox lacks {counted(missed.events, 'event')} of a sample,"
+                    f" such as {missed.example_id}"
+                ],
+                since=missed.since,
+                subject=consumer.name,
+            )
+
+
+def _list_requeue_commands(
+    consumer: ConsumerFacts, destinations: Sequence[str], facts: Facts, *options: str
+) -> list[str]:
+    # With a destination, `reconcile` also checks a consumer that has received none of the events.
+    selection = ["--consumer", "=".join([consumer.name, *destinations[:1]])]
+    if all(beat.database != facts.database for beat in consumer.heartbeats):
+        selection += ["--inbox", "URL"]
+    return [
+        join(["pillarbox", "reconcile", *selection, *options, "--grace", "5", "--out", "missed.jsonl"]),
+        "pillarbox requeue --unapplied --file missed.jsonl --reason TEXT",
+    ]
+
+
+def check_unconsumed(facts: Facts) -> Iterator[Finding]:
+    """Report destinations that received events in the last hour, although the broker has no subscription to them."""
+    for name in facts.unconsumed:
+        sent = sum(row.sent for row in facts.stats if row.destination == name)
+        if (sent or facts.mode == "debezium") and facts.age(since := facts.destinations[name]) > GRACE_SECONDS:
+            others = sorted({f"{consumer.name} reads {consumer.source!r}" for consumer in facts.consumers})
+            yield Finding(
+                "destination-unconsumed",
+                "warning",
+                gettext("No consumer reads {name!r}", name=name),
+                gettext(
+                    "Start a consumer for it, or correct the name in the application or in the consumer's sources."
+                    " If no consumer is intended, run `pillarbox retire NAME`."
+                ),
+                commands=[],
+                evidence=["; ".join(["the broker has no subscription to it", *others[:5]])],
+                since=since,
+                events=sent or None,
+                subject=name,
+            )
+
+
+def _is_between_runs(consumer: ConsumerFacts) -> bool:
+    if consumer.running or not consumer.heartbeats:
+        return False
+    last = consumer.heartbeats[0]
+    return last.report.interval is not None and not is_overdue(last.age, last.report.interval)
+
+
+def _check_shared(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
+    # The uptime excludes the short overlap while a consumer is renamed or moved to another database.
+    established = (beat for beat in consumer.readers if is_running(beat) and beat.report.uptime > GRACE_SECONDS)
+    readers = (beat for beat in established if consumer.source in beat.report.sources)
+    users = sorted({f"{beat.consumer} applies its events to {beat.database}" for beat in readers})
+    if len(users) > 1:
+        evidence = users
+    elif consumer.unknown_members and consumer.subscription:
+        hosts = f" (from {', '.join(consumer.subscription.hosts[:10])})" if consumer.subscription.hosts else ""
+        evidence = [
+            f"the broker lists {counted(consumer.members or 0, 'member')}{hosts}, of which"
+            f" {consumer.unknown_members} sent no heartbeat to {consumer.heartbeats[0].database}",
+            *(f"known instance: {beat.instance}" for beat in consumer.running[:10]),
+        ]
+    else:
+        return None
+    return Finding(
+        "consumer-shared",
+        "critical",
+        gettext(
+            "Consumer {name!r} shares {source!r} with another environment", name=consumer.name, source=consumer.source
+        ),
+        gettext(
+            "Each event goes to only one of them. First stop the other process, or give it its own broker."
+            " Then find the events that it received, and publish them again."
+        ),
+        commands=_list_requeue_commands(
+            consumer, consumer.subscription.destinations if consumer.subscription else (), facts
+        ),
+        evidence=evidence,
+        subject=consumer.name,
+    )
+
+
+def _check_crashing(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
+    # Each restart writes a new heartbeat, so such a consumer does not appear to be down.
+    if len(crashed := consumer.recent_crashes) < 2:
+        return None
+    title = gettext("Consumer {name!r} keeps crashing", name=consumer.name)
+    advice = gettext(
+        "Check its exit status, log and memory limit, and keep restarting it."
+        " If one event causes the crashes, the consumer makes it a dead letter after about ten restarts."
+    )
+    evidence = [f"{len(crashed)} processes ended abruptly in a row, most recently {crashed[0].instance}"]
+    return _build_finding("consumer-down", "critical", title, advice, evidence, crashed[-1].age, consumer, facts)
+
+
+def _check_read_only(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
+    # A consumer that cannot write leaves the broker, so the broker does not show whether its process is still running.
+    if consumer.running or not consumer.heartbeats:
+        return None
+    if (last := consumer.heartbeats[0]).report.stopped or last.database not in facts.read_only:
+        return None
+    title = gettext("Consumer {name!r} sends no heartbeat, and its database is read-only", name=consumer.name)
+    advice = gettext(
+        "Make the database writable, or give the consumer the primary's URL. No event is lost."
+        " If the consumer already uses the primary, check that it is running."
+    )
+    evidence = [f"{last.database} rejects writes, and {last.instance} sent its last heartbeat {age(last.age)} ago"]
+    return _build_finding("consumer-down", "critical", title, advice, evidence, last.age, consumer, facts)
+
+
+def _check_down(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
+    lag, seconds = consumer.lag, None
+    if consumer.heartbeats:
+        last = consumer.heartbeats[0]
+        if last.age <= GRACE_SECONDS:
+            return None
+        seconds, event = last.age, "stopped" if last.report.stopped else "sent its last heartbeat"
+        evidence = [f"{last.instance} {event} {age(last.age)} ago"]
+        if last.report.problem and last.report.uptime > 1:  # every first heartbeat says that it is connecting
+            evidence.append(last.report.problem)
+        if last.report.interval:
+            evidence.append(f"a run is scheduled every {age(last.report.interval)}, so it is overdue")
+        if last.report.handling and not last.report.stopped:
+            evidence.append(f"it was handling {last.report.handling}")
+        if consumer.members:
+            evidence.append("the broker still lists a member: it is frozen, or it does not write to this database")
+    elif consumer.members == 0 and (lag or 0.0) >= GRACE_SECONDS:
+        evidence = [f"the broker lists no member, and the oldest event has waited for at least {age(lag)}"]
+    elif consumer.members == 0 and lag is None and _has_received_for_a_while(consumer, facts):
+        evidence = ["the broker lists no member, and does not report how long the events have waited"]
+    else:
+        return None
+    if consumer.members:
+        title = gettext(
+            "Consumer {name!r} of {source!r} sends no heartbeat", name=consumer.name, source=consumer.source
+        )
+    elif consumer.heartbeats or (consumer.subscription and consumer.subscription.consumer):
+        title = gettext("Consumer {name!r} of {source!r} is not running", name=consumer.name, source=consumer.source)
+    else:
+        title = gettext("No consumer reads {name!r}", name=consumer.source)
+    advice = gettext(
+        "Start the consumer. It continues where it stopped. If it was removed for good, run `pillarbox retire NAME`."
+    )
+    if consumer.members:
+        advice = gettext("Read the consumer's log and fix the error that it reports. If it is frozen, restart it.")
+    is_scheduled = any(beat.report.interval for beat in consumer.heartbeats[:1])
+    severity: Severity = "warning" if consumer.waiting == 0 and not is_scheduled else "critical"
+    return _build_finding("consumer-down", severity, title, advice, evidence, seconds or lag, consumer, facts)
+
+
+def _has_received_for_a_while(consumer: ConsumerFacts, facts: Facts) -> bool:
+    names = consumer.subscription.destinations if consumer.subscription else ()
+    return any(facts.age(facts.destinations.get(name)) > GRACE_SECONDS for name in names)
+
+
+def _check_blocked(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
+    # One such instance is enough. For example, only the process that has an event too large to park reports it.
+    reports = [beat.report for beat in consumer.running if beat.report.problem]
+    if (seconds := max((report.problem_seconds for report in reports), default=0.0)) <= GRACE_SECONDS:
+        return None
+    title = gettext(
+        "Consumer {name!r} is running, but cannot consume {source!r}", name=consumer.name, source=consumer.source
+    )
+    if len(reports) < len(consumer.running):
+        title = gettext("A process of consumer {name!r} reports a problem", name=consumer.name)
+    advice = gettext("Fix the problem that it reports. The consumer then continues automatically.")
+    errors = [*dict.fromkeys(report.problem for report in reports)][:3]
+    return _build_finding("consumer-down", "critical", title, advice, errors, seconds, consumer, facts)
+
+
+def _check_stuck(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
+    stuck = [
+        (handler.seconds, handler.message, beat)
+        for beat in consumer.running
+        if (handler := beat.report.time_limited) and handler.source == consumer.source
+        if handler.seconds > max(GRACE_SECONDS, beat.report.handler_timeout or 0)
+    ]
+    if not stuck:
+        return None
+    seconds, message, beat = max(stuck, key=lambda item: item[0])
+    return _build_finding(
+        "handler-stuck",
+        "critical" if seconds > CRITICAL_SECONDS else "warning",
+        gettext("A handler of consumer {name!r} is stuck", name=consumer.name),
+        gettext(
+            "Find out what the handler is waiting for, or restart that process. The event is then delivered again."
+            " Set `handler_timeout` to interrupt such handlers, or to allow a longer time."
+        ),
+        [f"{beat.instance} has been handling {message} for {age(seconds)}"],
+        seconds + beat.age,
+        consumer,
+        facts,
+    )
+
+
+def _check_behind(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
+    lag, rate, reports = consumer.ready_lag or 0.0, consumer.rate, [beat.report for beat in consumer.running]
+    waiting = max(consumer.ready or 0, sum(report.buffered for report in reports))
+    is_catching_up = waiting <= (rate or 0.0) * GRACE_SECONDS and lag <= CRITICAL_SECONDS
+    if lag <= max([GRACE_SECONDS, *(report.handler_timeout or 0 for report in reports)]) or is_catching_up:
+        return None
+    evidence = [f"the oldest event has waited for at least {age(lag)}"]
+    if rate is not None:
+        retries = sum(report.retried for report in reports)
+        evidence.append(f"{counted(len(reports), 'instance')}, {rate:,.1f} events/s, {retries:,} retries")
+    if consumer.standby:
+        evidence.append(f"{counted(consumer.standby, 'instance')} on standby: one process fetches, to keep the order")
+    if killed := sum(not beat.report.stopped for beat in consumer.heartbeats) - len(reports):
+        evidence.append(f"{counted(killed, 'instance')} crashed or stopped responding recently")
+    evidence += [f"{beat.instance} is paused" for beat in consumer.running if beat.report.paused][:3]
+    evidence += [f"{beat.instance}: {beat.report.problem}" for beat in consumer.running if beat.report.problem][:3]
+    return _build_finding(
+        "consumer-behind",
+        "critical" if lag > CRITICAL_SECONDS else "warning",
+        gettext("Consumer {name!r} is behind on {source!r}", name=consumer.name, source=consumer.source),
+        gettext("If the lag keeps growing, add workers or processes."),
+        evidence,
+        lag,
+        consumer,
+        facts,
+    )
+
+
+def _build_finding(
+    cause: str,
+    severity: Severity,
+    title: str,
+    advice: str,
+    evidence: list[str],
+    seconds: float | None,
+    consumer: ConsumerFacts,
+    facts: Facts,
+) -> Finding:
+    since = facts.now - timedelta(seconds=seconds or 0.0)
+    return Finding(cause, severity, title, advice, [], evidence, since, consumer.waiting or None, subject=consumer.name)

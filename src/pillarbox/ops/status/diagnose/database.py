@@ -1,0 +1,162 @@
+"""Findings about the database: outages, missing migrations, locks and lost commits."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections.abc import Iterator
+from datetime import timedelta
+
+from pillarbox.errors import AccessDeniedError, SchemaMismatchError, StatementRejectedError, TablesMissingError
+from pillarbox.ops.queries.consumer_health import GRACE_SECONDS
+from pillarbox.ops.queries.snapshot import Facts, Finding
+from pillarbox.ops.status.diagnose.consumers import CRITICAL_SECONDS
+from pillarbox.support.text.i18n import gettext
+
+
+def diagnose_database_error(error: Exception | str) -> Finding:
+    """Return the finding for a database that could not be read at all."""
+    if isinstance(error, AccessDeniedError):
+        cause, title = "access-denied", gettext("The database denied access")
+        advice = gettext("Correct the password or the privileges. Relays that use the same user are also affected.")
+    else:
+        cause, title = "database-unavailable", gettext("The outbox cannot be read")
+        advice = gettext("Restore the database service, or correct the URL. The relays will resume automatically.")
+        if isinstance(error, StatementRejectedError):
+            advice = gettext("The database rejected a statement. Fix the problem named in its error message.")
+    return Finding(cause, "critical", title, advice, ["pillarbox config show"], [str(error)])
+
+
+def check_revisions(facts: Facts) -> Iterator[Finding]:
+    """Report the tables that this release's relays and consumers refuse until they are migrated."""
+    if not facts.outdated_tables:
+        return
+    commands = []
+    for tables in facts.outdated_tables:
+        option = "" if tables.database == facts.database else f" --database {shlex.quote(tables.database)}"
+        commands.append(tables.command + option)
+    yield Finding(
+        "tables-outdated",
+        "critical",
+        gettext("The tables are older than this release"),
+        gettext(
+            "Relays and consumers of this release wait until you migrate the tables."
+            " If Django or Alembic manages the tables, migrate with that tool."
+        ),
+        commands,
+        evidence=[tables.description for tables in facts.outdated_tables],
+    )
+
+
+def check_read_errors(facts: Facts) -> Iterator[Finding]:
+    """Report that some facts could not be read, so the other findings may be incomplete."""
+    if not facts.read_errors:
+        return
+    errors = [*dict.fromkeys(f"[{error.code}] {error.message}" for error in facts.read_errors.values())]
+    advice, command = gettext("There may be problems that are not shown here."), "pillarbox doctor"
+    if any(isinstance(error, TablesMissingError | SchemaMismatchError) for error in facts.read_errors.values()):
+        advice = gettext("There may be problems that are not shown here. The tables are older than this release.")
+        command = "pillarbox init"
+    title = gettext("Could not read: {parts}", parts=", ".join(facts.read_errors))
+    yield Finding("partial-view", "warning", title, advice, [command], errors[:3])
+
+
+def check_locks(facts: Facts) -> Iterator[Finding]:
+    """Report each session that blocks the outbox, with its last statement."""
+    for lock in facts.locks:
+        if lock.session is None:
+            title = gettext("An outbox table is locked")
+            advice = gettext("This user cannot see which session holds the lock. Look it up in an SQL client.")
+            evidence = lock.statement
+        else:
+            title = gettext("Session {id} ({user}) holds a lock on the outbox", id=lock.session, user=lock.user)
+            advice = gettext(
+                "Ask the session's owner to commit or roll back."
+                " Or terminate the session in an SQL client, which rolls back its transaction."
+            )
+            evidence = f"its last statement: {lock.statement or 'not shown by this server'}"
+        yield Finding(
+            "lock",
+            "critical",
+            title,
+            advice,
+            commands=[lock.kill_statement],
+            evidence=[evidence],
+            since=facts.now - timedelta(seconds=lock.seconds),
+            events=facts.count("READY") or None,
+            subject=str(lock.session or ""),
+        )
+
+
+def check_handler_locks(facts: Facts) -> Iterator[Finding]:
+    """Report each session that has kept handlers waiting for a lock, such as the session of a frozen consumer."""
+    beats = [beat for consumer in facts.consumers for beat in consumer.running]
+    for database, locks in facts.handler_blockers.items():
+        # The server may hide the age of another user's transaction, so the handlers' waiting time counts too.
+        handlers = (beat.report.time_limited for beat in beats if beat.database == database)
+        waited = max((handler.seconds for handler in handlers if handler), default=0.0)
+        for lock in locks:
+            if max(lock.seconds, waited) > GRACE_SECONDS:
+                yield Finding(
+                    "handler-stuck",
+                    "critical" if max(lock.seconds, waited) > CRITICAL_SECONDS else "warning",
+                    gettext("Session {id} ({user}) holds a lock that handlers need", id=lock.session, user=lock.user),
+                    gettext(
+                        "Ask the session's owner to commit or roll back."
+                        " Or terminate the session in an SQL client, which rolls back its transaction."
+                    ),
+                    commands=[lock.kill_statement],
+                    evidence=[f"its last statement in {database}: {lock.statement or 'not shown by this server'}"],
+                    since=facts.now - timedelta(seconds=lock.seconds),
+                    subject=str(lock.session),
+                )
+
+
+def check_rewind(facts: Facts) -> Iterator[Finding]:
+    """Report that the database was rewound, which means that a restore or failover lost committed transactions.
+
+    The tables do not show whether the lost events have been handled, so an operator must mark this finding as resolved.
+    """
+    incidents = facts.open_incidents("database-rewound")
+    if not incidents:
+        return
+    # `first_id` to `last_id` are the row IDs of the lost events. If that range is empty, only receipts (the records
+    # that events were published) were lost.
+    losses = [incident for incident in incidents if incident.first_id <= incident.last_id]
+    first_id = min((loss.first_id for loss in losses), default=1)
+    last_id = max((loss.last_id for loss in losses), default=0)
+    if losses:
+        title = gettext("The database was rewound: rows {first:,} to {last:,} are lost", first=first_id, last=last_id)
+        advice = gettext(
+            "Consumers may have received events whose business data no longer exists."
+            " List those events, redo or undo each one, then close this finding."
+        )
+    else:
+        title = gettext("The database was rewound: receipts are lost")
+        advice = gettext(
+            "Some events are published again, and inboxes drop the duplicates."
+            " Check that nothing else was lost, then close this finding."
+        )
+    yield Finding(
+        "database-rewound",
+        "critical" if losses else "warning",
+        title,
+        advice,
+        commands=[
+            f"pillarbox reconcile --since {count_rewound_minutes(facts)}m",
+            "pillarbox ack database-rewound --resolved --reason TEXT",
+        ],
+        evidence=[f"relay {incident.reported_by} {incident.detail}" for incident in incidents[:3]],
+        since=min(incident.reported_at for incident in incidents),
+        events=last_id - first_id + 1 or None,
+    )
+
+
+def count_rewound_minutes(facts: Facts) -> int:
+    """Return how many minutes into the past the open rewinds may have affected events, with a margin."""
+    # `affected_since` is the time of the newest event that survived. It is None if no event survived.
+    affected_since = min(
+        incident.affected_since or incident.reported_at - timedelta(days=1)
+        for incident in facts.open_incidents("database-rewound")
+    )
+    return math.ceil(facts.age(affected_since) / 60) + 5

@@ -1,0 +1,250 @@
+"""Findings about events that are stuck although the relays work normally."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from difflib import SequenceMatcher
+from shlex import join
+from typing import Final
+
+from pillarbox.ops.queries.snapshot import LATE_SECONDS, Facts, Finding
+from pillarbox.support.text.i18n import gettext, ngettext
+
+MAX_FINDINGS_PER_CAUSE: Final = 5
+
+
+def check_destinations(facts: Facts) -> Iterator[Finding]:
+    """Report destinations that do not accept events although the broker is reachable."""
+    backlogs = {backlog.name: backlog for backlog in facts.backlog.destinations} if facts.backlog else {}
+    groups = (group for group in facts.failures if group.state == "OUTAGE")
+    outages = {group.destination: (group.cause, group.error, group.since) for group in groups}
+    outages |= {
+        hold.destination: (hold.cause, hold.reason, hold.since) for hold in facts.holds if hold.mode == "outage"
+    }
+    known = {*facts.known_destinations, *(consumer.source for consumer in facts.consumers)}
+    for name, (stored_cause, error, since) in [*outages.items()][:MAX_FINDINGS_PER_CAUSE]:
+        cause = stored_cause or "destination-rejects"
+        title, fix = _describe_outage(name, cause)
+        backlog = backlogs.get(name)
+        advice = gettext(
+            "{fix} Publishing then resumes, usually within 15 s. Waiting does not count as an attempt.", fix=fix
+        )
+        commands = [join(["pillarbox", "failures", "list", "--destination", name])]
+        # Kafka answers "not authorized" for a topic that does not exist, unless the user may use that name.
+        if cause != "too-few-replicas" and (intended := find_intended(name, known)):
+            advice = gettext(
+                "Did you mean {intended!r}? Then correct the application and redirect the waiting events."
+                " Otherwise: {fix}",
+                intended=intended,
+                fix=fix,
+            )
+            commands.insert(0, join(["pillarbox", "redirect", name, intended, "--reason", "TEXT"]))
+        yield Finding(
+            cause,
+            "critical",
+            title,
+            advice,
+            commands,
+            evidence=[error],
+            since=since,
+            events=backlog.waiting if backlog else None,
+            keys=backlog.keys if backlog else None,
+            subject=name,
+        )
+
+
+def find_intended(name: str, known: Collection[str]) -> str | None:
+    """Return the known destination of which `name` is probably a misspelling.
+
+    At most two characters may differ, or one in a short name. Names with different numbers are never confused.
+
+    >>> find_intended("ordres", ["orders", "offers"]), find_intended("orders.v2", ["orders.v1"])
+    ('orders', None)
+    """
+
+    def count_differences(other: str) -> int:
+        blocks = SequenceMatcher(None, name.lower(), other.lower(), autojunk=False).get_matching_blocks()
+        return max(len(name), len(other)) - sum(block.size for block in blocks)
+
+    if name in known:  # The destination has worked before, or a consumer reads it.
+        return None
+    digits = [*filter(str.isdigit, name)]
+    candidates = [other for other in known if [*filter(str.isdigit, other)] == digits]
+    differences, closest = min(((count_differences(other), other) for other in candidates), default=(0, None))
+    return closest if differences <= (2 if len(name) > 8 else 1) else None
+
+
+def _describe_outage(name: str, cause: str) -> tuple[str, str]:
+    """Return the title and the fix for an outage of the destination `name`."""
+    match cause:
+        case "access-denied":
+            title = gettext("The relay is not allowed to publish to {name!r}", name=name)
+            return title, gettext("Grant the permission to the relay's user.")
+        case "destination-missing":
+            title = gettext("Destination {name!r} does not exist on the broker", name=name)
+            fix = gettext("Create the topic, stream or queue. On RabbitMQ, create the exchange and bind a queue to it.")
+            return title, fix
+        case "too-few-replicas":
+            title = gettext("Destination {name!r} has too few replicas", name=name)
+            return title, gettext("Restart the brokers that are down.")
+    title = gettext("Destination {name!r} rejects its events", name=name)
+    return title, gettext("Fix the problem that the broker reports.")
+
+
+def check_dead_letters(facts: Facts) -> Iterator[Finding]:
+    """Report dead letters, grouped by error."""
+    groups = [group for group in facts.failures if group.state == "DEAD"]
+    # If there are many dead letters, the groups contain only the newest ones. Scale their sizes up to the total count.
+    scale = max(1.0, facts.count("DEAD") / max(1, sum(group.events for group in groups)))
+    for group in groups[:MAX_FINDINGS_PER_CAUSE]:
+        count = round(group.events * scale)
+        if scale > 1:
+            count_text = ngettext("About {n:,} dead letter", "About {n:,} dead letters", count)
+        else:
+            count_text = ngettext("{n:,} dead letter", "{n:,} dead letters", count)
+        if group.event_id is None:
+            title = gettext("{dead_letters} without an event", dead_letters=count_text)
+            advice = gettext("The events were deleted manually. Discard the remaining rows.")
+            commands = ["pillarbox failures discard --without-event --reason TEXT"]
+        else:
+            title = gettext(
+                "{dead_letters} of type {type!r} for {destination!r} in the relay",
+                dead_letters=count_text,
+                type=group.event_type,
+                destination=group.destination,
+            )
+            advice = gettext("Inspect one of them, fix the cause, then replay them.")
+            selection = join(["--destination", group.destination, "--type", group.event_type])
+            commands = [
+                join(["pillarbox", "failures", "show", group.event_id]),
+                f"pillarbox failures replay {selection} --reason TEXT",
+            ]
+        yield Finding(
+            "dead-letters",
+            "warning",
+            title,
+            advice,
+            commands,
+            evidence=[group.error],
+            since=group.since,
+            events=count,
+            keys=group.keys,
+            subject=group.destination,
+        )
+    if remaining := groups[MAX_FINDINGS_PER_CAUSE:]:
+        yield Finding(
+            "dead-letters",
+            "warning",
+            ngettext("{n:,} more group of dead letters", "{n:,} more groups of dead letters", len(remaining)),
+            gettext("List all dead letters by reason."),
+            commands=["pillarbox failures list --group-by reason"],
+            events=round(sum(group.events for group in remaining) * scale),
+        )
+
+
+def check_held_keys(facts: Facts) -> Iterator[Finding]:
+    """Report events that are held behind a dead letter with the same key. Only an operator can release them."""
+    if facts.backlog is None or not facts.count("HELD"):
+        return
+    waiting_counts = {backlog.name: backlog.waiting for backlog in facts.backlog.destinations}
+    holds = [hold for hold in facts.holds if hold.mode == "dead" and hold.destination in waiting_counts]
+    for hold in holds[:MAX_FINDINGS_PER_CAUSE]:
+        if hold.keys == 1 and hold.key:
+            selection = join(["--destination", hold.destination, "--key", hold.key])
+            title = gettext(
+                "Events for {destination!r} are held behind a dead letter of key {key!r}",
+                destination=hold.destination,
+                key=hold.key,
+            )
+        else:
+            selection = join(["--destination", hold.destination])
+            title = ngettext(
+                "Events for {destination!r} are held behind dead letters of {n:,} key",
+                "Events for {destination!r} are held behind dead letters of {n:,} keys",
+                hold.keys,
+                destination=hold.destination,
+            )
+        yield Finding(
+            "held-keys",
+            "critical",
+            title,
+            gettext(
+                "Fix the cause and replay the dead letter, which preserves the order."
+                " To continue without it, run `pillarbox failures discard --key KEY`."
+            ),
+            commands=[f"pillarbox failures list {selection}", f"pillarbox failures replay {selection} --reason TEXT"],
+            evidence=[hold.reason],
+            since=hold.since,
+            events=min(waiting_counts[hold.destination], facts.count("HELD")),
+            keys=hold.keys,
+            subject=hold.destination,
+        )
+
+
+def check_retries(facts: Facts) -> Iterator[Finding]:
+    """Report events that have been failing for a while but still have attempts left."""
+    groups = [group for group in facts.failures if group.state == "RETRY" and facts.age(group.since) > LATE_SECONDS]
+    for group in groups[:MAX_FINDINGS_PER_CAUSE]:
+        yield Finding(
+            "retries",
+            "notice",
+            gettext(
+                "Publishing {type!r} to {destination!r} failed and is being retried",
+                type=group.event_type,
+                destination=group.destination,
+            ),
+            gettext("Each event will be published or become a dead letter. Later events with the same key are held."),
+            commands=[join(["pillarbox", "trace", group.event_id or ""])],
+            evidence=[group.error],
+            since=group.since,
+            events=group.events,
+            keys=group.keys,
+            subject=group.destination,
+        )
+
+
+def check_orphans(facts: Facts) -> Iterator[Finding]:
+    """Report orphans. No relay will read them."""
+    if orphans := facts.orphans:
+        yield Finding(
+            "orphans",
+            "critical",
+            ngettext(
+                "At least {n:,} event will never be published",
+                "At least {n:,} events will never be published",
+                orphans.events,
+            ),
+            gettext(
+                "Rows were deleted manually, or a writer does not insert into pillarbox_ready."
+                " Count the affected events, then requeue them."
+            ),
+            commands=["pillarbox requeue --dry-run", "pillarbox requeue --reason TEXT"],
+            evidence=[f"events in rows {orphans.first_id:,} to {orphans.last_id:,} are not queued and have no receipt"],
+            since=orphans.since,
+            events=orphans.events,
+        )
+
+
+def check_effects(facts: Facts) -> Iterator[Finding]:
+    """Report the consumers' effects in doubt (external calls with an unknown outcome)."""
+    for consumer, count, since, is_exact in facts.effects_in_doubt[:MAX_FINDINGS_PER_CAUSE]:
+        yield Finding(
+            "effects-in-doubt",
+            "warning",
+            ngettext(
+                "Consumer {consumer!r} has {n:,} effect in doubt",
+                "Consumer {consumer!r} has {n:,} effects in doubt",
+                count,
+                consumer=consumer,
+            )
+            if is_exact
+            else gettext("Consumer {name!r} has at least {count:,} effects in doubt", name=consumer, count=count),
+            gettext(
+                "Check with the external service whether each call took effect,"
+                " and record the result with `pillarbox effects resolve`."
+            ),
+            commands=[join(["pillarbox", "effects", "list", "--consumer", consumer])],
+            since=since,
+            events=count if is_exact else None,
+            subject=consumer,
+        )

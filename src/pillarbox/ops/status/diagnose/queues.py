@@ -1,0 +1,36 @@
+"""Findings about queues whose settings break a guarantee."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from pillarbox.ops.queries.snapshot import Facts, Finding
+from pillarbox.support.text.i18n import gettext
+
+
+def check_queue_settings(facts: Facts) -> Iterator[Finding]:
+    """Report queues that can discard events, and queues without order whose consumer has not accepted that."""
+    for consumer in facts.consumers:
+        if consumer.discards:
+            yield Finding(
+                "queue-discards",
+                "critical",
+                gettext("The queue {name!r} can discard events", name=consumer.source),
+                gettext(
+                    "Remove that setting from the queue or its policy."
+                    " If the loss is intended, add `allow_discard=QUEUE` to the broker URL."
+                ),
+                commands=[],
+                evidence=[*consumer.discards],
+                subject=consumer.name,
+            )
+        if consumer.unordered_reason and not any(beat.report.competing for beat in consumer.running):
+            yield Finding(
+                "queue-unordered",
+                "warning",
+                gettext("The queue {name!r} does not keep the order of events", name=consumer.source),
+                gettext("Use a FIFO queue. If order does not matter, set `ConsumerSettings(competing=True)`."),
+                commands=[],
+                evidence=[consumer.unordered_reason],
+                subject=consumer.name,
+            )

@@ -1,0 +1,38 @@
+"""Findings about tables that only grow, because nothing deletes their old rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from pillarbox.ops.queries.snapshot import Facts, Finding
+from pillarbox.support.text.i18n import gettext
+from pillarbox.support.text.wording import age
+
+PRUNING_GRACE_SECONDS: Final = 2 * 86_400.0
+"""A published event may outlive its retention period by this long, so that a daily `pillarbox prune` is enough."""
+
+
+def check_table_growth(facts: Facts) -> Iterator[Finding]:
+    """Report a relay that cannot prune, published events that should have been pruned, and inboxes nobody prunes."""
+    if (retention := facts.retention) is not None:
+        is_overdue = (retention.oldest_age or 0.0) > retention.keep + PRUNING_GRACE_SECONDS
+        evidence = f"the oldest published event is {age(retention.oldest_age)} old; retention is {age(retention.keep)}"
+        if retention.error:
+            title = gettext("The relay cannot prune old events")
+            advice = gettext("Publishing is not affected. Fix the error, or prune with another database user.")
+            yield Finding("table-growth", "warning", title, advice, ["pillarbox prune"], [retention.error])
+        elif is_overdue:
+            title = gettext("Published events are not being pruned")
+            advice = gettext("Let the relays prune (`retention.by_relay`), or run this command on a schedule.")
+            yield Finding("table-growth", "warning", title, advice, ["pillarbox prune"], [evidence])
+    for name, consumers in facts.unpruned_inboxes.items():
+        yield Finding(
+            "table-growth",
+            "warning",
+            gettext("Inbox records are not being pruned"),
+            gettext("Fix the cause, or run this command on a schedule against the consumer's database."),
+            commands=["pillarbox prune --part inbox"],
+            evidence=[f"{name}: {description}" for description in consumers],
+            subject=name,
+        )

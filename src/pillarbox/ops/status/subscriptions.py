@@ -1,0 +1,143 @@
+"""Collect the state of an outbox's consumers from their heartbeats and from the broker.
+
+The broker is queried with a timeout, and its answer is cached. If it does not answer, the status says what is missing.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import lru_cache
+from typing import Final
+
+from pillarbox.brokers.database.connection import location_key
+from pillarbox.brokers.registry import connection_options_of, get_adapter, is_registered, load_component, scheme_of
+from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, SubscriptionReport
+from pillarbox.core.inbox.heartbeats import Heartbeat
+from pillarbox.db.queries.backlog import OTHER_DESTINATIONS
+from pillarbox.errors import PillarboxError
+from pillarbox.events.destination import Destination
+from pillarbox.ops.queries.consumer_health import ConsumerFacts, combine, group_by_source
+from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.support.text.i18n import gettext
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.ops")
+
+_MAX_DESTINATIONS: Final = 100
+TIMEOUT_SECONDS: Final = 5.0
+CACHE_SECONDS: Final = 2.0
+_FAILURE_CACHE_SECONDS: Final = 10.0
+
+
+def add_consumers(
+    facts: Facts,
+    first_seen: Mapping[Destination, datetime],
+    read_heartbeats: Callable[[], list[Heartbeat]],
+    resolve_broker: Callable[[], object],
+) -> Facts:
+    """Return the facts with each consumer's state. `first_seen` is a sample of the outbox's destinations."""
+    since: dict[str, datetime] = {}
+    # The statistics add the destinations that are too rare for the sample. Their rows each cover one minute.
+    from_stats = [(row.destination, row.at + timedelta(minutes=1)) for row in facts.stats if row.destination]
+    for name, at in [*((destination.name, at) for destination, at in first_seen.items()), *from_stats]:
+        since[name] = min(at, since.get(name, at))
+    sampled = {destination.name for destination in first_seen}
+    destinations = {*first_seen, *(Destination(name) for name in since.keys() - sampled - {OTHER_DESTINATIONS})}
+    if len(destinations) > _MAX_DESTINATIONS:  # for example, because each routing key contains an ID
+        destinations = {Destination(destination.name) for destination in destinations}
+    heartbeats, started = read_heartbeats(), time.monotonic()
+    report, schemes = _ask_broker(facts, sorted(destinations, key=str), heartbeats, resolve_broker)
+    seconds = time.monotonic() - started
+    if report.subscriptions:
+        heartbeats = read_heartbeats()  # again, because a member may have started while the broker was queried
+    consumers = [_add_parked(consumer, facts) for consumer in combine(heartbeats, report.subscriptions, schemes)]
+    retired_at = {row.retired_name: row.acted_at for row in reversed(facts.responses) if row.retired_name}
+    retired = [consumer for consumer in consumers if _is_retired(consumer, retired_at.get(consumer.name), facts)]
+    consumers = [consumer for consumer in consumers if consumer not in retired]
+    consumed = {name for consumer in consumers if consumer.subscription for name in consumer.subscription.destinations}
+    consumed |= {consumer.source for consumer in consumers}
+    unconsumed = [name for name in report.searched if name not in consumed]
+    return replace(
+        facts,
+        destinations=since,
+        consumers=consumers,
+        unconsumed=[name for name in unconsumed if name not in retired_at],
+        retired=[*(consumer.name for consumer in retired), *(name for name in unconsumed if name in retired_at)],
+        broker_problem=report.problem,
+        broker_seconds=seconds,
+    )
+
+
+def _add_parked(consumer: ConsumerFacts, facts: Facts) -> ConsumerFacts:
+    groups = (group for parked in facts.parked if parked.consumer == consumer.name for group in parked.groups)
+    return replace(consumer, parked=[group for group in groups if group.source == consumer.source])
+
+
+def _is_retired(consumer: ConsumerFacts, retired_at: datetime | None, facts: Facts) -> bool:
+    """A retired consumer is monitored again once it sends a heartbeat, and while the broker lists a member."""
+    if retired_at is None or consumer.members:
+        return False
+    return all(beat.age > facts.age(retired_at) for beat in consumer.heartbeats)
+
+
+def _ask_broker(
+    facts: Facts, destinations: Destinations, heartbeats: list[Heartbeat], resolve_broker: Callable[[], object]
+) -> tuple[SubscriptionReport, set[str]]:
+    """Return the broker's report, and the URL schemes in the heartbeats that belong to this kind of broker."""
+    try:
+        url = resolve_broker()
+        if not isinstance(url, str):
+            return SubscriptionReport(problem=gettext("no broker URL is configured (--broker URL)")), set()
+        adapter = get_adapter(scheme_of(url))
+    except PillarboxError as error:
+        return SubscriptionReport(problem=f"[{error.code}] {error.message}"), set()
+    schemes = {beat.report.broker for beat in heartbeats}
+    schemes = {scheme for scheme in schemes if is_registered(scheme) and get_adapter(scheme) is adapter}
+    if (relays := facts.active_relays()) and all(relay.state == "broker-outage" for relay in relays):
+        return SubscriptionReport(problem=gettext("the relays cannot reach the broker")), schemes
+    known = sorted(group_by_source([beat for beat in heartbeats if beat.report.broker in schemes]))
+    if not destinations and not known:
+        return SubscriptionReport(), schemes
+    report = _get_query(url, tuple(destinations[:_MAX_DESTINATIONS]), tuple(known), _connection_key(url)).result()
+    if len(destinations) > _MAX_DESTINATIONS:
+        report = report._replace(problem=gettext("only {count} destinations were examined", count=_MAX_DESTINATIONS))
+    return report, schemes
+
+
+def _connection_key(url: str) -> object:
+    """Distinguish equal URLs that have different databases or credentials. Options may not be hashable."""
+    return location_key(url), tuple((name, id(value)) for name, value in connection_options_of(url).items())
+
+
+class _Query:
+    """One question to a broker. Concurrent callers, such as the shards of an outbox, share one answer."""
+
+    def __init__(self, url: str, destinations: Destinations, consumers: KnownConsumers, _cache_key: object) -> None:
+        self._url = url
+        self._arguments = destinations, consumers
+        self._lock = threading.Lock()
+        self._report = SubscriptionReport()
+        self._fresh_until = float("-inf")
+
+    def result(self) -> SubscriptionReport:
+        with self._lock:
+            if time.monotonic() >= self._fresh_until:
+                try:
+                    read = load_component(self._url, "subscriptions")
+                    self._report = read(self._url, *self._arguments, timeout=TIMEOUT_SECONDS)
+                    self._fresh_until = time.monotonic() + CACHE_SECONDS
+                except PillarboxError as error:
+                    self._report = SubscriptionReport(problem=f"[{error.code}] {error.message}")
+                    self._fresh_until = time.monotonic() + _FAILURE_CACHE_SECONDS
+                except Exception as error:  # noqa: BLE001 - an adapter's bug must not hide the state of the outbox
+                    _log.exception("the broker adapter failed to list the consumers")
+                    self._report = SubscriptionReport(problem=f"{type(error).__name__}: see the log of this process")
+                    self._fresh_until = time.monotonic() + _FAILURE_CACHE_SECONDS
+            return self._report
+
+
+_get_query: Final = lru_cache(maxsize=128)(_Query)

@@ -1,0 +1,48 @@
+"""Create the monitor that `pillarbox status`, the dashboard and the metrics read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING
+
+from pillarbox.db.connections.credentials import Database, url_of
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.errors import require_sqlite_file
+from pillarbox.errors import DatabaseError
+from pillarbox.wiring.brokers import resolve_consumer_broker
+from pillarbox.wiring.databases import open_engine, resolve_database
+
+if TYPE_CHECKING:
+    from pillarbox.ops.queries.snapshot import Backlog
+    from pillarbox.ops.status.monitor import Monitor
+    from pillarbox.support.config import Config
+
+
+@contextmanager
+def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[Monitor]:
+    """Create a monitor for the configured outbox and for the consumer databases in ``inboxes``, without connecting."""
+    from pillarbox.ops.status.monitor import MONITOR_TIMEOUTS, Monitor
+
+    require_sqlite_file(url_of(resolve_database(config)))
+    with open_engine(config, pool_size=2, timeouts=MONITOR_TIMEOUTS) as engine, ExitStack() as stack:
+        inbox_engines = [relay_engine(inbox, pool_size=1, timeouts=MONITOR_TIMEOUTS) for inbox in inboxes]
+        for inbox_engine in inbox_engines:
+            stack.callback(inbox_engine.dispose)
+            require_sqlite_file(inbox_engine.url)
+        yield Monitor(engine, inbox_engines, lambda: config.broker and resolve_consumer_broker(config))
+
+
+def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
+    """Read the backlog for the metrics, on a new connection.
+
+    If the database is unavailable, do not raise. Return an empty backlog with a finding.
+    """
+    from pillarbox.ops.queries.snapshot import Backlog
+    from pillarbox.ops.status.diagnose.database import diagnose_database_error
+
+    try:
+        with open_monitor(config, inboxes) as monitor:
+            return monitor.backlog()
+    except DatabaseError as error:
+        return Backlog({}, {}, None, 0, 0, findings=[diagnose_database_error(error)])

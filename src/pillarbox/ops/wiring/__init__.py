@@ -1,1 +1,0 @@
-"""Connects the operators' tools to the databases and brokers of a `Config`."""

@@ -1,0 +1,124 @@
+"""Which combinations of heartbeats and broker data are a problem, and which are a normal deployment or burst."""
+
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from pillarbox.brokers import Subscription
+from pillarbox.core.inbox.heartbeats import Heartbeat, Minute, Report, RunningHandler
+from pillarbox.ops.dashboard.pipeline import build_pipeline
+from pillarbox.ops.queries.consumer_health import combine
+from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.ops.status.diagnose.consumers import check_consumer_health
+from pillarbox.ops.status.monitor import Status
+
+
+def beat(age: float = 1.0, name: str = "stock", database: str = "shop", **report: Any) -> Heartbeat:
+    defaults = {"broker": "kafka", "sources": ["orders"], "uptime": 600.0}
+    return Heartbeat(name, f"host-{age}", age, Report(**defaults | report), database)
+
+
+def group(members: int | None, waiting: int = 0, age: float | None = 0.0, name: str = "stock") -> Subscription:
+    return Subscription(name, "orders", members, waiting, age, ["orders"])
+
+
+def facts_of(heartbeats: list[Heartbeat], subscription: Subscription | None) -> Facts:
+    return Facts(datetime.now(UTC), consumers=combine(heartbeats, [subscription] if subscription else [], {"kafka"}))
+
+
+SLOW: dict[str, Any] = {"time_limited": RunningHandler("event 1", "orders", 25.0)}
+CASES = {
+    "restart of the only instance": ([beat(15, stopped=True)], group(0, 40, 15), ""),
+    "killed instance that the broker still lists": ([beat(40), beat()], group(2), ""),
+    "stopped instance that failed to leave": ([beat(15, stopped=True), beat()], group(2), ""),
+    "stopped instance in a cached answer": ([beat(2, stopped=True), beat()], group(2), ""),
+    "restart of a consumer with another database": ([], group(0, 40, 15), ""),
+    "burst that is nearly finished": ([beat(rate=300.0)], group(1, 2_000, 25), ""),
+    "burst that has just arrived": ([beat()], group(1, 50_000, 3), ""),
+    "slow handler within its timeout": ([beat(**SLOW, handler_timeout=60.0)], group(1, 1, 25), ""),
+    "source that the consumer no longer reads": ([beat(sources=["payments"]), beat(90)], group(1, 9, 900), ""),
+    "consumer of another broker": ([beat(broker="amqp")], group(3, name=""), ""),
+    "short outage": ([beat(problem="PB-005", problem_seconds=8.0)], group(1), ""),
+    "lasting problem of one process": (
+        [beat(problem="an event is too large to park", problem_seconds=25.0), beat(2)],
+        group(2),
+        "consumer-down critical",
+    ),
+    "killed": ([beat(25)], group(0, 300, 24), "consumer-down critical"),
+    "killed, and the broker is not visible": ([beat(25)], None, "consumer-down critical"),
+    "stopped while idle": ([beat(25, stopped=True)], group(0), "consumer-down warning"),
+    "frozen": ([beat(90)], group(1, 5, 80), "consumer-down critical"),
+    "too slow": ([beat(rate=2.0)], group(1, 300, 25), "consumer-behind warning"),
+    "too slow for minutes": ([], group(1, 300, 400), "consumer-behind critical"),
+    "too slow on a broker without timestamps": (
+        [beat(rate=2.0, lag=25.0)],
+        group(1, 300, None),
+        "consumer-behind warning",
+    ),
+    "crash loop": ([beat(uptime=0.0), beat(6, uptime=0.0)], group(1, 9, 25), "consumer-behind warning"),
+    "two processes that crashed on start": (
+        [beat(uptime=0.0), beat(11, uptime=0.0), beat(22, uptime=5.0), beat(30)],
+        group(1, 9, 15),
+        "consumer-down critical",
+    ),
+    "second crash after a slow restart": (
+        [beat(uptime=0.0), beat(12, uptime=0.0), beat(40)],
+        None,
+        "consumer-down critical",
+    ),
+    "restart after one crash": ([beat(uptime=5.0), beat(12)], group(1), ""),
+    "crashes that have ended": ([beat(uptime=25.0), beat(31, uptime=0.0), beat(42, uptime=0.0)], group(1), ""),
+    "three processes that start together": ([beat(n, uptime=0.0) for n in (1, 2, 4)], group(3), ""),
+    "stuck": ([beat(**SLOW)], group(1, 200, 25), "handler-stuck warning"),
+    "member without a heartbeat": ([beat()], group(2), "consumer-shared critical"),
+    "two databases": ([beat(), beat(2, database="staging")], None, "consumer-shared critical"),
+    "two consumers on one queue": ([beat(), beat(2, "billing")], group(2, name=""), "consumer-shared critical"),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_only_a_lasting_problem_is_a_finding(case: str) -> None:
+    heartbeats, subscription, expected = CASES[case]
+    findings = check_consumer_health(facts_of(heartbeats, subscription))
+    assert {f"{finding.cause} {finding.severity}" for finding in findings} == {expected} - {""}
+
+
+@pytest.mark.parametrize("members", [1, 0])
+def test_a_read_only_database_is_reported_before_and_after_the_consumer_leaves_the_broker(members: int) -> None:
+    (finding,) = check_consumer_health(replace(facts_of([beat(25)], group(members)), read_only=["shop"]))
+    assert finding.title == "Consumer 'stock' sends no heartbeat, and its database is read-only"
+
+
+@pytest.mark.parametrize(
+    ("heartbeat", "subscription", "expected"),
+    [
+        (beat(), group(1), True),
+        (beat(rate=100.0), group(1, 50, 0.5), True),
+        (beat(rate=100.0), group(1, 50, 600), False),
+        (beat(rate=100.0), group(1, 50, None), False),
+        (beat(lag=30.0), group(1), False),
+        (beat(may_drop=True), group(1), False),
+        (beat(uptime=0.0), group(1), False),
+        (beat(), group(2), False),
+    ],
+)
+def test_only_a_consumer_without_lag_can_have_missed_events(
+    heartbeat: Heartbeat, subscription: Subscription, expected: bool
+) -> None:
+    assert facts_of([heartbeat], subscription).consumers[0].should_have_all_events is expected
+
+
+def test_the_pipeline_marks_the_stage_that_fails_and_the_stage_where_events_wait() -> None:
+    facts = facts_of([beat(25)], group(0, 300, 24))
+    stages = build_pipeline(Status([*check_consumer_health(facts)], {}, frozenset(), facts))
+    assert [(stage.label, stage.value) for stage in stages if stage.is_waiting] == [("Broker", "300 events")]
+    assert [(stage.label, stage.value) for stage in stages if stage.severity] == [("Consumers", "0 running")]
+
+
+@pytest.mark.parametrize(("handled", "is_idle"), [(0, True), (120, False)])
+def test_the_pipeline_does_not_count_parked_events_as_handled(handled: int, is_idle: bool) -> None:
+    facts = facts_of([beat(rate=5.0, history=[Minute(30, handled, failed=300)])], group(1))
+    handlers = build_pipeline(Status([], {}, frozenset(), facts))[-1]
+    assert (handlers.value == "0 in the last hour") is is_idle
