@@ -17,7 +17,7 @@ from pillarbox.db.schema import outbox_event
 from pillarbox.ops.debezium.connect import ConnectClient
 from pillarbox.ops.debezium.manager import ConnectorManager
 from pillarbox.ops.debezium.settings import NO_LOCK, ConnectorOptions
-from tests.kafka_connect import delete_topics_of
+from services.own_connect import delete_topics_of
 
 WARM_UP_EVENTS: Final = 2
 """A connector's first event may come from its snapshot. The second proves that it is reading the transaction log."""

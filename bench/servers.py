@@ -19,10 +19,10 @@ from sqlalchemy import create_engine
 
 from pillarbox.brokers.database.topics import Topics
 from pillarbox.db.migrations.install import install
-from tests import servers
+from services import access
 
-DATABASES = ("sqlite", *servers.DATABASES)
-BROKERS = (*servers.BROKERS, "null")
+DATABASES = ("sqlite", *access.DATABASES)
+BROKERS = (*access.BROKERS, "null")
 TOPIC_PARTITIONS = 6
 Settings = dict[str, str | int | float | bool]  # Kafka client settings.
 ARRIVAL_TIMEOUT = 20.0  # Seconds until a broker's message count must include all confirmed messages.
@@ -51,11 +51,11 @@ def describe_servers(database: str, broker: str) -> dict[str, Any]:
     return {"database": database, "broker": broker, "versions": versions}
 
 
-def find_server(name: str) -> servers.Found:
+def find_server(name: str) -> access.Found:
     """Return the server's URL and version. Raise NoServerError if it is unavailable."""
     if name in ("sqlite", "database", "null"):
-        return servers.Found(name)
-    server = servers.look_for(name, servers.read_settings())
+        return access.Found(name)
+    server = access.look_for(name, access.read_settings())
     if server.problem:
         raise NoServerError(server.problem)
     return server
@@ -66,10 +66,10 @@ def fresh_database(name: str, template: str | None = None) -> Iterator[str]:
     """Yield the URL of a new database. It is empty, or a copy of the PostgreSQL database ``template``."""
     if name != "sqlite":
         try:
-            with servers.fresh_database(find_server(name).url, template) as url:
+            with access.fresh_database(find_server(name).url, template) as url:
                 yield url
         finally:
-            servers.wait_for_removals()  # Keep the cleanup from disturbing the next measurement.
+            access.wait_for_removals()  # Keep the cleanup from disturbing the next measurement.
         return
     with TemporaryDirectory(prefix="pillarbox-bench-") as folder:
         yield f"sqlite:///{Path(folder) / 'outbox.db'}"
@@ -90,10 +90,10 @@ def fresh_broker(name: str, partitions: int = TOPIC_PARTITIONS, replicas: int = 
 
 
 def _kafka(url: str, partitions: int, replicas: int) -> Iterator[Broker]:
-    bootstrap: Settings = {"bootstrap.servers": servers.bootstrap_of(url), "log_level": 0}
+    bootstrap: Settings = {"bootstrap.servers": access.bootstrap_of(url), "log_level": 0}
     admin = AdminClient(bootstrap)
     config = {"message.timestamp.type": "LogAppendTime", "min.insync.replicas": str(min(2, replicas))}
-    topic = servers.create_topic(admin, partitions, replicas, config)
+    topic = access.create_topic(admin, partitions, replicas, config)
     try:
         _warm_up(bootstrap, topic, partitions)
         with closing(kafka_reader(url)) as reader:
@@ -116,7 +116,7 @@ def _warm_up(bootstrap: Settings, topic: str, partitions: int) -> None:
 def kafka_reader(url: str) -> Consumer:
     """Return a consumer that commits no offsets and barely pauses when its fetch queue is full."""
     settings: Settings = {"group.id": "bench", "enable.auto.commit": False, "fetch.queue.backoff.ms": 10}
-    return Consumer({"bootstrap.servers": servers.bootstrap_of(url), "log_level": 0, **settings})
+    return Consumer({"bootstrap.servers": access.bootstrap_of(url), "log_level": 0, **settings})
 
 
 def end_offsets(consumer: Consumer, topic: str) -> list[int]:
@@ -131,13 +131,13 @@ def _partitions(consumer: Consumer, topic: str) -> int:
 
 def fresh_virtual_host() -> AbstractContextManager[str]:
     """Yield the URL of a new RabbitMQ virtual host."""
-    management = servers.read_settings().get(f"{servers.PREFIX}RABBITMQ_MANAGEMENT")
-    return servers.fresh_virtual_host(find_server("rabbitmq").url, management)
+    management = access.read_settings().get(f"{access.PREFIX}RABBITMQ_MANAGEMENT")
+    return access.fresh_virtual_host(find_server("rabbitmq").url, management)
 
 
 def _rabbitmq() -> Iterator[Broker]:
     with fresh_virtual_host() as vhost_url:
-        name = servers.unique("bench")
+        name = access.unique("bench")
         parameters = pika.URLParameters(vhost_url)
         parameters.heartbeat = 0  # This connection is not polled during a drain.
         connection = pika.BlockingConnection(parameters)

@@ -13,7 +13,7 @@ from sqlalchemy import Engine, create_engine, text
 from bench.processes.child import Child
 from bench.servers import Broker, fresh_database
 from pillarbox import Event, Outbox, install
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 DATABASE_BROKER = Broker("database", "orders", None)
 PRODUCTS = 200

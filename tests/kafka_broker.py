@@ -34,8 +34,8 @@ from pillarbox_lab.ports import free_port
 from pillarbox_lab.proxy import FaultProxy
 from services.kafka import kafka_jars
 from services.layout import Layout
+from services.waiting import wait_until
 from tests.certificates import Authority, subject_of
-from tests.waiting import wait_until
 
 _HOSTS = {"SSL": "localhost", "SASL_SSL": "localhost", "MUTUAL": "localhost"}
 """The host names of the listeners on which the client verifies the broker's certificate."""

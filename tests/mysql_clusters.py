@@ -19,8 +19,8 @@ from services import apt
 from services.layout import Layout, user_for
 from services.mysql import mariadb, mysql
 from services.mysql_builds import Binaries, DebianBuild
-from tests.own_mysql import OwnMySQL, get_reset_statement, own_mysql
-from tests.waiting import wait_until
+from services.own_mysql import OwnMySQL, get_reset_statement, own_mysql
+from services.waiting import wait_until
 
 # Galera's state snapshot transfer as a local copy, which needs neither rsync nor the client programs.
 _STATE_TRANSFER = r"""#!/bin/bash

@@ -17,9 +17,9 @@ from pillarbox.brokers.nats.headers import unescape_headers
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.ports import free_port
+from services.access import unique
 from services.layout import PORTS_IN_A_BLOCK, Layout
 from services.nats import PORT, Nats, answers, program
-from tests.servers import unique
 
 
 class Streams:

@@ -11,7 +11,7 @@ from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Withheld
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import Arrived, message
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 
 def copies(arrived: Sequence[Arrived]) -> int:

@@ -17,8 +17,8 @@ import pika
 import pytest
 from sqlalchemy import make_url
 
-from tests.servers import PREFIX, RABBITMQS, read_settings
-from tests.waiting import wait_until
+from services.access import PREFIX, RABBITMQS, read_settings
+from services.waiting import wait_until
 
 
 def management_address(rabbitmq_url: str) -> str:

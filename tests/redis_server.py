@@ -11,10 +11,10 @@ import redis
 
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.ports import free_port
+from services.access import unique
 from services.layout import Layout
 from services.process import Process
 from services.redis import REDIS, ping, program, write_configuration
-from tests.servers import unique
 
 
 class Streams:

@@ -14,10 +14,10 @@ import pytest
 
 from pillarbox_lab.ports import free_port
 from services import versions
+from services.access import DATABASES, look_for
 from services.layout import Layout
 from services.mysql import mariadb, mysql
 from services.postgres import PORT_OFFSET, Postgres
-from tests.servers import DATABASES, look_for
 
 CHOICES = [f"{server}={version}" for server, known in versions.VERSIONS.items() for version in known]
 SERVERS_BY_WORD = {name: name for name in ("sqlite", *DATABASES)} | {"galera": "mariadb", "group_replication": "mysql"}

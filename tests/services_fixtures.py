@@ -18,8 +18,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 import services
-from services.registry import ON_DEMAND
-from tests.servers import (
+from services.access import (
     AWS_CREDENTIALS,
     BROKERS,
     DATABASES,
@@ -35,6 +34,7 @@ from tests.servers import (
     read_settings,
     wait_for_removals,
 )
+from services.registry import ON_DEMAND
 
 PROBES = pytest.StashKey[dict[str, Found]]()
 CURRENT_TEST = pytest.StashKey[pytest.Item]()

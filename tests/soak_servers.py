@@ -21,14 +21,14 @@ from unittest.mock import patch
 
 from sqlalchemy import NullPool, create_engine, exc
 
+from services.access import AWS_CREDENTIALS
 from services.elasticmq import ElasticMQ
+from services.own_mysql import own_mysql
+from services.own_postgres import own_postgres
 from tests.kafka_broker import KafkaBroker, kafka_broker
-from tests.own_mysql import own_mysql
-from tests.own_postgres import own_postgres
 from tests.own_rabbitmq import own_rabbitmq
 from tests.redis_server import own_redis
 from tests.restarting import Commanded, commanded
-from tests.servers import AWS_CREDENTIALS
 from tests.sqs_server import Queues, own_server
 
 DROP_SECONDS = 1.5

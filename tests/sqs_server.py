@@ -18,10 +18,10 @@ from pillarbox.brokers.sqs.encoding import decode
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.ports import free_port
 from pillarbox_lab.proxy import FaultProxy
+from services.access import AWS_CREDENTIALS, unique
 from services.elasticmq import ElasticMQ
 from services.layout import PORTS_IN_A_BLOCK, Layout
 from services.moto import Moto
-from tests.servers import AWS_CREDENTIALS, unique
 
 S = TypeVar("S", ElasticMQ, Moto)
 

@@ -8,8 +8,8 @@ from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.exc import DBAPIError, ProgrammingError
 
 import services
+from services.access import DATABASES, fresh_database, wait_for_removals
 from services.versions import get_version
-from tests.servers import DATABASES, fresh_database, wait_for_removals
 from tests.services_fixtures import MakeTopic
 
 SKIP_LOCKED = "SELECT id FROM event ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"

@@ -15,7 +15,7 @@ from bench import machine
 from bench.runs import Summary
 from bench.stock import DATABASE_BROKER, StockService, open_stock_service
 from bench.tables import Figure, markdown_table
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 VARIANTS: dict[str, tuple[str, dict[str, int]]] = {
     "default": ("reserve", {}),

@@ -33,7 +33,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.codec import JSON
 from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.message import Message
-from tests import servers
+from services import access
 
 BROKERS = ("kafka", "rabbitmq")
 SIDES = ("raw", "product")
@@ -164,8 +164,8 @@ class Backlog(NamedTuple):
 def kafka_backlog(events: int) -> Iterator[Backlog]:
     """Publish once, and delete the consumer group before each round."""
     url = find_server("kafka").url
-    admin = AdminClient({"bootstrap.servers": servers.bootstrap_of(url), "log_level": 0})
-    topic = servers.create_topic(admin, TOPIC_PARTITIONS, 3, {})
+    admin = AdminClient({"bootstrap.servers": access.bootstrap_of(url), "log_level": 0})
+    topic = access.create_topic(admin, TOPIC_PARTITIONS, 3, {})
 
     def delete_group() -> None:
         admin.delete_consumer_groups([NAME])[NAME].exception(30)  # There is no group before the first round.

@@ -17,9 +17,9 @@ from bench.runs import Summary
 from bench.servers import describe_servers, find_server
 from pillarbox_lab.model import NotRun
 from pillarbox_lab.results import load_run
+from services.access import PREFIX, read_settings
 from services.connect import Connect
 from services.layout import Layout
-from tests.servers import PREFIX, read_settings
 
 OUTPUT = CHECKOUT / ".bench" / "lab"
 PUBLISHED_FILES = {

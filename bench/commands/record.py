@@ -20,8 +20,8 @@ from bench.machine import MAX_IDLE_UTILIZATION
 from bench.processes.child import CHECKOUT
 from bench.runs import RUNS, Run, Summary
 from bench.servers import find_server, log_progress
+from services.own_connect import kafka_connect
 from services.process import ServiceError
-from tests.kafka_connect import kafka_connect
 
 RESULTS = CHECKOUT / "bench" / "results"
 IDLE_TIMEOUT = 10.0

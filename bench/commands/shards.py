@@ -19,7 +19,7 @@ from bench import machine
 from bench.bulk import BulkSpec, bulk
 from bench.servers import Broker, describe_servers, fresh_broker, fresh_database, install_tables, log_progress
 from pillarbox.db.connections.engines import relay_engine
-from tests import servers
+from services import access
 
 _COMMAND = (sys.executable, "-m", "pillarbox")
 _EVENTS_PER_SHARD = 100
@@ -32,7 +32,7 @@ _COUNT_CONNECTIONS = {
 
 def add_parser(commands: Any) -> None:
     parser: argparse.ArgumentParser = commands.add_parser("shards", help="compare many outboxes with one")
-    parser.add_argument("--database", choices=servers.DATABASES, default="postgres")
+    parser.add_argument("--database", choices=access.DATABASES, default="postgres")
     parser.add_argument("--broker", choices=("kafka", "rabbitmq", "database"), default="kafka")
     parser.add_argument("--shards", type=int, default=32, help="the number of databases, at least 2")
     parser.add_argument("--rounds", type=int, default=3, help="how often to run each status command")

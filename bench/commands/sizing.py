@@ -25,10 +25,10 @@ from bench.network_delay import delayed
 from bench.runs import Summary
 from pillarbox import Event, Outbox, Pillarbox, Received, install, relay_for
 from pillarbox.core.inbox.deduplication_sql import insert_records
-from tests import servers
-from tests.own_mysql import own_mysql
-from tests.own_postgres import own_postgres
-from tests.waiting import wait_until
+from services import access
+from services.own_mysql import own_mysql
+from services.own_postgres import own_postgres
+from services.waiting import wait_until
 
 EVENTS_PER_DAY = 800_000
 RATE = EVENTS_PER_DAY / 86_400
@@ -61,7 +61,7 @@ def run(options: argparse.Namespace) -> Summary:
     }
     with own_postgres(**_POSTGRES_OPTIONS) if options.database == "postgres" else own_mysql() as server:
         for case in ("session", "no_session", "disk"):
-            with servers.fresh_database(server.url) as url:
+            with access.fresh_database(server.url) as url:
                 install(url)
                 engine = create_engine(url)
                 if case == "disk":
@@ -70,7 +70,7 @@ def run(options: argparse.Namespace) -> Summary:
                     summary[case] = measure_traffic(engine, options.events, with_session=case == "session")
                 summary["versions"] = {options.database: ".".join(map(str, engine.dialect.server_version_info or ()))}
                 engine.dispose()
-            servers.wait_for_removals()  # Dropping the database must not count towards the next case.
+            access.wait_for_removals()  # Dropping the database must not count towards the next case.
     return summary | {"machine": machine.facts()}
 
 

@@ -31,9 +31,9 @@ from bench.servers import (
 )
 from bench.tables import Figure
 from bench.topic_rate import current_end_offsets, read_topic_stats
+from services import access
 from services.connect import VERSIONS
-from tests import servers
-from tests.kafka_connect import kafka_connect
+from services.own_connect import kafka_connect
 
 SIDES: Final = {
     "polling": "polling relay",
@@ -54,8 +54,8 @@ Figures = dict[str, float]
 
 def add_parser(commands: Any) -> None:
     parser: argparse.ArgumentParser = commands.add_parser("sources", help="compare the relay, raw loop and Debezium")
-    parser.add_argument("--database", choices=servers.DATABASES, default="postgres")
-    parser.add_argument("--broker", choices=servers.BROKERS, default="kafka")
+    parser.add_argument("--database", choices=access.DATABASES, default="postgres")
+    parser.add_argument("--broker", choices=access.BROKERS, default="kafka")
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=[*SIDES], help="Debezium requires Kafka")
     parser.add_argument("--events", type=int, default=200_000, help="backlog size (a quarter for untuned Debezium)")
     parser.add_argument("--per-transaction", type=int, default=1_000, help="backlog events per transaction")

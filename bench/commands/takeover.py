@@ -27,7 +27,7 @@ from bench import machine
 from bench.servers import DATABASES, find_server, fresh_broker, fresh_database, install_tables, log_progress
 from pillarbox import Event, Outbox
 from pillarbox.events.partitions import PARTITIONS
-from tests.own_pgbouncer import own_pgbouncer
+from services.own_pgbouncer import run_pgbouncer
 
 FAULTS = {
     "kill": "kill -9, with a second relay",
@@ -92,7 +92,7 @@ def run_round(case: Case, starting: AbstractContextManager[object]) -> float:
             install_tables(url)
             engine = create_engine(url, pool_size=1)
             stack.callback(engine.dispose)
-            relay_url = stack.enter_context(own_pgbouncer(url)) if case.fault == "pooler" else url
+            relay_url = stack.enter_context(run_pgbouncer(url)) if case.fault == "pooler" else url
             command = [sys.executable, "-m", "pillarbox", "relay", "--database", relay_url, "--broker", broker.url]
             count = 1 if case.fault == "restart" else 2
             relays = {name: stack.enter_context(_process([*command, "--relay-id", name])) for name in "ab"[:count]}

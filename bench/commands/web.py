@@ -33,7 +33,7 @@ from bench.commands.latency import quantile
 from bench.processes.child import CHECKOUT
 from bench.servers import BROKERS, Broker, describe_servers, fresh_broker, fresh_database, log_progress
 from bench.tables import Figure
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 SERVERS = {
     "Flask": "gunicorn --threads 8 --log-level error -b fd://{} bench.processes.web_application:create_flask()",

@@ -19,7 +19,7 @@ from bench.network_delay import delayed
 from bench.peers.contenders import PEER_PYTHON
 from bench.processes.child import Child, start_child
 from bench.servers import find_server, fresh_database
-from tests.servers import unique
+from services.access import unique
 
 TIMEOUT = 120.0
 MIN_BACKLOG = 8

@@ -15,7 +15,7 @@ from sqlalchemy import make_url
 
 from bench.processes.child import CHECKOUT, Child, start_child
 from bench.servers import fresh_database, log_progress
-from tests.servers import unique
+from services.access import unique
 
 LOCK_FILE = CHECKOUT / "requirements" / "peers.txt"
 ENVIRONMENT = CHECKOUT / ".bench" / "peers"

@@ -17,7 +17,7 @@ from confluent_kafka import Consumer
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from tests.servers import bootstrap_of
+from services.access import bootstrap_of
 
 INBOX_RECORDS_POSTGRES = (
     "INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at) SELECT %s, id, clock_timestamp()"

@@ -19,11 +19,11 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 from pillarbox import ConsumerSettings, Event, Outbox
 from pillarbox.core.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER, required_uptime
+from services.access import fresh_database, unique
 from tests.acceptance.incidents import Deployment, Incident, until
 from tests.acceptance.processes import Started
 from tests.acceptance.shop import Shop
 from tests.rabbitmq_management import with_api
-from tests.servers import fresh_database, unique
 
 APPLICATION = """
 import os, signal, time

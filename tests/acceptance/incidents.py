@@ -22,12 +22,12 @@ from pillarbox import Event, Outbox
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox_lab.proxy import FaultProxy
 from services.layout import Layout
+from services.own_mysql import own_mysql
+from services.own_postgres import own_postgres
 from services.postgres import binaries
+from services.waiting import wait_until
 from tests.acceptance.processes import Cli, Started
 from tests.acceptance.shop import Shop
-from tests.own_mysql import own_mysql
-from tests.own_postgres import own_postgres
-from tests.waiting import wait_until
 
 SHORT_LEASE = {"PILLARBOX_RELAY__LEASE": "4", "PILLARBOX_RELAY__BROKER_TIMEOUT": "1.5"}
 APPLICATION = """

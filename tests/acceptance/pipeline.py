@@ -16,10 +16,10 @@ from pillarbox.db import clock
 from pillarbox.effects import Effects
 from pillarbox.events.ids import EventIdGenerator
 from pillarbox_lab.conformance.store_harness import event
+from services.waiting import wait_until
 from tests.acceptance.processes import Finished, Inline
 from tests.acceptance.shop import Shop
 from tests.nats_server import Streams
-from tests.waiting import wait_until
 
 QUERIES = ("--business", "SELECT event_id FROM orders", "--applied", "stock=SELECT event_id FROM reserved")
 

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 import pytest
 
 from pillarbox.cli import main
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 COMMAND = [sys.executable, "-m", "pillarbox"]
 

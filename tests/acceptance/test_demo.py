@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from services.waiting import wait_until
 from tests.acceptance.processes import Inline
-from tests.waiting import wait_until
 
 
 def demo(*arguments: str) -> subprocess.CompletedProcess[str]:

@@ -14,10 +14,10 @@ from starlette.testclient import TestClient
 
 from pillarbox import Consumer, Event, Pillarbox, Received, relay_for
 from pillarbox.ops.dashboard import Dashboard, User
+from services.access import unique
+from services.waiting import wait_until
 from tests.acceptance.processes import Inline, environment
 from tests.kafka_broker import KafkaBroker
-from tests.servers import unique
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.services
 

@@ -11,10 +11,10 @@ import pytest
 from sqlalchemy import Engine, create_engine, text
 
 from pillarbox import Event, Outbox
+from services.waiting import wait_until
 from tests.acceptance.processes import Cli, Inline, Started
 from tests.acceptance.shop import Shop
 from tests.services_fixtures import MakeTopic
-from tests.waiting import wait_until
 
 KEYS = 5
 TIMEOUT = 90

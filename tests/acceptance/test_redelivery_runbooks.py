@@ -15,10 +15,10 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, ConsumerSettings, FailurePolicy, Received, RetryPolicy
 from pillarbox.ops.status.diagnose import runbook
+from services.access import unique
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
 from tests.any_broker import open_broker
-from tests.servers import unique
 
 BROKERS = [
     "database",

@@ -7,10 +7,10 @@ from uuid import uuid4
 import pytest
 from sqlalchemy import make_url
 
+from services.waiting import wait_until
 from tests.acceptance.pipeline import PAIRS, Pipeline
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
-from tests.waiting import wait_until
 
 
 @pytest.mark.long

@@ -8,7 +8,7 @@ from sqlalchemy import Engine
 
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from tests.servers import fresh_database
+from services.access import fresh_database
 from tests.services_fixtures import require_server
 
 

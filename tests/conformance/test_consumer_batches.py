@@ -10,10 +10,10 @@ from pillarbox_lab.conformance.consumer_batches import (
     BatchDeliveryConformance,
     BatchTransactionConformance,
 )
+from services.access import DATABASES
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_nats import NatsBroker
 from tests.conformance.test_consumer_parallel import InMemoryBroker, KafkaBroker, RabbitBroker
-from tests.servers import DATABASES
 
 DEFAULT_SERVERS = {"postgres", "mysql"}
 DATABASE_PARAMS = [

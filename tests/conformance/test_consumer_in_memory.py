@@ -15,8 +15,8 @@ from pillarbox_lab.conformance.consumer import (
     DeliveryConformance,
     TransactionConformance,
 )
+from services.access import DATABASES
 from tests.conformance.shared_database import shared_database
-from tests.servers import DATABASES
 
 
 class InMemory:

@@ -13,8 +13,8 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
 from pillarbox_lab.conformance.consumer_parking import HoldConformance
+from services.access import bootstrap_of
 from tests.conformance.shared_database import shared_database
-from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
 
 

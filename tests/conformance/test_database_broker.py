@@ -25,7 +25,7 @@ from pillarbox_lab.conformance.consumer_positions import PositionConformance
 from pillarbox_lab.conformance.consumer_without_transaction import SlowHandlerConformance
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived
-from tests.servers import fresh_database, unique
+from services.access import fresh_database, unique
 from tests.services_fixtures import require_server
 
 

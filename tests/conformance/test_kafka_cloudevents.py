@@ -13,8 +13,8 @@ from pillarbox import Consumer, Received, event_type, install
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.message import from_wire
 from pillarbox_lab.conformance.publisher_harness import message
+from services.access import unique
 from tests.conformance.test_kafka_publisher import Kafka
-from tests.servers import unique
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 

@@ -23,9 +23,9 @@ from pillarbox_lab.model import NotVisible
 from pillarbox_lab.ports import Address
 from pillarbox_lab.sandboxes import BrokerSandbox, broker_sandbox, check_name_conflicts, remove_leftovers
 from pillarbox_lab.sandboxes.reservations import OWNERSHIP_MARKER, PREFIX, locally_reserved_names
+from services.access import PREFIX as SETTING
+from services.access import bootstrap_of, fresh_virtual_host, read_settings, unique
 from tests.deadlines import FOREVER
-from tests.servers import PREFIX as SETTING
-from tests.servers import bootstrap_of, fresh_virtual_host, read_settings, unique
 from tests.services_fixtures import require_server
 
 
@@ -220,7 +220,7 @@ def test_uncommitted_records_are_counted_but_not_returned(server: str, sandbox: 
 def test_another_applications_topic_is_a_conflict_and_is_not_deleted(server: str, tmp_path: Path) -> None:
     # The topic does not use the lab's prefix, because that would stop other tests' labs on this cluster.
     from pillarbox_lab.sandboxes.kafka_admin import find_conflicting_names
-    from tests.servers import create_topic
+    from services.access import create_topic
 
     admin = AdminClient({"bootstrap.servers": bootstrap_of(server), "log_level": 0})
     name = create_topic(admin, 1, 3, {})

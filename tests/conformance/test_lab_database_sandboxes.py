@@ -27,7 +27,7 @@ from pillarbox_lab.sandboxes import (
 from pillarbox_lab.sandboxes.database import find_conflicting_databases
 from pillarbox_lab.sandboxes.dialects import Mysql
 from pillarbox_lab.sandboxes.reservations import OWNERSHIP_MARKER, PREFIX
-from tests.servers import fresh_database
+from services.access import fresh_database
 from tests.services_fixtures import require_server
 
 

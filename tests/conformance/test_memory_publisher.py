@@ -8,7 +8,7 @@ from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message, to_headers
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived
-from tests.servers import unique
+from services.access import unique
 
 
 class InMemory:

@@ -14,8 +14,8 @@ from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived
+from services.access import unique
 from tests.nats_server import Streams
-from tests.servers import unique
 
 
 class Nats:

@@ -12,7 +12,7 @@ from sqlalchemy import Engine
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.store import StoreConformance
-from tests.servers import fresh_database
+from services.access import fresh_database
 from tests.services_fixtures import require_server
 from tests.sql_outbox import TABLES, SqlOutbox
 

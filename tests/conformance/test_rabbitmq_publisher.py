@@ -10,7 +10,7 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived
-from tests.servers import unique
+from services.access import unique
 
 
 class RabbitMQ:

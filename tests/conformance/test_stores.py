@@ -10,12 +10,12 @@ from pillarbox.core.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.support.process.clock import FakeClock
 from pillarbox_lab.conformance.store import StoreConformance
 from pillarbox_lab.conformance.store_harness import StoreCapabilities, StoredReceipt
 from pillarbox_lab.memory_store.outbox import MemoryOutbox, MemoryTransaction, ReadyRow
 from pillarbox_lab.memory_store.store import MemoryStore
-from tests.servers import DATABASES, fresh_database
+from services.access import DATABASES, fresh_database
+from tests.fake_clock import FakeClock
 from tests.services_fixtures import require_server
 from tests.sql_outbox import SqlOutbox
 

@@ -12,13 +12,13 @@ from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine, text
 
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
+from services.access import unique
+from services.waiting import wait_until
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import SINGLE_ACTIVE, Rabbit
 from tests.crash.killed_consumer import EVENTS, MODES, POINTS, ConsumerScript, duplicates_of
-from tests.servers import unique
 from tests.services_fixtures import MakeTopic
-from tests.waiting import wait_until
 
 QUICK_CASES = {
     "rabbitmq": set(zip(POINTS, ["batch=10", "workers=3", "batch=5, workers=2", "workers=1"], strict=True)),

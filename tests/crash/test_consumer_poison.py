@@ -17,13 +17,13 @@ from sqlalchemy import Engine
 from pillarbox import install
 from pillarbox.core.consumer.parking.poison_detection import RESTARTS_BEFORE_DETECTION, is_crash_loop
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Crash, crash_at
+from services.access import unique
+from services.waiting import wait_until
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import SINGLE_ACTIVE, Rabbit
 from tests.conformance.test_database_broker import DatabaseUnderTest
-from tests.servers import unique
 from tests.services_fixtures import MakeTopic
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(400)
 

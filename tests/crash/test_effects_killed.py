@@ -23,12 +23,12 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.effects.calls import idempotency_key
 from pillarbox.ops.repair.effects import Decision, in_doubt, resolve
+from services.access import fresh_database
+from services.waiting import wait_until
 from tests.crash.payment_process import EXIT_IN_DOUBT, Delivery
 from tests.paths import ROOT
 from tests.payment_server import Bank, payment_server
-from tests.servers import fresh_database
 from tests.services_fixtures import require_server
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 

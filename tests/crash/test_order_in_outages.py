@@ -17,12 +17,12 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
+from services.access import bootstrap_of
 from services.faults import killed, stopped
 from services.process import ServiceError
+from services.waiting import wait_until
 from tests.publisher_pump import OrderedPump, copies
 from tests.rabbitmq_broker import QUEUE, declare_durably
-from tests.servers import bootstrap_of
-from tests.waiting import wait_until
 
 
 @pytest.mark.fault

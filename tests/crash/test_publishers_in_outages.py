@@ -19,9 +19,9 @@ from pillarbox.events.destination import Destination, Exchange, Topic
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from services.faults import killed, stopped
 from services.process import ServiceError
+from services.waiting import wait_until
 from tests.rabbitmq_broker import declare_durably
 from tests.rabbitmqctl import rabbitmqctl
-from tests.waiting import wait_until
 
 QUEUE = Exchange("", "events")
 KAFKA = ("kafka1", "kafka2", "kafka3")

@@ -9,8 +9,8 @@ import pytest
 from pillarbox.events.partitions import PARTITIONS
 from services.apt import unpack
 from services.layout import Layout
+from services.waiting import wait_until
 from tests.crash.relay_harness import RelayHarness
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from pillarbox.brokers.database.topics import Topics
+from services.access import unique
+from services.waiting import wait_until
 from tests.crash.poisoned_relay import relay
 from tests.crash.relay_harness import KEYS, RelayHarness
-from tests.servers import unique
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 

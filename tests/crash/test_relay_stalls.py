@@ -13,11 +13,11 @@ import pytest
 
 from pillarbox.db.connections.engines import Timeouts
 from pillarbox.events.partitions import PARTITIONS, hash_of, partition_of
+from services.access import bootstrap_of
+from services.waiting import wait_until
 from tests.acceptance.processes import Started
 from tests.crash.relay_harness import RelayHarness
 from tests.crash.relay_order import find_violations, in_topic
-from tests.servers import bootstrap_of
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -11,14 +11,14 @@ import pytest
 from pillarbox import relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.events.partitions import PARTITIONS
+from services.access import fresh_database, wait_for_removals
+from services.own_mysql import own_mysql
+from services.own_postgres import own_postgres
+from services.waiting import wait_until
 from tests.acceptance.processes import Started
 from tests.crash.relay_harness import KEYS, RelayHarness
 from tests.deadlines import FOREVER
 from tests.integration.core.relay.helpers import find_delivery_problems, running, settings
-from tests.own_mysql import own_mysql
-from tests.own_postgres import own_postgres
-from tests.servers import fresh_database, wait_for_removals
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 

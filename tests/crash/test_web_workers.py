@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from pillarbox import Event, Outbox, install
+from services.waiting import wait_until
 from tests.crash.relay_harness import RelayHarness
 from tests.deadlines import FOREVER
 from tests.integration.frameworks.serving import listening, process
 from tests.paths import ROOT
-from tests.waiting import wait_until
 
 MODULE = "tests.crash.web_application"
 SERVERS = {

@@ -20,8 +20,8 @@ from pillarbox_lab.ports import free_port
 from services import conda
 from services.layout import Layout
 from services.process import Process
+from services.waiting import wait_until
 from tests.paths import ROOT
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -20,10 +20,10 @@ from pillarbox_lab.ports import free_port
 from services import apt
 from services.layout import Layout
 from services.process import Process
+from services.waiting import wait_until
 from tests.acceptance.processes import Cli, Started, environment
 from tests.paths import ROOT
 from tests.rabbitmq_management import with_api
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from pillarbox_lab.ports import free_port
+from services.waiting import wait_until
 from tests.acceptance.processes import COMMAND, Started
 from tests.deploy.orders import APPLICATION, CONSUMER, RELAY, TIMEOUT, Orders, deploy_orders, get_data, is_ready, stop
 from tests.prometheus import DEPLOY, program
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -12,6 +12,7 @@ from sqlalchemy import inspect
 
 from pillarbox import __version__
 from pillarbox.db.migrations.scripts import PARTS
+from services.waiting import wait_until
 from tests.acceptance.processes import COMMAND, Started
 from tests.deploy.orders import APPLICATION, CONSUMER, RELAY, TIMEOUT, Orders, deploy_orders, stop
 from tests.integration.db.migrations.revisions import (
@@ -23,7 +24,6 @@ from tests.integration.db.migrations.revisions import (
     write_next_revision,
 )
 from tests.paths import ROOT, python_path
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -30,8 +30,8 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from services.waiting import wait_until
 from tests.paths import python_path
-from tests.waiting import wait_until
 
 STEP = re.compile(
     r"^<!-- stop -->$|(?:^<!-- (?P<directive>[^\n]*) -->\n)?^```(?P<language>python|console)\n(?P<text>.*?)^```$",

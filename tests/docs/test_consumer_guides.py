@@ -15,7 +15,7 @@ DOCS = ROOT / "docs"
 SETUP = """
 from sqlalchemy import text
 from pillarbox import Event
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 pillarbox.install()
 pillarbox.run_relay = pillarbox.run_consumers = True

@@ -120,7 +120,7 @@ def test_a_project_with_several_modules_handles_every_event_on_lambda(
 
 SENTRY = """
 from pillarbox import Event, FailurePolicy, Pillarbox, RetryPolicy, sqlite_engine
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 reports = []
 sentry_sdk.get_client().transport.capture_envelope = lambda envelope: reports.append(envelope.get_event())

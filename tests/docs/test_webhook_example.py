@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from pillarbox import Event, Outbox, install, relay_for, sqlite_engine
+from services.waiting import wait_until
 from tests.docs.test_documentation import ROOT, blocks
 from tests.state_query import DELIVERIES
-from tests.waiting import wait_until
 
 
 class Endpoint(BaseHTTPRequestHandler):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.servers import DATABASES, fresh_database
+from services.access import DATABASES, fresh_database
 from tests.services_fixtures import require_server
 from tests.sql_outbox import SqlOutbox
 

@@ -12,8 +12,8 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from services.access import fresh_database
 from tests.integration.shop import ASYNC, SYNC, installed, open_async_engine, open_engine, parameters, with_driver
-from tests.servers import fresh_database
 from tests.services_fixtures import require_server
 
 

@@ -8,7 +8,7 @@ import pika
 from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from tests.servers import bootstrap_of
+from services.access import bootstrap_of
 
 PARTITIONS = 2
 

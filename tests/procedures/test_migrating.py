@@ -14,12 +14,12 @@ from sqlalchemy import Table
 from sqlalchemy.orm import Session
 
 from pillarbox import Inbox
+from services.access import bootstrap_of
 from tests.docs.guides import write_files
 from tests.procedures.brokers import PARTITIONS, copy_offsets
 from tests.procedures.conftest import runs_on
 from tests.procedures.pages import Page
 from tests.procedures.workload import Service, Workload
-from tests.servers import bootstrap_of
 
 
 class OldSystem:

@@ -9,6 +9,8 @@ from sqlalchemy import inspect
 
 from pillarbox import relay_for
 from pillarbox.db.schema import inbox_metadata
+from services.access import unique
+from services.waiting import wait_until
 from tests.docs.guides import GUIDES
 from tests.docs.test_documentation import blocks
 from tests.docs.test_guides import run_python
@@ -16,8 +18,6 @@ from tests.procedures.brokers import connect_to_kafka, copy_offsets
 from tests.procedures.conftest import runs_on
 from tests.procedures.pages import Page
 from tests.procedures.workload import Database, Workload, ledger
-from tests.servers import unique
-from tests.waiting import wait_until
 
 
 def finish_all_events(workload: Workload, page: Page) -> None:

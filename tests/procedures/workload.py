@@ -27,11 +27,11 @@ from sqlalchemy import Column, Integer, MetaData, String, Table, create_engine, 
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, FailurePolicy, Outbox, Pillarbox, Received, RetryPolicy, install, relay_for
+from services.access import fresh_database, unique
 from services.layout import Layout
 from services.postgres import binaries
+from services.waiting import wait_until
 from tests.acceptance.processes import Finished, Inline
-from tests.servers import fresh_database, unique
-from tests.waiting import wait_until
 
 COMMON, RARE = "order.changed", "order.refunded"
 KEYS = ("a", "b", "c", "retry", "dead")

@@ -18,13 +18,13 @@ from typing import cast
 
 from pillarbox.core.relay import housekeeping, leases, watermark
 from pillarbox.core.relay.sql import crash_detector
+from services.access import fresh_database, read_settings
 from tests.property.broker import Broker
 from tests.property.file_broker import FileBroker
 from tests.property.harnesses import Harness, MemoryHarness, SqlHarness
 from tests.property.processes import ProcessRelay, launcher_for
 from tests.property.rounds import Round, RoundResult
 from tests.property.threads import ThreadRelay
-from tests.servers import fresh_database, read_settings
 
 PARALLEL_ROUNDS = 6
 

@@ -15,10 +15,10 @@ import pytest
 
 from pillarbox.core.relay import housekeeping, leases, watermark
 from pillarbox.core.relay.sql import crash_detector
+from services.access import fresh_database
 from tests.property.harnesses import MemoryHarness, SqlHarness
 from tests.property.rounds import RoundResult
 from tests.property.runner import run_rounds
-from tests.servers import fresh_database
 from tests.services_fixtures import require_server
 
 PARALLEL_ROUNDS = 6

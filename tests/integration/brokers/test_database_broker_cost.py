@@ -12,8 +12,8 @@ from sqlalchemy import Connection, Engine, create_engine, event
 from pillarbox import Event, Pillarbox, Received
 from pillarbox.brokers.database.topics import Topics
 from pillarbox.core.consumer import polling
+from services.waiting import wait_until
 from tests.deadlines import FOREVER
-from tests.waiting import wait_until
 
 STATEMENTS = {
     "append": "INSERT INTO pillarbox_broker_message",

@@ -11,9 +11,9 @@ from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import Arrived, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
+from services.access import unique
 from tests.integration.brokers.conftest import OpenKafka
 from tests.kafka_broker import KafkaBroker
-from tests.servers import unique
 
 pytestmark = pytest.mark.services
 

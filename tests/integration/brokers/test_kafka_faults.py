@@ -14,12 +14,12 @@ from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidU
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import message, messages
+from services.access import unique
+from services.waiting import wait_until
 from tests.deadlines import FOREVER
 from tests.integration.brokers.conftest import OpenKafka
 from tests.kafka_broker import KafkaBroker
 from tests.kafka_java import java_quota
-from tests.servers import unique
-from tests.waiting import wait_until
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import message
+from services.access import bootstrap_of
 from tests.kafka_java import java_produce
-from tests.servers import bootstrap_of
 
 PARTITIONS = 12
 KEYS = [

@@ -18,9 +18,9 @@ from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Topic
 from pillarbox.wiring.relays import relay_for
 from pillarbox_lab.conformance.publisher_harness import message
+from services.access import bootstrap_of, create_topic, unique
+from services.waiting import wait_until
 from tests.kafka_broker import KafkaBroker
-from tests.servers import bootstrap_of, create_topic, unique
-from tests.waiting import wait_until
 
 LOG = "pillarbox.brokers.kafka"
 

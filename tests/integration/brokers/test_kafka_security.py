@@ -14,10 +14,10 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import message, messages
+from services.access import unique
 from tests.certificates import Authority
 from tests.deadlines import FOREVER
 from tests.kafka_broker import PASSWORD, KafkaBroker
-from tests.servers import unique
 
 pytestmark = pytest.mark.services
 

@@ -10,8 +10,8 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import message
+from services.access import unique
 from tests.kafka_broker import KafkaBroker
-from tests.servers import unique
 
 pytestmark = pytest.mark.services
 

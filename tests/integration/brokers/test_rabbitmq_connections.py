@@ -12,9 +12,9 @@ from pillarbox.brokers.publishing import Confirmed, Unavailable
 from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.publisher_harness import message
+from services.waiting import wait_until
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
 from tests.rabbitmq_management import Management
-from tests.waiting import wait_until
 
 
 @pytest.fixture

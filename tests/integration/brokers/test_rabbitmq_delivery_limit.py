@@ -19,8 +19,8 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox_lab.conformance.publisher_harness import message
+from services.waiting import wait_until
 from tests.rabbitmq_management import Management, with_api
-from tests.waiting import wait_until
 
 QUORUM = {"x-queue-type": "quorum"}
 

@@ -21,12 +21,12 @@ from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.publisher_harness import Arrived, message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.conformance.source_harness import fetch
+from services.waiting import wait_until
 from tests.certificates import Authority, subject_of
 from tests.deadlines import FOREVER
 from tests.own_rabbitmq import OwnRabbitMQ, own_rabbitmq
 from tests.publisher_pump import OrderedPump
 from tests.rabbitmq_broker import QUEUE
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long  # because they start their own RabbitMQ node
 

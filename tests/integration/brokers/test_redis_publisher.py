@@ -19,9 +19,9 @@ from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order,
 from pillarbox_lab.ports import free_port
 from pillarbox_lab.proxy import FaultProxy
 from services.redis import OLDEST_REDIS, REDIS, VALKEY
+from services.waiting import wait_until
 from tests.certificates import Authority
 from tests.redis_server import OwnRedis, own_redis
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("redis_url")  # The tests start their own servers, from the same download.
 

@@ -5,7 +5,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 pytestmark = [pytest.mark.services, pytest.mark.timeout(60)]
 

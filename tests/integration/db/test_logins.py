@@ -18,8 +18,8 @@ from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import AccessDeniedError, ConfigError
-from tests.own_postgres import own_postgres
-from tests.waiting import wait_until
+from services.own_postgres import own_postgres
+from services.waiting import wait_until
 
 
 class Server(NamedTuple):

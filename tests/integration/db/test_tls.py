@@ -26,10 +26,10 @@ from pillarbox.errors import ConfigError
 from pillarbox.ops.debezium.manager import identify_connector
 from pillarbox.ops.debezium.settings import ConnectorOptions, connector_settings
 from services.layout import user_for
+from services.own_mysql import own_mysql
+from services.own_postgres import own_postgres
 from services.versions import get_version
 from tests.certificates import Authority
-from tests.own_mysql import own_mysql
-from tests.own_postgres import own_postgres
 
 pytestmark = pytest.mark.services
 CIPHER = "SHOW SESSION STATUS LIKE 'Ssl_cipher'"

@@ -24,8 +24,8 @@ from pillarbox.errors import (
 )
 from pillarbox.ops.doctor import Options, Verdict, examine
 from pillarbox.support.config import Config
+from services.waiting import wait_until
 from tests.integration.core.relay.outbox_harness import open_outbox_harness
-from tests.waiting import wait_until
 
 
 @pytest.fixture

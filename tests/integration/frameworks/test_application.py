@@ -22,9 +22,9 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.core.relay import RelaySettings
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.support import test_mode
+from services.waiting import wait_until
 from tests.deadlines import FOREVER
 from tests.integration.frameworks.serving import count
-from tests.waiting import wait_until
 
 EVENT = Event({}, type="item.created")
 

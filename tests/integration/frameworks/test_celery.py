@@ -23,9 +23,9 @@ from pillarbox.frameworks.celery.tasks import make_signature
 from pillarbox.support.config.models import Config
 from pillarbox.wiring.brokers import list_database_brokers
 from pillarbox_lab.proxy import FaultProxy
+from services.waiting import wait_until
 from tests.integration.frameworks.celery_worker import application
 from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
-from tests.waiting import wait_until
 
 UNREACHABLE_BROKER = "amqp://127.0.0.1:1"
 

@@ -21,11 +21,11 @@ from pillarbox import install
 from pillarbox.db.migrations.scripts import FOLDER, latest_revision
 from pillarbox.db.notify import CHANNEL_SQL
 from pillarbox_lab.ports import free_port
+from services.access import PREFIX, read_settings
+from services.waiting import wait_until
 from tests.integration.db.migrations.revisions import NEXT_REVISION, run_script, write_next_revision
 from tests.integration.frameworks.serving import count, listening, process
 from tests.paths import ROOT, python_path
-from tests.servers import PREFIX, read_settings
-from tests.waiting import wait_until
 
 EXAMPLE = ROOT / "examples" / "django"
 MANAGE = str(EXAMPLE / "manage.py")

@@ -2,9 +2,9 @@
 
 import pytest
 
+from services.waiting import wait_until
 from tests.integration.frameworks.serving import count
 from tests.integration.frameworks.test_django import MANAGE, PLACE_THREE, Project
-from tests.waiting import wait_until
 
 
 @pytest.mark.long

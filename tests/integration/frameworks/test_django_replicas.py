@@ -4,10 +4,10 @@ from pathlib import Path
 
 from sqlalchemy import NullPool, create_engine, make_url
 
+from services.access import fresh_database
 from tests.docs.guides import write_files
 from tests.integration.frameworks.serving import count
 from tests.integration.frameworks.test_django import Project, database
-from tests.servers import fresh_database
 
 PAY_EACH_ORDER_TEN_TIMES = """
 import django

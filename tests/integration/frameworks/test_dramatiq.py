@@ -12,10 +12,10 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, errors, relay_for
 from pillarbox.frameworks.dramatiq import DramatiqPublisher, once, send
+from services.waiting import wait_until
 from tests.integration.frameworks.dramatiq_worker import actor_on
 from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
 from tests.state_query import DELIVERIES
-from tests.waiting import wait_until
 
 
 @pytest.fixture

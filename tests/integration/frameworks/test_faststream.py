@@ -21,11 +21,11 @@ from pillarbox import Event, Exchange, Outbox, Topic, errors, event_type, relay_
 from pillarbox.events.message import to_headers
 from pillarbox.frameworks.faststream import BrokerOutbox, once
 from pillarbox_lab.conformance.consumer_harness import make_message
+from services.waiting import wait_until
 from tests.integration.frameworks.faststream_worker import create_subscriber
 from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
 from tests.nats_server import Streams
 from tests.rabbitmq_broker import declare_durably
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.anyio
 

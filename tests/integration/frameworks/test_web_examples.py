@@ -9,9 +9,9 @@ from typing import Any
 import httpx
 import pytest
 
+from services.waiting import wait_until
 from tests.integration.frameworks.serving import count, listening, process
 from tests.paths import ROOT, python_path
-from tests.waiting import wait_until
 
 
 def process_options(example: str, folder: Path, **variables: str) -> dict[str, Any]:

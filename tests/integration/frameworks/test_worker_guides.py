@@ -9,10 +9,10 @@ from sqlalchemy import inspect, text
 
 from pillarbox import relay_for
 from pillarbox.errors import MissingDependencyError
+from services.waiting import wait_until
 from tests.docs.guides import write_files
 from tests.integration.frameworks.workers import ROOT, installed_engine, worker
 from tests.state_query import DELIVERIES
-from tests.waiting import wait_until
 
 COMMANDS = {
     "celery": ("-m celery -A shop worker -c 1", "shop.place_order(7)"),

@@ -25,11 +25,11 @@ from pillarbox_lab.kafka.proxies import (
 from pillarbox_lab.kafka.replicas import EARLY_KILL_EXPERIMENTS, LATE_KILL_EXPERIMENTS, run_leader_failure
 from pillarbox_lab.kafka.runner import run_experiments
 from pillarbox_lab.ports import Address, free_port
+from services.access import read_settings
 from services.kafka import kafka_jars
 from services.layout import Layout, locked
 from tests.kafka_broker import KafkaBroker
 from tests.paths import ROOT
-from tests.servers import read_settings
 
 EVENTS = 5
 

@@ -5,11 +5,11 @@ import pytest
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import NotRun, Outcome
+from services.access import read_settings
 from services.connect import Connect
 from services.layout import Layout
+from services.own_postgres import own_postgres
 from tests.integration.lab.test_real_servers import assert_expected_outcomes
-from tests.own_postgres import own_postgres
-from tests.servers import read_settings
 
 
 def test_events_whose_kafka_acknowledgements_are_lost_are_sent_again(mysql_url: str, kafka_url: str) -> None:

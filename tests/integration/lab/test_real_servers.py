@@ -7,10 +7,10 @@ from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import CellKey, CellResult, Outcome, Planned, Run
 from pillarbox_lab.proxy import FaultProxy
+from services.access import read_settings
 from services.connect import Connect
 from services.layout import Layout
 from tests.kafka_broker import kafka_broker
-from tests.servers import read_settings
 
 pytestmark = pytest.mark.timeout(200)
 

@@ -1,14 +1,11 @@
 """Server versions, database URLs and store arguments are validated without connecting to a database."""
 
-from datetime import UTC, datetime, timedelta, timezone
-
 import pytest
 
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine, sqlite_engine
 from pillarbox.db.inspection import capabilities_for
 from pillarbox.errors import ConfigError, InvalidUrlError
-from pillarbox.support.process.clock import FakeClock
 
 
 @pytest.mark.parametrize(
@@ -85,13 +82,3 @@ def test_a_url_that_a_relay_cannot_use_is_refused(url: str, message: str) -> Non
 )
 def test_a_url_without_a_sync_driver_gets_the_default_driver(url: str, driver: str) -> None:
     assert relay_engine(url).dialect.driver == driver
-
-
-def test_a_fake_clock_moves_only_when_advanced() -> None:
-    clock = FakeClock(datetime(2026, 5, 1, 12, tzinfo=timezone(timedelta(hours=2))))
-    assert clock.now() == datetime(2026, 5, 1, 10, tzinfo=UTC)
-    clock.advance(1.5)
-    clock.set_wall_time(datetime(2020, 1, 1, tzinfo=UTC))
-    assert (clock.now().year, clock.monotonic()) == (2020, 1.5)
-    with pytest.raises(ValueError, match="back"):
-        clock.advance(-1)

@@ -14,7 +14,7 @@ from pillarbox_lab.errors import LabError
 from pillarbox_lab.processes import Launcher, Process
 from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox, broker_sandbox, database_sandbox
 from pillarbox_lab.sandboxes.reservations import remove_leftover_folders
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 ROLES = "pillarbox_lab.matrix.roles"
 

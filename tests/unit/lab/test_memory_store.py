@@ -24,9 +24,9 @@ from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of
-from pillarbox.support.process.clock import FakeClock
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from tests.fake_clock import FakeClock
 
 OCCURRED_AT = datetime(2026, 1, 1, tzinfo=UTC)
 

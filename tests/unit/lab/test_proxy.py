@@ -16,7 +16,7 @@ import pytest
 from pillarbox.errors import ListenError
 from pillarbox_lab.errors import ProxyClosedError
 from pillarbox_lab.proxy import FaultProxy, ProxiedConnection, reset_on_close
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 TIMEOUT = 20.0  # seconds to wait for something that must happen
 QUIET_PERIOD = 0.1  # seconds to wait for something that must not happen

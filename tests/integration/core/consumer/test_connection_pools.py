@@ -20,6 +20,8 @@ from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.shared_connections import share_connections
 from pillarbox.db.connections import persistent_connection, sharing
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
+from services.access import unique
+from services.waiting import wait_until
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER
 from tests.integration.core.consumer.deployments import (
@@ -29,8 +31,6 @@ from tests.integration.core.consumer.deployments import (
     open_harness,
     with_both_kinds_of_workers,
 )
-from tests.servers import unique
-from tests.waiting import wait_until
 
 pytestmark = on_both_databases
 

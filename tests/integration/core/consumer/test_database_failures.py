@@ -25,10 +25,10 @@ from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, InvalidConsumerError, TablesMissingError
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, crash_at, write_effect
 from pillarbox_lab.proxy import FaultProxy
+from services.waiting import wait_until
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 

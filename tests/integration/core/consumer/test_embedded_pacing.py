@@ -6,7 +6,7 @@ import pytest
 
 from pillarbox import Event, Pillarbox, Received, sqlite_engine
 from pillarbox.support.process.cpu_budget import CpuBudget
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 
 @pytest.mark.parametrize("driver", ["sqlite", "sqlite+aiosqlite"])

@@ -17,9 +17,9 @@ from pillarbox import (
     RetryPolicy,
 )
 from pillarbox_lab.conformance.consumer_harness import WAIT
+from services.waiting import wait_until
 from tests.deadlines import FOREVER
 from tests.integration.core.consumer.deployments import make_engine, on_both_databases, on_three_brokers, open_harness
-from tests.waiting import wait_until
 
 pytestmark = on_both_databases
 

@@ -17,6 +17,8 @@ from pillarbox import Event, ForeignMessage, Outbox, ParsedMessage, Received
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.ops.debezium.connect import ConnectClient, Connector
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
+from services.access import bootstrap_of
+from services.own_connect import kafka_connect
 from tests.acceptance.conftest import inline as inline
 from tests.acceptance.processes import Inline
 from tests.conformance.shared_database import shared_database
@@ -32,8 +34,6 @@ from tests.integration.core.consumer.test_other_producers import (
 from tests.integration.core.consumer.test_untrusted_headers import BODY, RawKafka, RawNats, RawRabbit
 from tests.integration.core.consumer.test_untrusted_headers import broker as broker
 from tests.integration.ops.debezium.harness import open_debezium_harness
-from tests.kafka_connect import kafka_connect
-from tests.servers import bootstrap_of
 
 
 @pytest.fixture(scope="module")

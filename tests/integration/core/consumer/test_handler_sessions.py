@@ -20,9 +20,9 @@ from pillarbox.db.schema import outbox_event
 from pillarbox.errors import PillarboxWarning
 from pillarbox.testing import OutboxRecorder
 from pillarbox_lab.conformance.consumer_harness import Thing, effect, write_effect
+from services.access import unique
 from tests.integration.core.consumer import any_driver
 from tests.integration.core.consumer.any_driver import Service
-from tests.servers import unique
 
 driver, database, service = any_driver.driver, any_driver.database, any_driver.service
 

@@ -16,7 +16,7 @@ from pillarbox.core.consumer.handling import connection_pool
 from pillarbox.core.consumer.parking import claiming
 from pillarbox.core.inbox import parking
 from pillarbox.db.connections import sharing
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 OTHER_CONNECTIONS = (
     "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"

@@ -18,10 +18,10 @@ from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
+from services.access import unique
+from services.waiting import wait_until
 from tests.conformance.test_consumer_kafka import Kafka
-from tests.servers import unique
 from tests.services_fixtures import MakeTopic
-from tests.waiting import wait_until
 
 QUICK_GROUP = {"config": {"session.timeout.ms": 6000, "heartbeat.interval.ms": 500, "max.poll.interval.ms": 6000}}
 STABLE_GROUP = {"config": {"session.timeout.ms": 45_000, "heartbeat.interval.ms": 500}}

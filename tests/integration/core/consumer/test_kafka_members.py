@@ -22,11 +22,11 @@ from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from pillarbox_lab.conformance.source_harness import SourceHarness
+from services.waiting import wait_until
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.deadlines import FOREVER
 from tests.kafka_broker import KafkaBroker
 from tests.services_fixtures import MakeTopic
-from tests.waiting import wait_until
 
 STABLE_SESSION = {"session.timeout.ms": 45_000, "heartbeat.interval.ms": 300}
 """A member keeps its partitions even if its process stalls for several seconds."""

@@ -14,8 +14,8 @@ from sqlalchemy import text
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
+from services.waiting import wait_until
 from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.waiting import wait_until
 
 MODULE = """
     import time, os

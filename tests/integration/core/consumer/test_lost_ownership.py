@@ -17,12 +17,12 @@ from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.core.inbox.claims import Claimant, ClaimedHold
 from pillarbox.events.types import event_type
 from pillarbox.support import faultpoints
-from pillarbox.support.process.clock import FakeClock
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from pillarbox_lab.conformance.consumer_parking import failing_consumer
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER
+from tests.fake_clock import FakeClock
 
 
 @pytest.fixture

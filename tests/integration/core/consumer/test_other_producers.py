@@ -19,11 +19,11 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.repair.actions import ConsumerSnapshot, replay_first
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from services import connect, maven
+from services.access import bootstrap_of
 from services.layout import Layout
 from tests.conformance.shared_database import shared_database
 from tests.integration.core.consumer.test_untrusted_headers import RawKafka, RawRabbit
 from tests.integration.core.consumer.test_untrusted_headers import broker as broker
-from tests.servers import bootstrap_of
 
 TYPE = "thing.happened"
 TIME = datetime(2026, 1, 1, tzinfo=UTC)

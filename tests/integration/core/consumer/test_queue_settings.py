@@ -20,6 +20,7 @@ from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.connections.sharing import shared_pool
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
+from services.waiting import wait_until
 from tests.conformance.test_consumer_nats import Nats
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 from tests.conformance.test_sqs import Sqs
@@ -27,7 +28,6 @@ from tests.integration.core.consumer.commands import run_command
 from tests.own_rabbitmq import own_rabbitmq
 from tests.paths import ROOT
 from tests.rabbitmq_management import Management, with_api, without_limit_check
-from tests.waiting import wait_until
 
 
 @pytest.fixture

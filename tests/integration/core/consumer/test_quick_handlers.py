@@ -22,10 +22,10 @@ from pillarbox.effects import MANUAL, Effects
 from pillarbox.events.message import Message, to_headers
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Crash, Thing
 from pillarbox_lab.conformance.consumer_without_transaction import BlockingHandler
+from services.access import DATABASES
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_database_broker import DatabaseUnderTest
 from tests.deadlines import FOREVER
-from tests.servers import DATABASES
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -18,10 +18,10 @@ from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.ops.telemetry import consumer as endpoints
 from pillarbox.ops.telemetry.server import ListenAddress
 from pillarbox_lab.proxy import FaultProxy
+from services.access import unique
 from tests.acceptance.shop import Shop
 from tests.kafka_broker import KafkaBroker
 from tests.nats_server import Streams
-from tests.servers import unique
 
 
 @contextmanager

@@ -18,10 +18,10 @@ from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.errors import InvalidConsumerError
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
+from services.access import bootstrap_of, unique
+from services.waiting import wait_until
 from tests.any_broker import open_broker
 from tests.conformance.test_consumer_in_memory import InMemory
-from tests.servers import bootstrap_of, unique
-from tests.waiting import wait_until
 
 
 @pytest.fixture

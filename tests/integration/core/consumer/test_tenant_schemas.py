@@ -12,9 +12,9 @@ from pillarbox import ConsumerSettings, Event, Inbox, Pillarbox, Received, insta
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.handling.once import OnceHandler
 from pillarbox.core.consumer.handling.unknown_types import OwnOutbox
+from services.access import unique
+from services.waiting import wait_until
 from tests.integration.core.consumer.deployments import on_both_databases
-from tests.servers import unique
-from tests.waiting import wait_until
 
 pytestmark = [on_both_databases, pytest.mark.matrix("each_case_and_database")]
 

@@ -25,11 +25,11 @@ from pillarbox.db.schema import inbox_consumer, inbox_event_type, inbox_hold
 from pillarbox.errors import UnknownEventTypeError
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
+from services.access import unique
+from services.waiting import wait_until
 from tests.conformance.test_database_broker import DatabaseUnderTest
 from tests.deadlines import FOREVER
 from tests.integration.core.consumer.commands import run_command
-from tests.servers import unique
-from tests.waiting import wait_until
 
 YESTERDAY = datetime.now(UTC) - timedelta(days=1)
 

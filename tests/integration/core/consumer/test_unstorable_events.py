@@ -9,8 +9,8 @@ from sqlalchemy.orm import Session
 from pillarbox import Received, install
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
+from services.access import unique
 from tests.conformance.test_consumer_in_memory import InMemory
-from tests.servers import unique
 
 
 def test_event_too_large_to_park_stays_in_the_broker_and_blocks_only_its_key(mariadb_url: str) -> None:

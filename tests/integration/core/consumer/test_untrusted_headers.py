@@ -20,12 +20,12 @@ from sqlalchemy import Engine
 
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
+from services.access import bootstrap_of
+from services.waiting import wait_until
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_nats import Nats
 from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.servers import bootstrap_of
-from tests.waiting import wait_until
 
 Headers = dict[bytes, bytes]
 

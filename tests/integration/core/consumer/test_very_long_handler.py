@@ -8,10 +8,10 @@ import pytest
 from pillarbox import Consumer, Received, install
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing
+from services.waiting import wait_until
 from tests.any_broker import open_broker
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 from tests.conformance.test_database_broker import DatabaseUnderTest
-from tests.waiting import wait_until
 
 SECONDS = 900
 

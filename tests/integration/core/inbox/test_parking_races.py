@@ -19,9 +19,9 @@ from pillarbox.core.inbox.operator_actions import Operator
 from pillarbox.core.inbox.parking import Failure, Hold, NewEvent
 from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.schema import inbox_hold, inbox_parked
+from services.access import DATABASES
+from services.waiting import wait_until
 from tests.conformance.shared_database import shared_database
-from tests.servers import DATABASES
-from tests.waiting import wait_until
 
 KEY = 7
 WAIT = 30.0

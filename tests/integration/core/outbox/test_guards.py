@@ -34,6 +34,7 @@ from pillarbox.errors import (
     UnsafeSavepointError,
 )
 from pillarbox.events.event import Event
+from services.access import unique
 from tests.integration.shop import (
     SYNC,
     Base,
@@ -46,7 +47,6 @@ from tests.integration.shop import (
     order_created,
     unique_order_name,
 )
-from tests.servers import unique
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

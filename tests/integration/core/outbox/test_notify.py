@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
 from pillarbox.db.notify import CHANNEL_SQL
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 
 class Channel:

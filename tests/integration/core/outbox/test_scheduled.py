@@ -17,7 +17,7 @@ from pillarbox.db.clock import aware
 from pillarbox.errors import InvalidEventError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox.support.process.clock import FakeClock
+from tests.fake_clock import FakeClock
 from tests.integration.shop import (
     count_events,
     count_orders,

@@ -35,9 +35,9 @@ from pillarbox.errors import (
 )
 from pillarbox.ops.queries.facts import count_deliveries
 from pillarbox_lab.conformance.store_harness import ManualRelay
+from services.access import DATABASES, fresh_database
 from tests.integration.db.migrations.revisions import CURRENT, NEXT, add_next_revision, run_script
 from tests.pruning import run
-from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import require_server
 from tests.sql_outbox import TABLES
 

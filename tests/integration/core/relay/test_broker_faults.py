@@ -15,14 +15,14 @@ from pillarbox.core.relay.batch import Batch
 from pillarbox.core.relay.sender import Sender
 from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.proxy import FaultProxy
+from services.access import unique
 from services.process import ServiceError
+from services.waiting import wait_until
 from tests.crash.relay_harness import RelayHarness
 from tests.crash.relay_order import in_topic
 from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
 from tests.kafka_broker import kafka_broker
 from tests.rabbitmq_broker import rabbit_broker
-from tests.servers import unique
-from tests.waiting import wait_until
 
 LEASE = 3.0
 

@@ -19,11 +19,11 @@ from pillarbox.errors import LogMisconfiguredError
 from pillarbox.ops.debezium.mysql import Mariadb
 from pillarbox.ops.doctor import Options, examine
 from pillarbox.support.config import Config
+from services.own_mysql import OwnMySQL
+from services.waiting import wait_until
 from tests.integration.core.relay.helpers import running
 from tests.integration.core.relay.outbox_harness import OutboxHarness, open_outbox_harness
 from tests.mysql_clusters import galera, group_replication
-from tests.own_mysql import OwnMySQL
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.services, pytest.mark.timeout(300)]
 

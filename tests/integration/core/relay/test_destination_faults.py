@@ -13,14 +13,14 @@ from pillarbox.core.outbox.sql import insert
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.conformance.store_harness import event
+from services.access import unique
+from services.waiting import wait_until
 from tests.crash.relay_harness import RelayHarness
 from tests.crash.relay_order import in_topic
 from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
 from tests.kafka_broker import PASSWORD, KafkaBroker
 from tests.nats_server import Streams
 from tests.rabbitmq_broker import rabbit_broker
-from tests.servers import unique
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.services
 

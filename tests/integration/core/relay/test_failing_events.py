@@ -25,6 +25,7 @@ from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.proxy import Endpoint, FaultProxy
 from services.moto import Moto
+from services.waiting import wait_until
 from tests.conformance.test_sns import Sns
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.core.relay.helpers import running_relay
@@ -32,7 +33,6 @@ from tests.nats_server import Streams
 from tests.rabbitmq_broker import rabbit_broker
 from tests.redis_server import own_redis
 from tests.sqs_server import Queues, own_server
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.services, pytest.mark.timeout(400)]
 

@@ -18,11 +18,11 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.schema import outbox_metadata
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox_lab.proxy import FaultProxy
+from services.own_mysql import own_mysql
+from services.own_postgres import own_postgres
 from services.process import ServiceError
+from services.waiting import wait_until
 from tests.integration.core.relay.helpers import running_relay
-from tests.own_mysql import own_mysql
-from tests.own_postgres import own_postgres
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]
 

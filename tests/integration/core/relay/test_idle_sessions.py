@@ -13,10 +13,10 @@ from pillarbox.core.outbox.sql import insert
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_harness import event
+from services.waiting import wait_until
 from tests.crash.relay_harness import KEYS, RelayHarness
 from tests.deadlines import FOREVER
 from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case_and_database")
 

@@ -11,8 +11,8 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox import Event, Outbox, install
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.connections.engines import relay_engine
+from services.waiting import wait_until
 from tests.integration.core.relay.helpers import running_relay
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.parametrize("database_name", ["postgres", "mysql57", "mariadb", "sqlite"], indirect=True)
 

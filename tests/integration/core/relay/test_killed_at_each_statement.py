@@ -20,9 +20,9 @@ from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
+from services.waiting import wait_until
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.core.relay.helpers import find_delivery_problems, running, settings
-from tests.waiting import wait_until
 
 LEASE = 2.0
 KILL_POINTS = 18

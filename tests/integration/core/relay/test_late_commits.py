@@ -12,9 +12,9 @@ from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay import Relay, housekeeping
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_harness import event
+from services.waiting import wait_until
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.core.relay.helpers import find_delivery_problems, out_of_order, running_relay
-from tests.waiting import wait_until
 
 SEVERAL_WATERMARK_CYCLES = 2.0  # seconds; a watermark needs about 0.8
 

@@ -8,9 +8,9 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome
 from pillarbox.events.message import Message
 from pillarbox_lab.proxy import FaultProxy
+from services.waiting import wait_until
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.core.relay.helpers import running_relay
-from tests.waiting import wait_until
 
 
 def test_new_event_that_reuses_the_row_id_of_an_event_in_flight_is_still_published(harness: RelayHarness) -> None:

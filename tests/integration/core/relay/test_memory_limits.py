@@ -20,8 +20,8 @@ from pillarbox import Event, Outbox, sqlite_engine
 from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_event
+from services.waiting import wait_until
 from tests.rabbitmq_management import without_limit_check
-from tests.waiting import wait_until
 
 MIB = 1 << 20
 RELAY_LIMIT, CONSUMER_LIMIT = 110 * MIB, 200 * MIB  # each uses half of its limit at startup

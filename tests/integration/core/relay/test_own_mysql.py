@@ -19,14 +19,14 @@ from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.core.retention.pruner import Pruner, PruneSettings
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
+from services.own_mysql import OwnMySQL, own_mysql
 from services.process import ServiceError
+from services.waiting import wait_until
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
 from tests.integration.core.relay.test_late_commits import prepared_transaction
 from tests.integration.db.migrations.revisions import add_next_revision
-from tests.own_mysql import OwnMySQL, own_mysql
 from tests.pruning import run
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]
 

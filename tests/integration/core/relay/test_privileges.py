@@ -2,8 +2,8 @@
 
 from sqlalchemy import make_url
 
+from services.waiting import wait_until
 from tests.integration.core.relay.outbox_harness import open_outbox_harness
-from tests.waiting import wait_until
 
 
 def test_relay_with_minimal_privileges_survives_a_reconnect(postgres_url: str) -> None:

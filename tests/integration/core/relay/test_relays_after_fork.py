@@ -20,8 +20,8 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.ops.queries.facts import read_backlog
 from pillarbox_lab.ports import free_port
+from services.waiting import wait_until
 from tests.docs.test_documentation import ROOT, blocks
-from tests.waiting import wait_until
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),

@@ -12,9 +12,9 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.events.partitions import PARTITIONS
 from pillarbox_lab.conformance.store_harness import ManualRelay
+from services.waiting import wait_until
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.core.relay.helpers import running_relay, settings
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 

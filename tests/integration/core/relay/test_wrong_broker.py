@@ -22,11 +22,11 @@ from pillarbox.frameworks.celery import CeleryPublisher
 from pillarbox.ops.dashboard import audit
 from pillarbox.ops.status.monitor import Monitor, acknowledge
 from pillarbox_lab.proxy import FaultProxy
+from services.access import bootstrap_of
+from services.waiting import wait_until
 from tests.integration.core.relay.helpers import running
 from tests.integration.core.relay.outbox_harness import FAST_SETTINGS, OutboxHarness, findings, open_outbox_harness
 from tests.nats_server import Streams, own_nats
-from tests.servers import bootstrap_of
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 

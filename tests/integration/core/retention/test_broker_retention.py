@@ -9,8 +9,8 @@ from confluent_kafka import Producer
 from pillarbox.brokers.kafka.reader import KafkaTopicReader
 from pillarbox.core.retention.inbox_pruner import DAY, check_keep
 from pillarbox.errors import ConfigError
+from services.access import unique
 from tests.kafka_broker import KafkaBroker
-from tests.servers import unique
 
 pytestmark = pytest.mark.services
 

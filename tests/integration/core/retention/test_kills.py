@@ -7,6 +7,7 @@ import pytest
 
 from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.core.retention.pruner import Pruner, PruneSettings
+from services.waiting import wait_until
 from tests.integration.core.retention.event_specs import (
     DAY,
     EventSpec,
@@ -17,7 +18,6 @@ from tests.integration.core.retention.event_specs import (
 )
 from tests.pruning import run
 from tests.sql_outbox import SqlOutbox
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 

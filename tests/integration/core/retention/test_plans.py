@@ -17,8 +17,8 @@ from pillarbox.core.retention.selection import (
     scan_receipts,
 )
 from pillarbox.db.queries.event_rows import delete_events, delete_receipts
+from services.access import DATABASES, fresh_database
 from tests.integration.core.relay.sql.test_plans import rows_in_plan
-from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import require_server
 from tests.sql_outbox import SqlOutbox
 

@@ -33,13 +33,13 @@ from pillarbox.events.message import CONTENT_TYPE, ID, OCCURRED_AT, TYPE, VERSIO
 from pillarbox.ops.doctor.sql.server import REQUIRED_PRIVILEGES
 from pillarbox.ops.queries.retention import describe_unpruned_consumers
 from pillarbox.support.config.models import RetentionConfig
+from services.access import bootstrap_of, unique
+from services.waiting import wait_until
 from tests.acceptance.processes import Cli
 from tests.any_broker import open_broker
 from tests.integration.frameworks.test_django import Project
 from tests.integration.frameworks.test_django_packages import run_script
 from tests.paths import ROOT
-from tests.servers import bootstrap_of, unique
-from tests.waiting import wait_until
 
 
 def open_database(url: str) -> Iterator[Engine]:

@@ -10,9 +10,9 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.dashboard import audit
 from pillarbox.ops.status.monitor import Monitor
+from services.waiting import wait_until
 from tests.integration.ops.events import TOMORROW, add, statuses
 from tests.sql_outbox import SUBTRACT_SECONDS, SqlOutbox
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 

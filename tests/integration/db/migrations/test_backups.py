@@ -12,9 +12,9 @@ from sqlalchemy import URL, NullPool, create_engine, make_url, text
 
 from pillarbox import Event, Outbox, install, relay_for
 from services import apt, conda
+from services.access import fresh_database, unique
 from services.layout import Layout
 from services.postgres import binaries
-from tests.servers import fresh_database, unique
 
 PAYLOAD = bytes(range(256))
 pytestmark = pytest.mark.parametrize(

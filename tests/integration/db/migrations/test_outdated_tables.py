@@ -11,10 +11,10 @@ from sqlalchemy import NullPool, create_engine
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
 from pillarbox.db.migrations.scripts import PARTS, Part
 from pillarbox.errors import BrokerError, SchemaMismatchError
+from services.waiting import wait_until
 from tests.acceptance.processes import Inline
 from tests.integration.db.migrations.revisions import CURRENT, NEXT, add_next_revision, run_script
 from tests.integration.db.migrations.test_install import on_databases
-from tests.waiting import wait_until
 
 OUTDATED = f"has revision {CURRENT}, but this release needs revision {NEXT}"
 Upgrade = Callable[[], None]

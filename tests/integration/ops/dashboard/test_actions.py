@@ -7,10 +7,10 @@ from urllib.parse import urlencode
 
 import pytest
 
+from services.waiting import wait_until
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import parked_event
 from tests.integration.ops.dashboard.harness import DashboardHarness, on_servers
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 

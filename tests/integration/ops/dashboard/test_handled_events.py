@@ -10,11 +10,11 @@ from sqlalchemy import Engine, event, insert, update
 from pillarbox import Event, Outbox
 from pillarbox.core.retention.inbox_pruner import delete_history
 from pillarbox.db.schema import inbox_event, inbox_parked, inbox_repair
+from services.waiting import wait_until
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import parked_event
 from tests.integration.ops.dashboard.harness import DashboardHarness, on_servers
 from tests.integration.ops.dashboard.test_states_agree import NO_RETRY, RETRY_LATER, consume, fail_in_stock
-from tests.waiting import wait_until
 
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
 

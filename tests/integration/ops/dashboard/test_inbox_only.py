@@ -14,11 +14,11 @@ from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogCache
 from pillarbox.ops.telemetry.metrics import RelayCollector
 from pillarbox.support.config import Config
+from services.waiting import wait_until
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop, parked_event
 from tests.integration.ops.dashboard.harness import SCREENS, DashboardHarness
 from tests.paths import ROOT
-from tests.waiting import wait_until
 
 EVENT_ID = str(uuid4())
 on_servers = pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from sqlalchemy import Connection, Engine, event
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.support.config import Config
+from services.waiting import wait_until
 from tests.integration.ops.dashboard.harness import DashboardHarness
-from tests.waiting import wait_until
 
 EVENTS = 95_000
 MAX_PAGES = 15_000

@@ -14,10 +14,10 @@ from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogReading
 from pillarbox.ops.telemetry.metrics import RelayCollector, make_renderer
 from pillarbox.support.config import Config
+from services.waiting import wait_until
 from tests.acceptance.processes import Inline
 from tests.integration.ops.dashboard.harness import DashboardHarness
 from tests.prometheus import assert_only_these_alerts_fire
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration  # downloads promtool
 

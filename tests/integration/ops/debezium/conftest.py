@@ -7,13 +7,13 @@ from collections.abc import Iterator
 
 import pytest
 
+from services.access import fresh_database, wait_for_removals
+from services.own_connect import kafka_connect
+from services.own_mysql import OwnMySQL, own_mysql
+from services.own_postgres import OwnPostgres, own_postgres
 from tests.acceptance.conftest import inline as inline
 from tests.acceptance.processes import Inline
 from tests.integration.ops.debezium.harness import DebeziumHarness, OpenHarness, open_debezium_harness
-from tests.kafka_connect import kafka_connect
-from tests.own_mysql import OwnMySQL, own_mysql
-from tests.own_postgres import OwnPostgres, own_postgres
-from tests.servers import fresh_database, wait_for_removals
 from tests.services_fixtures import MakeTopic, require_server
 
 

@@ -13,9 +13,9 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.ops.debezium.connect import ConnectClient, Connector
 from pillarbox.ops.debezium.manager import ConnectorManager
+from services.access import bootstrap_of
+from services.own_connect import delete_topics_of
 from tests.acceptance.processes import Finished, Inline
-from tests.kafka_connect import delete_topics_of
-from tests.servers import bootstrap_of
 
 
 @dataclass(frozen=True)

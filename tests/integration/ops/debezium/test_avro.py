@@ -5,9 +5,9 @@ from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroDeserializer
 
 from pillarbox import Event, Outbox, SchemaRegistry
+from services.waiting import wait_until
 from tests.integration.ops.debezium.harness import OpenHarness, records
 from tests.schemas import declare_avro, small_registry
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 

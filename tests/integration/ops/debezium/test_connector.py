@@ -13,12 +13,12 @@ from pillarbox import Event, Outbox, relay_for
 from pillarbox.errors import UnsupportedWithDebeziumError
 from pillarbox.ops.debezium import manager
 from pillarbox.ops.debezium.switching import use_connector
+from services.own_connect import delete_topics_of
+from services.own_mysql import own_mysql
+from services.own_postgres import own_postgres
+from services.waiting import wait_until
 from tests.integration.ops.debezium.harness import DebeziumHarness, OpenHarness
-from tests.kafka_connect import delete_topics_of
-from tests.own_mysql import own_mysql
-from tests.own_postgres import own_postgres
 from tests.state_query import DELIVERIES
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 on_postgres_and_mysql = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)

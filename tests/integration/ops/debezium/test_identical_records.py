@@ -20,12 +20,12 @@ from pillarbox.events.message import Message
 from pillarbox.ops.debezium.settings import NO_LOCK, ConnectorOptions
 from pillarbox_lab.conformance.consumer import DeliveryConformance
 from pillarbox_lab.conformance.consumer_harness import make_message
+from services.access import DATABASES, bootstrap_of, fresh_database
+from services.waiting import wait_until
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_kafka import database as database
 from tests.integration.ops.debezium.harness import connector_manager, event_id_of, records
-from tests.servers import DATABASES, bootstrap_of, fresh_database
 from tests.services_fixtures import MakeTopic, require_server
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 

@@ -13,12 +13,12 @@ from pillarbox.ops.debezium.manager import ConnectorManager, locate_table
 from pillarbox.ops.debezium.settings import ConnectorOptions
 from services.layout import Layout
 from services.mysql import MySQL, mariadb, mysql
+from services.own_mysql import own_mysql
+from services.own_postgres import own_postgres
+from services.waiting import wait_until
 from tests.integration.core.relay.outbox_harness import OutboxHarness, open_outbox_harness
 from tests.integration.ops.doctor.harness import DoctorHarness
-from tests.own_mysql import own_mysql
 from tests.own_pgbouncer import own_pgbouncer
-from tests.own_postgres import own_postgres
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.services
 

@@ -30,13 +30,13 @@ from pillarbox.ops.debezium.switching import use_connector, use_relays
 from pillarbox.ops.queries.deliveries import read_deliveries
 from pillarbox.ops.queries.events import get_by_row_ids
 from pillarbox.ops.repair.sql import requeue_deliveries
+from services.access import bootstrap_of
+from services.waiting import wait_until
 from tests.acceptance.processes import Inline
 from tests.integration.core.relay.outbox_harness import findings, open_outbox_harness
 from tests.plain_drivers import open_client
-from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
 from tests.state_query import DELIVERIES
-from tests.waiting import wait_until
 
 pytestmark = [
     pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True),

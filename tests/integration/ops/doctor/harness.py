@@ -14,7 +14,7 @@ from pillarbox import Event, Outbox, install
 from pillarbox.ops.doctor import Options, Result, examine
 from pillarbox.ops.doctor.sql import commits
 from pillarbox.support.config import Config
-from tests.servers import unique
+from services.access import unique
 
 OTHERS = [pytest.param(name, marks=pytest.mark.long) for name in ("mysql57", "mariadb", "mariadb102")]
 

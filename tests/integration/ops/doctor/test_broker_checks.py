@@ -7,11 +7,11 @@ from confluent_kafka import Producer
 from pillarbox import relay_for
 from pillarbox.ops.doctor import Options, examine
 from pillarbox.support.config import Config
+from services.access import bootstrap_of, unique
 from tests.integration.ops.doctor.harness import DoctorHarness, evidence_text, on
 from tests.kafka_broker import PASSWORD, KafkaBroker
 from tests.rabbitmq_management import Management, with_api
 from tests.redis_server import own_redis
-from tests.servers import bootstrap_of, unique
 from tests.services_fixtures import MakeTopic
 
 pytestmark = on("sqlite")

@@ -13,10 +13,10 @@ from pillarbox.core.relay.sql.registration import Registration
 from pillarbox.ops.doctor import Options, Verdict, examine
 from pillarbox.support.config import Config
 from pillarbox.support.config.models import RetentionConfig
+from services.access import fresh_database
 from tests.acceptance.shop import Shop
 from tests.deadlines import FOREVER
 from tests.integration.ops.doctor.harness import OTHERS, DoctorHarness, evidence_text, on, on_servers
-from tests.servers import fresh_database
 
 LONG_AGO = "'2020-01-01 00:00:00'"
 

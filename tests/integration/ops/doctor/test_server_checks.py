@@ -13,11 +13,11 @@ from pillarbox.ops.doctor.sql import commits
 from pillarbox_lab.ports import port_is_free
 from services.apt import unpack
 from services.layout import Layout
+from services.own_mysql import own_mysql
+from services.own_postgres import OPTIONS, own_postgres
 from services.postgres import binaries
 from tests.acceptance.processes import COMMAND as PILLARBOX
 from tests.integration.ops.doctor.harness import DoctorHarness, on
-from tests.own_mysql import own_mysql
-from tests.own_postgres import OPTIONS, own_postgres
 from tests.paths import ROOT
 
 pytestmark = pytest.mark.services

@@ -11,10 +11,10 @@ from pillarbox import Event, Outbox, RelaySettings, install, relay_for
 from pillarbox.brokers import Unavailable
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.ops.repair import actions
+from services.waiting import wait_until
 from tests.acceptance.conftest import inline as inline
 from tests.acceptance.processes import Inline
 from tests.state_query import DELIVERIES
-from tests.waiting import wait_until
 
 
 @pytest.fixture

@@ -24,9 +24,9 @@ from pillarbox.ops.repair import effects, requeue
 from pillarbox.ops.repair import sql as repair_sql
 from pillarbox.ops.repair.erase import Erasure
 from pillarbox.ops.status.monitor import Monitor
+from services.waiting import wait_until
 from tests.integration.ops.events import TOMORROW, add, arrived, relay, statuses
 from tests.sql_outbox import SqlOutbox
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

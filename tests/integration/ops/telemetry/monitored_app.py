@@ -17,7 +17,7 @@ from pillarbox import Event, Outbox, Pillarbox, Received, install
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.connections.listener import subscribe
 from pillarbox_lab.proxy import FaultProxy
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 spans: list[str] = []
 

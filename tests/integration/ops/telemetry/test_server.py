@@ -15,8 +15,8 @@ from pillarbox.ops.telemetry.backlog import BacklogReading
 from pillarbox.ops.telemetry.metrics import RelaySnapshot
 from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
 from pillarbox.support.process.health import Health
+from services.waiting import wait_until
 from tests.deadlines import FOREVER
-from tests.waiting import wait_until
 
 ANY_PORT = ListenAddress("127.0.0.1", 0)
 

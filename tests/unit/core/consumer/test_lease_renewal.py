@@ -12,9 +12,9 @@ from pillarbox.core.consumer.parking.claiming import LeaseRenewer
 from pillarbox.core.inbox.claims import Claimant
 from pillarbox.core.inbox.parking import Schedule, insert_holds
 from pillarbox.errors import DatabaseUnavailableError
+from services.waiting import wait_until
 from tests.conformance.shared_database import shared_database
 from tests.unit.core.consumer.test_work_queue import QueueHarness
-from tests.waiting import wait_until
 
 LEASE = 0.1
 

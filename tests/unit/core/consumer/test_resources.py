@@ -13,8 +13,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from pillarbox import ConsumerSettings, Event, Pillarbox, Received, relay_for, sqlite_engine
 from pillarbox.errors import ConsumerError
 from pillarbox.testing import OutboxRecorder
+from services.waiting import wait_until
 from tests.deadlines import FOREVER
-from tests.waiting import wait_until
 
 ASYNC = "sqlite+aiosqlite"
 

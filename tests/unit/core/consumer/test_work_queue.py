@@ -34,7 +34,7 @@ from pillarbox.core.consumer.work_queue import WorkQueue
 from pillarbox.core.consumer.workflow import Write
 from pillarbox.core.inbox.claims import ClaimedHold, ParkedEvent
 from pillarbox.core.inbox.parking import Failure
-from pillarbox.support.process.clock import FakeClock
+from tests.fake_clock import FakeClock
 
 DEAD_LETTER = Park(Failure("bad", 3, None))
 

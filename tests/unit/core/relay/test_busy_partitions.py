@@ -14,12 +14,12 @@ from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.support.config.retry import RetryPolicy
-from pillarbox.support.process.clock import FakeClock
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from services.waiting import wait_until
 from tests.deadlines import FOREVER
+from tests.fake_clock import FakeClock
 from tests.unit.core.relay.test_relay import message, running
-from tests.waiting import wait_until
 
 BATCH_SECONDS = 0.05
 DUE_AT = 0.2

@@ -19,7 +19,7 @@ from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 SETTINGS = RelaySettings(
     lease=6.0,

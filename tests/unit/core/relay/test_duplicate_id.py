@@ -11,8 +11,8 @@ from pillarbox.core.relay.leases import DuplicateIdDetector
 from pillarbox.core.relay.store import Members, PartitionState
 from pillarbox.errors import DuplicateRelayIdError
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from services.waiting import wait_until
 from tests.unit.core.relay.test_relay import make_relay
-from tests.waiting import wait_until
 
 LEASE = 60.0
 

@@ -19,9 +19,9 @@ from pillarbox.core.relay import RelaySettings, outages, retries
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
-from pillarbox.support.process.clock import FakeClock
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from tests.fake_clock import FakeClock
 from tests.unit.core.relay.test_failures import message
 
 ERROR = Unavailable("error", scope="destination")

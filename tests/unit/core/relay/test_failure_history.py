@@ -17,9 +17,9 @@ from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from services.waiting import wait_until
 from tests.unit.core.relay.deliveries import delivery
 from tests.unit.core.relay.test_failures import SETTINGS, key_in_partition, message
-from tests.waiting import wait_until
 
 BUSY = Unavailable("busy", scope="destination")
 NACK = Rejected("nack", scope="route")

@@ -29,7 +29,7 @@ from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
-from tests.waiting import wait_until
+from services.waiting import wait_until
 
 OCCURRED_AT = datetime(2026, 1, 1, tzinfo=UTC)
 SETTINGS = RelaySettings(

@@ -5,10 +5,10 @@ import pytest
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay.run_state import HealthInputs, LivenessTracker, evaluate_health
 from pillarbox.core.relay.runner import RelayRunner
-from pillarbox.support.process.clock import FakeClock
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
-from tests.waiting import wait_until
+from services.waiting import wait_until
+from tests.fake_clock import FakeClock
 
 HEALTHY = HealthInputs(True, 0.1, True, True, owned=4, fair_share=4)
 

@@ -21,13 +21,13 @@ from pillarbox.core.relay.store import (
     SettleResult,
 )
 from pillarbox.errors import DatabaseUnavailableError
-from pillarbox.support.process.clock import FakeClock
 from pillarbox_lab.conformance.store_harness import park
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from services.waiting import wait_until
 from tests.deadlines import FOREVER
+from tests.fake_clock import FakeClock
 from tests.unit.core.relay.deliveries import delivery
-from tests.waiting import wait_until
 
 
 class RelayParts:

@@ -23,8 +23,8 @@ from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from services.waiting import wait_until
 from tests.deadlines import FOREVER
-from tests.waiting import wait_until
 
 FAST_RETRY = RetryPolicy(base=0.01, cap=0.02, max_attempts=3, jitter=False)
 

@@ -14,8 +14,8 @@ from pillarbox.errors import BrokerUnavailableError
 from pillarbox.support.text.logs import LOG_REPEAT_INTERVAL, MAX_LOG_SUBJECTS, LogRateLimiter
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from services.waiting import wait_until
 from tests.unit.core.relay.test_relay import make_relay, message, messages, running, settings
-from tests.waiting import wait_until
 
 
 def relay_with_pending_events(publisher: MemoryPublisher) -> RelayRunner:

@@ -19,10 +19,10 @@ from pillarbox.ops.telemetry.metrics import (
     make_renderer,
     metric_names,
 )
-from pillarbox.support.process.clock import FakeClock
 from pillarbox.support.process.health import Health
+from services.waiting import wait_until
+from tests.fake_clock import FakeClock
 from tests.paths import ROOT
-from tests.waiting import wait_until
 
 HEALTHY = Health(True, True, (), {"broker_reachable": True, "partitions_owned": 4, "moved_seconds_ago": 0.1})
 

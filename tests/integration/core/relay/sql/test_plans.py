@@ -17,7 +17,7 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.partitions import hash_of
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, ordering_key_of, park
 from pillarbox_lab.conformance.store_harness import event as message
-from tests.servers import DATABASES, fresh_database
+from services.access import DATABASES, fresh_database
 from tests.services_fixtures import require_server
 from tests.sql_outbox import SqlOutbox
 

@@ -13,7 +13,7 @@ from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import DatabaseBusyError, DatabaseUnavailableError
 from pillarbox_lab.conformance.store_harness import event, park
-from tests.servers import DATABASES
+from services.access import DATABASES
 from tests.sql_outbox import SqlOutbox
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")

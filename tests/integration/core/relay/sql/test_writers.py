@@ -13,7 +13,7 @@ from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox_lab.conformance.store_harness import event
-from tests.servers import DATABASES, unique
+from services.access import DATABASES, unique
 from tests.sql_outbox import SqlOutbox
 
 pytestmark = [pytest.mark.services, pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)]

@@ -5,9 +5,9 @@ from contextlib import contextmanager
 
 from confluent_kafka.admin import AdminClient
 
+from services.access import bootstrap_of, read_settings
 from services.connect import VARIABLE, Connect
 from services.layout import Layout
-from tests.servers import bootstrap_of, read_settings
 
 
 @contextmanager
