@@ -250,11 +250,18 @@ class ReadingConformance:
         first, other = relay.read()
         relay.settle(parked=[park(first, "RETRY", 600.0), park(other, "DEAD")], holds=[hold_on(other, "dead")])
         harness.under_test.advance_time(601)
-        # One retry and two scheduled rows are due. Both kinds count toward the limit of 2, so two calls are needed.
-        relay.store.move_due(relay.leases, 2)
-        assert len(relay.read()) == 2
-        relay.store.move_due(relay.leases, 2)
+        relay.store.move_due(relay.leases, 10)
         assert [delivery.key.id for delivery in relay.read()] == [first.key.id, *scheduled]
+
+    def test_a_backlog_of_retries_and_a_backlog_of_scheduled_rows_both_advance(self, harness: StoreHarness) -> None:
+        retries = harness.add(3, key="k")
+        scheduled = [harness.under_test.schedule(event(key="k"), 600.0 + n) for n in range(3)]
+        relay = harness.relay()
+        relay.acquire()
+        relay.settle(parked=[park(delivery, "RETRY", 1.0 + n) for n, delivery in enumerate(relay.read())])
+        harness.under_test.advance_time(610)
+        relay.store.move_due(relay.leases, 2)
+        assert [delivery.key.id for delivery in relay.read()] == [*retries[:2], *scheduled[:2]]
 
     def test_limited_move_takes_the_most_overdue_rows_first(self, harness: StoreHarness) -> None:
         harness.add(4, key="k")

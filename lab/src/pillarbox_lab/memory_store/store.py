@@ -310,7 +310,10 @@ class MemoryStore:
     def _move_due(self, leases: Sequence[Lease], limit: int) -> dict[int, int]:
         lowest_ids: dict[int, int] = {}
         owned = {lease.partition_no for lease in leases if self._is_lease_current(lease)}
-        for key, row in self._tables.due(owned, self.outbox.clock.now())[:limit]:
+        due = self._tables.due(owned, self.outbox.clock.now())
+        retries = [(key, row) for key, row in due if row.state == "RETRY"]
+        scheduled = [(key, row) for key, row in due if row.state == "SCHEDULED"]
+        for key, row in retries[:limit] + scheduled[:limit]:
             del self._tables.parked[key]
             self._tables.ready.setdefault(key, ReadyRow(row.ordering_key.key_hash, row.attempts, row.isolated_attempts))
             lowest_ids[key.partition_no] = min(key.id, lowest_ids.get(key.partition_no, key.id))

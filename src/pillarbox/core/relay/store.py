@@ -313,7 +313,10 @@ class Store(Protocol):
         """Return the partitions that have a ready row which reads would miss: one at or below the span's `after`."""
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
-        """Make due RETRY and SCHEDULED rows ready, except blocked ones. Return the lowest moved ID by partition."""
+        """Make due RETRY and SCHEDULED rows ready, except blocked ones. Return the lowest moved ID by partition.
+
+        ``limit`` applies to each of the two states.
+        """
 
     def open_transactions(self) -> frozenset[str] | None:
         """Return an identifier for each open transaction that may have added events. None if they cannot be listed.

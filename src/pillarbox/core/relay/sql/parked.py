@@ -125,23 +125,26 @@ def any_due(connection: Connection, partition_nos: Sequence[int]) -> bool:
 def move_due(
     connection: Connection, statements: Statements, partition_nos: Sequence[int], limit: int
 ) -> dict[int, int]:
-    """Move up to ``limit`` due rows to ``pillarbox_ready``.
+    """Move up to ``limit`` due retries, and as many scheduled rows, to ``pillarbox_ready``.
+
+    Each state has its own limit, because scheduled events would otherwise wait for the end of a large replay.
 
     A relay reads only the row IDs above a partition's ``low_watermark``, so this function lowers the watermark to
     include the moved rows. The caller must have locked the leases of the partitions. Return the lowest moved row ID of
     each partition.
     """
+    if not partition_nos:
+        return {}
     dialect = statements.dialect
     columns = (*PARKED.columns, "attempts", "isolated_attempts")
     rows: list[tuple[int, ...]] = []
     for state in _DUE_STATES:
-        if partition_nos and len(rows) < limit:
-            select = (
-                f"SELECT{dialect.straight_join} {', '.join(f'p.{name}' for name in columns)}"
-                f" FROM {_due_rows_sql(dialect, state, partition_nos)} ORDER BY p.state, p.due_at, p.partition_no, p.id"
-                f" LIMIT {limit - len(rows):d}"
-            )
-            rows += _lock_due(connection, state, [*map(tuple, connection.execute(text(select)))])
+        select = (
+            f"SELECT{dialect.straight_join} {', '.join(f'p.{name}' for name in columns)}"
+            f" FROM {_due_rows_sql(dialect, state, partition_nos)} ORDER BY p.state, p.due_at, p.partition_no, p.id"
+            f" LIMIT {limit:d}"
+        )
+        rows += _lock_due(connection, state, [*map(tuple, connection.execute(text(select)))])
     if not rows:
         return {}
     rows.sort()
