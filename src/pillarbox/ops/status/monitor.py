@@ -40,7 +40,7 @@ from pillarbox.ops.queries.snapshot import Backlog, Facts, Finding
 from pillarbox.ops.status.diagnose import CAUSES, MANUALLY_CLOSED_CAUSES, diagnose
 from pillarbox.ops.status.locks import MIN_LOCK_SECONDS, find_blocking_sessions, find_handler_blockers
 from pillarbox.ops.status.missed_events import Read, add_missed_events
-from pillarbox.ops.status.subscriptions import add_consumers
+from pillarbox.ops.status.subscriptions import add_consumers, add_outdated_broker
 
 T = TypeVar("T")
 
@@ -191,6 +191,7 @@ class Monitor:
 
         destinations = facts.has_outbox and outbox_reader.read("destinations", queries.read_recent_destinations, None)
         facts = add_consumers(facts, destinations or {}, read_heartbeats, self._resolve_broker)
+        facts = add_outdated_broker(facts, self._resolve_broker)
 
         inboxes: dict[str, Read] = {
             reader.database: partial(reader.read, name, default=None) for name, reader in readers.items()

@@ -8,15 +8,17 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from dataclasses import replace
 from datetime import datetime, timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
-from pillarbox.brokers.database.connection import location_key
+from pillarbox.brokers.database.connection import BrokerDatabase, has_separate_database, location_key
 from pillarbox.brokers.registry import connection_options_of, get_adapter, is_registered, load_component, scheme_of
 from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, SubscriptionReport
 from pillarbox.core.inbox.heartbeats import Heartbeat
+from pillarbox.db.migrations.revision import find_outdated_tables
 from pillarbox.db.queries.backlog import OTHER_DESTINATIONS
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination
@@ -31,6 +33,7 @@ _MAX_DESTINATIONS: Final = 100
 TIMEOUT_SECONDS: Final = 5.0
 CACHE_SECONDS: Final = 2.0
 _FAILURE_CACHE_SECONDS: Final = 10.0
+_REVISION_TIMEOUT_SECONDS: Final = 3.0
 
 
 def add_consumers(
@@ -72,6 +75,27 @@ def add_consumers(
     )
 
 
+def add_outdated_broker(facts: Facts, resolve_broker: Callable[[], object]) -> Facts:
+    """Check the revision of the broker's tables, if they are in a separate database."""
+    # Relays report old tables as an outage. After any other problem, another request would probably time out too.
+    if facts.broker_problem and not _is_down_for_all_relays(facts):
+        return facts
+    try:
+        if not has_separate_database(url := resolve_broker()):
+            return facts
+        with closing(BrokerDatabase(url, _REVISION_TIMEOUT_SECONDS, tries=1)) as database:
+            outdated = database.read(partial(find_outdated_tables, part="outbox"))
+    except PillarboxError as error:
+        return replace(facts, broker_problem=facts.broker_problem or f"[{error.code}] {error.message}")
+    if outdated is None or outdated in facts.outdated_tables:
+        return facts
+    return replace(facts, outdated_tables=[*facts.outdated_tables, outdated])
+
+
+def _is_down_for_all_relays(facts: Facts) -> bool:
+    return {relay.state for relay in facts.active_relays()} == {"broker-outage"}
+
+
 def _add_parked(consumer: ConsumerFacts, facts: Facts) -> ConsumerFacts:
     groups = (group for parked in facts.parked if parked.consumer == consumer.name for group in parked.groups)
     return replace(consumer, parked=[group for group in groups if group.source == consumer.source])
@@ -97,7 +121,7 @@ def _ask_broker(
         return SubscriptionReport(problem=f"[{error.code}] {error.message}"), set()
     schemes = {beat.report.broker for beat in heartbeats}
     schemes = {scheme for scheme in schemes if is_registered(scheme) and get_adapter(scheme) is adapter}
-    if (relays := facts.active_relays()) and all(relay.state == "broker-outage" for relay in relays):
+    if _is_down_for_all_relays(facts):
         return SubscriptionReport(problem=gettext("the relays cannot reach the broker")), schemes
     known = sorted(group_by_source([beat for beat in heartbeats if beat.report.broker in schemes]))
     if not destinations and not known:

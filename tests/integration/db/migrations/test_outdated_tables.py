@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -85,6 +86,28 @@ def test_a_separate_database_of_the_broker_must_be_migrated_too(
         assert relay.stats.sent == 0
     with pytest.raises(BrokerError, match=f"broker.db {OUTDATED}"), create_consumer(sqlite_url, broker).start(60):
         pass
+
+
+@pytest.mark.parametrize("has_relay", [False, True])
+def test_status_reports_older_tables_in_a_separate_database_of_the_broker(
+    sqlite_url: str, tmp_path: Path, upgrade_code: Upgrade, inline: Inline, has_relay: bool
+) -> None:
+    broker_database = f"sqlite:///{tmp_path / 'broker.db'}"
+    broker = f"database+{broker_database}?table_prefix=bus_"
+    install(broker_database, ["outbox"], table_prefix="bus_")
+    upgrade_code()
+    install(sqlite_url)
+
+    def read_commands() -> dict[str, list[str]]:
+        status = inline.run("status", "--json", env={"PILLARBOX_DATABASE": sqlite_url, "PILLARBOX_BROKER": broker})
+        return {finding["cause"]: finding["commands"] for finding in status.json["findings"]}
+
+    with relay_for(sqlite_url, broker).started() if has_relay else nullcontext():
+        if has_relay:
+            wait_until(lambda: "broker-unavailable" in read_commands())
+        (command,) = read_commands()["tables-outdated"]
+    assert "Migrated" in inline.run(*shlex.split(command)[1:]).out
+    assert "tables-outdated" not in read_commands()
 
 
 @pytest.mark.parametrize("command", ["relay --until-empty", "doctor"])
