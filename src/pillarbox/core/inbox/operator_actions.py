@@ -54,6 +54,11 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
     rows = [row for row in rows if row.state in states]
     ids = [row.event_id for row in rows]
     heads = read_first_events(connection, consumer, holds, "p.event_id")
+    # The record must not be newer than the repair. A newer record shows that the event was processed again.
+    if ids and action in ("discard", "erase"):
+        delete_records(connection, consumer, find_unfinished(connection, consumer, ids))
+        insert_records(connection, consumer, ids)
+        delete_events(connection, consumer, ids)
     for row in rows:
         sql = (
             "INSERT INTO pillarbox_inbox_repair (consumer, event_id, action, acted_at, acted_by, reason,"
@@ -74,10 +79,6 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
         # The operator has undone the writes, so the event must run even if its handler has finished in the meantime.
         # If a dead letter has not told the operator about its partial commit, the replay ends in one that does.
         delete_records(connection, consumer, [row.event_id for row in rows if row.cause == "partial-commit"])
-    if ids and action in ("discard", "erase"):
-        delete_records(connection, consumer, find_unfinished(connection, consumer, ids))
-        insert_records(connection, consumer, ids)
-        delete_events(connection, consumer, ids)
     # A claimed hold keeps its claim while it has events, because its handler may be running. Otherwise the next event
     # could start beside that handler.
     changed = [key_hash for key_hash, (first_id,) in heads.items() if first_id in ids]

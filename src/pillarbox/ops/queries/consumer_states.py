@@ -49,9 +49,13 @@ def _read_rows(connection: Connection, event_ids: Sequence[str]) -> Iterator[Seq
 
 
 def _select_discarded(event_ids: Sequence[str]) -> Select[Any]:
-    repair = inbox_repair.c
+    """A discard no longer counts once its inbox record was deleted in order to process the event again."""
+    repair, record = inbox_repair.c, inbox_event.c
+    is_its_record = (record.consumer == repair.consumer) & (record.event_id == repair.event_id)
+    recorded_at = select(record.applied_at).where(is_its_record).scalar_subquery()
     query = select(*repair["event_id", "consumer"], literal_column("'DISCARDED'"), null(), null())
-    return query.where(repair.event_id.in_(event_ids), repair.action.in_(("discard", "erase")))
+    query = query.where(repair.event_id.in_(event_ids), repair.action.in_(("discard", "erase")))
+    return query.where(recorded_at <= repair.acted_at)
 
 
 def _select_handled(event_ids: Sequence[str], consumers: Sequence[str]) -> Select[Any]:

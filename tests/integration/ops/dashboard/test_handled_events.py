@@ -72,12 +72,30 @@ def test_a_discarded_event_is_not_handled_even_after_old_repairs_are_pruned(
     inline.run("failures", "discard", "--all", "--yes", "--reason", "test", env=dashboard.shop.env)
     with dashboard.engine.begin() as connection:
         connection.execute(update(inbox_repair).values(acted_at=LONG_AGO))
+        connection.execute(update(inbox_event).values(applied_at=LONG_AGO))
         delete_history(connection, keep=60, limit=10)
     assert find_states(dashboard, inline) == [("DISCARDED", {"stock": "DISCARDED"})]
 
     with dashboard.engine.begin() as connection:
         connection.execute(inbox_event.delete())
         assert delete_history(connection, keep=60, limit=10) == 1
+
+
+@on_servers
+def test_a_discarded_event_that_is_processed_again_shows_its_new_state(
+    dashboard: DashboardHarness, inline: Inline
+) -> None:
+    handled, failed = publish(dashboard, "a", "b")
+    dashboard.shop.park(parked_event(handled, "a", "KeyError"), parked_event(failed, "b", "KeyError"))
+    inline.run("failures", "discard", "--all", "--yes", "--reason", "test", env=dashboard.shop.env)
+    assert [state for state, _ in find_states(dashboard, inline)] == ["DISCARDED", "DISCARDED"]
+
+    with dashboard.engine.begin() as connection:  # as in the runbook `reprocess`
+        connection.execute(inbox_event.delete())
+    insert_records(dashboard.engine, ["stock"], [handled], datetime.now(UTC))
+    dashboard.shop.park(parked_event(failed, "b", "KeyError"))
+    assert [consumers for _, consumers in find_states(dashboard, inline)] == [{"stock": "DEAD"}, {"stock": "HANDLED"}]
+    assert "will not apply it" not in dashboard.open(f"event?id={handled}").text
 
 
 def test_an_event_that_a_consumer_skips_because_it_was_erased_is_not_handled(

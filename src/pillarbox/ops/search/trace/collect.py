@@ -90,7 +90,9 @@ class ConsumerRecord:
 
     @property
     def is_discarded(self) -> bool:
-        return any(row.action in ("discard", "erase") for row in self.actions)
+        """True if an operator has discarded the event, and the consumer has not processed it again since then."""
+        discards = (row for row in self.actions if row.action in ("discard", "erase"))
+        return any(self.applied_at is None or self.applied_at <= row.acted_at for row in discards)
 
 
 @dataclass(frozen=True, slots=True)
