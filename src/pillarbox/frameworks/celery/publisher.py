@@ -6,7 +6,7 @@ Celery still routes and serializes each task. Pillarbox replaces only the last s
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -19,6 +19,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu import Queue, compression, serialization
 from kombu.exceptions import EncodeError
 
+from pillarbox.brokers.options import with_options
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
@@ -157,6 +158,7 @@ class CeleryPublisher(Publisher):
     Args:
         app: The Celery application.
         events: The URL of a second broker, for events that are not tasks. By default, such events are rejected.
+        broker_options: Options for the broker in ``events``, as in `pillarbox.Pillarbox`. Defaults to none.
         timeout: The number of seconds to wait for one response from the broker. Keep this at or below a quarter of
             the relay's ``broker_timeout``. Defaults to 5.
 
@@ -172,10 +174,17 @@ class CeleryPublisher(Publisher):
 
     capabilities = PublisherCapabilities(scheme="celery", positions=False, headers=True, one_in_flight_per_key=True)
 
-    def __init__(self, app: Celery, *, events: str | None = None, timeout: float = 5.0) -> None:
-        self.events = events
+    def __init__(
+        self,
+        app: Celery,
+        *,
+        events: str | None = None,
+        broker_options: Mapping[str, Any] | None = None,
+        timeout: float = 5.0,
+    ) -> None:
+        self.events = with_options(events, broker_options)
         self._tasks = _TaskPublisher(app, timeout)
-        self._events = _LazyPublisher(make_publisher(events, timeout=2 * timeout)) if events else None
+        self._events = _LazyPublisher(make_publisher(self.events, timeout=2 * timeout)) if self.events else None
         self._publisher = Router(self._tasks, self._events, _find_events) if self._events else self._tasks
 
     @property
