@@ -221,11 +221,6 @@ def find_new_id(connection: Connection, consumer: str, event_id: str) -> str | N
     return new_id
 
 
-def is_discarded(connection: Connection, consumer: str, event_id: str) -> bool:
-    query = select(_replay.seq).where(_replay.event_id == event_id, _replay.consumer == consumer)
-    return connection.scalar(query.where(_replay.action.in_(("discard", "erase"))).limit(1)) is not None
-
-
 def lock_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -> list[ConsumerFailureRow]:
     """Lock the holds of these events, and return the events' rows, which then cannot change."""
     holds = parking.lock_holds(

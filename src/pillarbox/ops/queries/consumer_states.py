@@ -48,6 +48,11 @@ def _read_rows(connection: Connection, event_ids: Sequence[str]) -> Iterator[Seq
         yield from connection.execute(query).all()
 
 
+def is_discarded(connection: Connection, consumer: str, event_id: str) -> bool:
+    query = _select_discarded([event_id]).where(inbox_repair.c.consumer == consumer)
+    return connection.scalar(query.limit(1)) is not None
+
+
 def _select_discarded(event_ids: Sequence[str]) -> Select[Any]:
     """A discard no longer counts once its inbox record was deleted in order to process the event again."""
     repair, record = inbox_repair.c, inbox_event.c

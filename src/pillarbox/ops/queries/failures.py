@@ -1,7 +1,7 @@
 """One list of failures: the dead letters and the retries of the relay and of all consumers.
 
 `Failures` lists them, and `ops/repair/plan.py` changes them.
-`failure_groups.py` and `actions.py` work on the relay or on one consumer.
+`failure_groups.py` and `ops/repair/actions.py` work on the relay or on one consumer.
 """
 
 from __future__ import annotations

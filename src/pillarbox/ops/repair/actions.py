@@ -22,7 +22,7 @@ from pillarbox.db import clock as database_clock
 from pillarbox.db.clock import aware
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.ops.queries import consumer_failures, relay_failures
+from pillarbox.ops.queries import consumer_failures, consumer_states, relay_failures
 from pillarbox.ops.queries.consumer_failures import ConsumerFailureRow
 from pillarbox.ops.queries.deliveries import read_deliveries
 from pillarbox.ops.queries.events import get_by_row_ids
@@ -167,7 +167,7 @@ class ConsumerSnapshot:
             # The first failure is the result, because the consumer would retry the event for hours.
             has_failed = row.state == "DEAD" or _failed_after(row, replayed_at)
             return Unfinished(event_id, row.state, row.error, has_failed)
-        is_discarded = consumer_failures.is_discarded(connection, self.consumer, event_id)
+        is_discarded = consumer_states.is_discarded(connection, self.consumer, event_id)
         return Unfinished(event_id, "DISCARDED", None, has_failed=False) if is_discarded else None
 
 
