@@ -183,7 +183,12 @@ def test_held_events_share_a_claim_in_a_consumer_with_both_kinds_of_handler(
     finally:
         event.remove(Engine, "before_cursor_execute", record)
     assert handler.started == [*range(1, 101)]
-    assert 100 <= sum("inbox_" in statement for statement in statements.values()) < 300
+    inbox_statements = [statement for statement in statements.values() if "inbox_" in statement]
+    if atomic:  # On PostgreSQL, the listener does not see the two steps of each inbox record.
+        assert 0 < sum("inbox_parked" in statement for statement in inbox_statements) < 100
+    else:
+        assert len(inbox_statements) >= 100
+    assert len(inbox_statements) < 300
 
 
 def test_event_that_is_discarded_after_its_hold_was_claimed_does_not_run(harness: ConsumerHarness) -> None:
