@@ -301,6 +301,12 @@ def test_a_consumers_privileges_are_checked_in_a_database_without_an_outbox(doct
         doctor.assert_verdict("privileges", "unknown", "only on an outbox", roles={"relay": name})
 
 
+@pytest.mark.parametrize("database_name", ["mysql"], indirect=True)
+def test_a_missing_user_is_reported_with_its_remedy(doctor: DoctorHarness) -> None:
+    report = examine(Config(**doctor.settings), Options(only=["privileges"], roles={"consumer": "nobody"}))
+    assert "Create the user `nobody`@`%` first" in report.errors[0].fix
+
+
 @on_servers
 def test_a_consumer_must_be_able_to_read_the_outbox_in_its_database(doctor: DoctorHarness) -> None:
     with doctor.user() as (name, _):

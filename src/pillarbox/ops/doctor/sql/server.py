@@ -9,9 +9,11 @@ from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, bindparam, text
+from sqlalchemy.exc import DBAPIError
 
 from pillarbox.db.naming import naming_of
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
+from pillarbox.errors import StatementRejectedError
 
 # Settings
 
@@ -205,6 +207,7 @@ REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
 
 _POSTGRES_PRIVILEGES: Final = _WRITE | {"TRUNCATE", "TRIGGER"}
 _MYSQL_PRIVILEGES: Final = _WRITE | {"DROP", "ALTER", "TRIGGER"}
+_ER_NONEXISTING_GRANT: Final = 1141
 _MYSQL_GRANT: Final = re.compile(r'GRANT (.+) ON ([`"].{1,200}?[`"]|\*)\.([`"].{1,200}?[`"]|\*) TO ')
 
 
@@ -267,10 +270,16 @@ def _read_postgres_privileges(connection: Connection, user: str | None, tables: 
 def _read_mysql_privileges(connection: Connection, user: str | None, tables: Collection[str]) -> Privileges:
     account, database = account_name(connection, user), connection.scalar(text("SELECT DATABASE()"))
     sql = f"SHOW GRANTS FOR {account}".replace(":", r"\:") if user else "SHOW GRANTS"
+    try:
+        grants = connection.scalars(text(sql)).all()
+    except DBAPIError as error:
+        if error.orig is None or error.orig.args[:1] != (_ER_NONEXISTING_GRANT,):
+            raise
+        raise StatementRejectedError(
+            f"{error.orig.args[1]}.", fix=f"Create the user {account} first. For another host, write NAME@HOST."
+        ) from error
     # Keep the lines that grant or revoke privileges, and the lines about roles, which do not contain " ON ".
-    lines = [
-        line for line in connection.scalars(text(sql)) if " ON " not in line or line.startswith(("GRANT", "REVOKE"))
-    ]
+    lines = [line for line in grants if " ON " not in line or line.startswith(("GRANT", "REVOKE"))]
     by_table = dict.fromkeys(tables, frozenset[str]())
     broad_access = ""
     for match in filter(None, map(_MYSQL_GRANT.match, lines)):
