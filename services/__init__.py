@@ -2,19 +2,13 @@
 
 A test injects a fault by naming a server process (`kafka2`, `postgres`, ...):
 
-    import services
+    from services import faults
 
-    with services.killed("kafka2", "kafka3"):   # SIGKILL; both are restarted after the block
+    with faults.killed("kafka2", "kafka3"):   # SIGKILL; both are restarted after the block
         ...
-    with services.stopped("rabbitmq"):          # SIGSTOP, then SIGCONT
+    with faults.stopped("rabbitmq"):          # SIGSTOP, then SIGCONT
         ...
 
 `kill`, `start`, `stop` and `cont` perform the individual steps. A test that breaks a shared server needs the marker
-`fault`, so that it runs apart from other tests. It must skip if the server is not in `services.running()`.
+`fault`, so that it runs apart from other tests. It must skip if the server is not in `control.running()`.
 """
-
-from services.control import down, running, up, urls
-from services.faults import cont, kill, killed, start, stop, stopped
-from services.process import ServiceError
-
-__all__ = ["ServiceError", "cont", "down", "kill", "killed", "running", "start", "stop", "stopped", "up", "urls"]

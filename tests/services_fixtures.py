@@ -17,7 +17,7 @@ from typing import NoReturn, Protocol
 import pytest
 from confluent_kafka.admin import AdminClient
 
-import services
+from services import control
 from services.access import (
     AWS_CREDENTIALS,
     BROKERS,
@@ -257,7 +257,7 @@ def require_server(request: pytest.FixtureRequest, name: str) -> Found:
         pytest.fail(f"This test uses {name}, but CI does not start it. Mark it with `pytest.mark.long`.")
     probe = _probe_once(request.config, name)
     if probe.problem and name in ON_DEMAND:  # `make long` stops it together with the other servers.
-        (outcome,) = services.up([name])
+        (outcome,) = control.up([name])
         if outcome.problem:
             skip_or_fail(outcome.problem)
         probe = request.config.stash[PROBES][name] = look_for(name, read_settings())

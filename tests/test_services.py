@@ -7,7 +7,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.exc import DBAPIError, ProgrammingError
 
-import services
+from services import control, faults
 from services.access import DATABASES, fresh_database, wait_for_removals
 from services.versions import get_version
 from tests.services_fixtures import MakeTopic
@@ -100,7 +100,7 @@ def test_the_c_driver_logs_in_to_each_mysql(database_url: str, mysqldb: object) 
 
 @pytest.mark.fault
 def test_a_killed_server_comes_back_with_what_was_committed(mysql57_url: str) -> None:
-    if "mysql57" not in services.running():
+    if "mysql57" not in control.running():
         pytest.skip("the server was provided by the user, so the test must not kill it")
     engine = create_engine(mysql57_url)
     with engine.begin() as connection:
@@ -108,10 +108,10 @@ def test_a_killed_server_comes_back_with_what_was_committed(mysql57_url: str) ->
         connection.execute(text("INSERT INTO event VALUES (7)"))
     engine.dispose()
 
-    services.kill("mysql57")
+    faults.kill("mysql57")
     with pytest.raises(pymysql.err.OperationalError):
         engine.raw_connection()
-    services.start("mysql57")
+    faults.start("mysql57")
 
     with engine.connect() as connection:
         assert connection.execute(text("SELECT id FROM event")).scalar_one() == 7
@@ -120,8 +120,8 @@ def test_a_killed_server_comes_back_with_what_was_committed(mysql57_url: str) ->
 
 @pytest.mark.fault
 def test_a_killed_broker_is_gone_and_registers_again(kafka_admin: AdminClient) -> None:
-    if "kafka" not in services.running():
+    if "kafka" not in control.running():
         pytest.skip("the cluster was provided by the user, so the test must not kill it")
-    with services.killed("kafka2"):
-        assert "kafka" not in services.running()
+    with faults.killed("kafka2"):
+        assert "kafka" not in control.running()
     assert set(kafka_admin.list_topics(timeout=10).brokers) == {1, 2, 3}

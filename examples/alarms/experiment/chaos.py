@@ -5,8 +5,8 @@ import random
 import threading
 import time
 
-import services
 from examples.harness.backlog import BacklogMonitor
+from services import faults
 
 from .system import System
 
@@ -21,7 +21,7 @@ def kill_randomly(system: System, monitor: BacklogMonitor, stop: threading.Event
             if stop.wait(every * random.uniform(0.5, 1.5)):
                 return
             if name in SERVERS:
-                with services.killed(random.choice(SERVERS[name])):
+                with faults.killed(random.choice(SERVERS[name])):
                     monitor.record_kill(name)
                     time.sleep(1)
             elif system.kill(name):

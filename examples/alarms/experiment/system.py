@@ -12,11 +12,11 @@ from typing import Any, Self
 from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine, text
 
-import services
 from examples.harness.backlog import waiting
 from examples.harness.databases import drop_database, fresh_database
 from examples.harness.processes import Processes, Service
 from pillarbox_lab.ports import free_port
+from services import control
 
 from .. import settings
 from ..prepare import OUTBOXES, prepare_database, prepare_topics
@@ -47,7 +47,7 @@ class Servers:
     @classmethod
     def find(cls) -> Self:
         """Read the URLs from this checkout or the environment. Exit if one is missing."""
-        urls = services.urls()
+        urls = control.urls()
         try:
             return cls(*(urls[f"PILLARBOX_TEST_{name}"] for name in ("MYSQL", "KAFKA", "MOSQUITTO")))
         except KeyError as missing:
