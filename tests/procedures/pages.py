@@ -32,6 +32,11 @@ class Page:
         names = "|".join(map(re.escape, self._placeholders))
         return re.sub(rf"\b({names})\b", lambda name: self._placeholders[name[0]], start + rest)
 
+    def read_names(self, introduction: str) -> list[str]:
+        """Read on to an introduction, and return the names in backticks in the rest of its sentence."""
+        self.says(introduction)
+        return re.findall(r"`(\w+)`", self._unread.partition(". ")[0])
+
     def run(self, start: str, *options: str, code: int = 0) -> Finished:
         """Run the next `pillarbox` command with this beginning, and check its exit code."""
         _, *arguments = shlex.split(self.read_command(f"pillarbox {start}"))

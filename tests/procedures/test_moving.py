@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from confluent_kafka.admin import NewPartitions
-from sqlalchemy import inspect
+from sqlalchemy import inspect, text
 
 from pillarbox import relay_for
 from pillarbox.db.schema import inbox_metadata
@@ -51,27 +51,33 @@ def test_a_moved_outbox_keeps_all_unfinished_events(workload: Workload) -> None:
     assert page.run("reconcile", "--json").json["consumers"] == [workload.mail.name, workload.stock.name]
 
 
+@pytest.mark.parametrize("target", ["mysql", "postgres"])
 @runs_on("database", "kafka")
-def test_a_move_to_another_kind_of_database_leaves_no_event_behind(
-    workload: Workload, mysql_url: str, request: pytest.FixtureRequest
+def test_a_move_into_other_tables_leaves_no_event_behind(
+    workload: Workload, target: str, mysql_url: str, request: pytest.FixtureRequest
 ) -> None:
     workload.start()
-    new = Database(mysql_url)
+    new = Database(mysql_url) if target == "mysql" else workload.create_database()
     request.addfinalizer(new.engine.dispose)
 
-    page = Page("moving-an-outbox", workload, NEW=mysql_url)
+    page = Page("moving-an-outbox", workload, NEW=new.url)
     page.says("another kind of database")
     finish_all_events(workload, page)
     page.run("init")
-    page.says("Copy the business tables, and the rows of all `pillarbox_inbox_*` tables")
+    page.says("Copy the business tables")
     ledger.create(new.engine)
-    with workload.inbox.engine.connect() as source, new.engine.begin() as target:
-        for table in (ledger, *inbox_metadata.sorted_tables):
-            if table is ledger or table.name.startswith("pillarbox_inbox_"):
-                for row in source.execute(table.select()).mappings():
-                    target.execute(table.insert().values(**row))
+    with workload.inbox.engine.connect() as source, new.engine.begin() as destination:
+        for row in source.execute(text("SELECT service, event_key, number FROM ledger ORDER BY id")).mappings():
+            destination.execute(ledger.insert().values(**row))
+        for name in page.read_names("the rows of these tables"):
+            table = inbox_metadata.tables[name]
+            for row in source.execute(table.select()).mappings():
+                destination.execute(table.insert().values(**row))
     workload.outbox = workload.inbox = new
 
+    workload.break_handler()
+    workload.add_round()
+    workload.work()
     workload.finish()
     workload.assert_applied_once_in_order()
 

@@ -126,13 +126,28 @@ def test_orphans_are_published(workload: Workload) -> None:
 
     page = Page("orphans", workload)
     page.run("requeue --dry-run")
+    page.says("would be published at once")
     page.run("requeue")
     workload.work(workload.stock)
-    page.says("A scheduled event is published at once")
     assert "scheduled" in workload.read_ledger(workload.stock)
 
     workload.finish()
     workload.assert_applied_once()
+
+
+@runs_on("database")
+def test_an_orphan_whose_id_is_left_out_is_not_published(workload: Workload) -> None:
+    workload.start()
+    workload.outbox.execute(*(f"DELETE FROM pillarbox_{table}" for table in ("ready", "parked")))
+    _scheduled, *others = workload.outbox.execute("SELECT event_id FROM pillarbox_event ORDER BY id")
+
+    page = Page("orphans", workload)
+    page.says("pass only the other events' IDs")
+    page.run("requeue", *(str(event_id) for (event_id,) in others))
+
+    workload.finish()
+    del workload.added["scheduled"]
+    workload.assert_applied_once_in_order()
 
 
 @pytest.mark.parametrize("runbook", ["consumer-dead-letters", "consumer-held-keys"])

@@ -39,7 +39,7 @@ def test_a_restored_inbox_gets_all_types_again_in_order(workload: Workload) -> N
 
     workload.finish()
     workload.assert_applied_once_in_order()
-    assert workload.run("reconcile", "--since", "7d", "--grace", "0", *workload.inbox_option).code == 0
+    assert workload.run("reconcile", "--since", "2000-01-01", "--grace", "0", *workload.inbox_option).code == 0
 
 
 @runs_on("database", "kafka")
@@ -56,6 +56,27 @@ def test_waiting_messages_do_not_overtake_the_events_that_a_restored_inbox_lacks
 
     workload.finish()
     workload.assert_applied_once_in_order()
+
+
+@runs_on("rabbitmq")
+def test_a_restored_inbox_gets_all_events_from_a_broker_that_cannot_rewind(workload: Workload) -> None:
+    workload.inbox = workload.create_database().create_tables()
+    workload.start()
+    backup = workload.inbox.back_up()
+    workload.make_scheduled_event_due()
+    workload.work(workload.stock)
+    workload.add_round()
+    workload.publish()
+
+    workload.inbox.restore(backup)
+    page = Page("restore", workload, NAME=workload.stock.name)
+    page.says("the missing ones arrive after the waiting ones")
+    page.run("consume")
+    page.reconcile_and_requeue()
+
+    workload.finish()
+    workload.assert_applied_once(workload.stock)
+    workload.assert_applied_once_in_order(workload.mail)
 
 
 @runs_on("database", "kafka")

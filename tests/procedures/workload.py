@@ -5,7 +5,7 @@ After `Workload.start`, the application is in an awkward state:
 - The consumer `stock` has a retrying event and a dead letter, and each of them holds a later event.
 - The consumer `mail` is behind: messages wait for it in the broker.
 - The outbox has unpublished events. One of them is the first event of the rare type.
-- An event that was added two days ago is scheduled for tomorrow.
+- An event that was added two weeks ago is scheduled for tomorrow.
 
 Relays and consumers run only when a test asks for it, so each state is exact. They run in the test's process.
 """
@@ -164,7 +164,7 @@ class Workload:
         tomorrow = datetime.now(UTC) + timedelta(days=1)
         with self.outbox.engine.begin() as connection:
             Outbox().add(connection, self.create_event("scheduled"), self.topic, available_at=tomorrow)
-        self.outbox.execute("UPDATE pillarbox_event SET recorded_at = recorded_at - INTERVAL '2' DAY")
+        self.outbox.execute("UPDATE pillarbox_event SET recorded_at = recorded_at - INTERVAL '14' DAY")
 
     def make_scheduled_event_due(self) -> None:
         self.outbox.execute("UPDATE pillarbox_parked SET due_at = due_at - INTERVAL '1' DAY WHERE state = 'SCHEDULED'")

@@ -86,7 +86,10 @@ def check_broker_changed(facts: Facts) -> Iterator[Finding]:
                 "If the broker was re-created, its unconsumed messages are lost."
                 " Check for them, then close this finding."
             ),
-            commands=["pillarbox reconcile --since 7d", "pillarbox ack broker-changed --resolved --reason TEXT"],
+            commands=[
+                "pillarbox reconcile --since 2000-01-01",
+                "pillarbox ack broker-changed --resolved --reason TEXT",
+            ],
             evidence=[f"relay {change.reported_by} {change.detail}" for change in changes[:3]],
             since=min(change.reported_at for change in changes),
         )
