@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -10,6 +11,8 @@ from sqlalchemy import Connection, NullPool, create_engine
 
 from pillarbox import Consumer, Received
 from pillarbox.core.inbox import heartbeats
+from pillarbox.db.schema import inbox_consumer
+from pillarbox.errors import PillarboxError
 from pillarbox.ops.queries import consumer_health
 from pillarbox.ops.status import missed_events, subscriptions
 from pillarbox.ops.status.diagnose import consumers
@@ -144,6 +147,33 @@ def test_a_consumer_with_a_misspelled_source_is_reported_with_its_error(pipeline
     with consuming(pipeline, pipeline.shop.database, source="stok"):
         wait_for_causes(pipeline, "consumer-down", instances=1)
         wait_until(lambda: "PB-042" in pipeline.run("status").out, 60)
+
+
+@pytest.mark.parametrize("pipeline", [PAIRS[0]], indirect=True)
+def test_a_restart_does_not_end_the_finding_about_a_consumer_that_cannot_start(
+    pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consumer_health, "INTERVAL_SECONDS", 100.0)
+    for module in (consumer_health, consumers):
+        monkeypatch.setattr(module, "GRACE_SECONDS", 400.0)
+    consumer = Consumer(
+        "stock", database=pipeline.shop.database, broker="database", sources=["orders"], broker_options={"typo": 1}
+    )
+
+    @consumer.on("order.created")
+    def reserve(event: Received) -> None: ...
+
+    with pytest.raises(PillarboxError, match="typo"):
+        consumer.start(60)
+    with create_engine(pipeline.shop.database, poolclass=NullPool).begin() as connection:
+        connection.execute(inbox_consumer.update().values(seen_at=datetime.now(UTC) - timedelta(minutes=10)))
+    assert "typo" in pipeline.run("status").out
+
+    with pytest.raises(PillarboxError, match="typo"):
+        consumer.start(60)
+    status = pipeline.run("status").out
+    assert "CRITICAL  Consumer 'stock' cannot start" in status
+    assert "typo" in status
 
 
 @pytest.mark.parametrize("pipeline", [PAIRS[0]], indirect=True)

@@ -54,10 +54,18 @@ def send_heartbeats(runtime: ConsumerContext) -> Iterator[None]:
         try:
             entry.started.wait(_WAIT_SECONDS)
             yield
+        except Exception as error:
+            entry.sampler.fatal_error = _describe(error)
+            raise
         finally:
             entry.is_stopping = True
             sender.wakeup.set()
             entry.stopped.wait(_WAIT_SECONDS)
+
+
+def _describe(error: Exception) -> str:
+    """Omit the message of an error that is not Pillarbox's own, because it may contain a password."""
+    return str(error) if isinstance(error, PillarboxError) else type(error).__name__
 
 
 def _may_drop(policy: FailurePolicy) -> bool:
@@ -69,6 +77,7 @@ class _Sampler:
     """Measures how long a state has lasted, by comparing samples of the consumer's loop."""
 
     def __init__(self, runtime: ConsumerContext, now: float) -> None:
+        self.fatal_error = ""  # The error that has ended the run, if any.
         self._runtime = runtime
         self._stop_flag = runtime.stop_flag
         self._started_at = self._empty_at = self._healthy_at = now
@@ -119,7 +128,8 @@ class _Sampler:
         # An event may be old when it arrives, for example if it was scheduled or replayed. That time is not lag.
         lag = min(now - self._empty_at, max([0.0, *(event_age(message, wall_time) for message in state.buffered)]))
         is_connecting = state.seconds_since_poll is None and not stopped
-        problem = next(filter(None, state.errors), "it is connecting" if is_connecting else "")
+        errors = [self.fatal_error, *state.errors]
+        problem = next(filter(None, errors), heartbeats.CONNECTING if is_connecting else "")
         return heartbeats.Report(
             broker=runtime.broker_scheme,
             sources=runtime.sources,
@@ -248,9 +258,8 @@ _senders: Final = Registry[_Sender]()
 
 
 def _log_failure(entry: _Entry, report: heartbeats.Report, error: Exception) -> None:
-    reason = str(error) if isinstance(error, PillarboxError) else type(error).__name__
     # The consumer logs its own problems. An in-memory database has no readers, and SQLite is often locked.
     quiet = entry.has_warned or report.problem or isinstance(error, InvalidUrlError | DatabaseBusyError)
     template = "consumer %s: cannot write its heartbeat, so `pillarbox status` may report it as down: %s"
-    (_log.debug if quiet else _log.warning)(template, entry.runtime.name, reason)
+    (_log.debug if quiet else _log.warning)(template, entry.runtime.name, _describe(error))
     entry.has_warned |= not quiet

@@ -18,6 +18,7 @@ from pillarbox.events.queue_traits import QueueTraits
 
 INTERVAL_SECONDS: Final = 5.0
 HISTORY_MINUTES: Final = 60
+CONNECTING: Final = "it is connecting"  # The `Report.problem` in every first heartbeat.
 _KEEP_REPLACED: Final = timedelta(minutes=HISTORY_MINUTES)  # The dashboard's graphs include replaced processes.
 _MAX_ROWS: Final = 2_000
 _columns: Final = inbox_consumer.c
@@ -53,7 +54,7 @@ class Report(msgspec.Struct, frozen=True):
         may_drop: Whether the failure policy can acknowledge such an event without an inbox record or a dead letter.
         uptime: The time since the process started to consume.
         interval: The time between scheduled runs. Only the last report of a run that emptied its sources has it.
-        problem: Why the process cannot consume, or an empty string. It has had a problem for `problem_seconds`.
+        problem: Why the process cannot consume or has ended, or empty. It has had a problem for `problem_seconds`.
         rate: The messages finished per second, over the last two intervals.
         retried: The failed attempts since the start. `duplicates` also counts from the start.
         buffered: The messages that are fetched, but neither finished nor parked. The oldest has waited for `lag`.

@@ -266,6 +266,17 @@ class ConsumerFacts:
                 break
         return crashed
 
+    @property
+    def failed_starts(self) -> list[Heartbeat]:
+        """The latest instances in a row that have had a problem since their start. Empty if another one is working."""
+        if any(not beat.report.problem for beat in self.running):
+            return []
+        return list(takewhile(_has_never_worked, self.heartbeats))
+
+
+def _has_never_worked(beat: Heartbeat) -> bool:
+    return bool(beat.report.problem) and beat.report.problem_seconds >= beat.report.uptime
+
 
 def count_last_hour(heartbeats: Sequence[Heartbeat]) -> HandlerTotals:
     minutes = [row for beat in heartbeats for row in beat.report.history if beat.age + row.age <= 3_600]

@@ -20,6 +20,10 @@ def beat(age: float = 1.0, name: str = "stock", database: str = "shop", **report
     return Heartbeat(name, f"host-{age}", age, Report(**defaults | report), database)
 
 
+def failed_start(age: float, uptime: float = 8.0, *, stopped: bool = True) -> Heartbeat:
+    return beat(age, uptime=uptime, stopped=stopped, problem="PB-008", problem_seconds=uptime)
+
+
 def group(members: int | None, waiting: int = 0, age: float | None = 0.0, name: str = "stock") -> Subscription:
     return Subscription(name, "orders", members, waiting, age, ["orders"])
 
@@ -71,6 +75,11 @@ CASES = {
     "restart after one crash": ([beat(uptime=5.0), beat(12)], group(1), ""),
     "crashes that have ended": ([beat(uptime=25.0), beat(31, uptime=0.0), beat(42, uptime=0.0)], group(1), ""),
     "three processes that start together": ([beat(n, uptime=0.0) for n in (1, 2, 4)], group(3), ""),
+    "restarts with a wrong password": ([failed_start(2), failed_start(15)], None, "consumer-down critical"),
+    "next of those restarts": ([failed_start(1, 0.0, stopped=False), failed_start(40)], None, "consumer-down critical"),
+    "one failed start": ([failed_start(2), beat(15, stopped=True)], None, ""),
+    "successful start after failed ones": ([beat(uptime=5.0), failed_start(8), failed_start(20)], group(1), ""),
+    "failed start beside a working process": ([failed_start(1, 30.0), beat(4)], group(1), ""),
     "stuck": ([beat(**SLOW)], group(1, 200, 25), "handler-stuck warning"),
     "member without a heartbeat": ([beat()], group(2), "consumer-shared critical"),
     "two databases": ([beat(), beat(2, database="staging")], None, "consumer-shared critical"),

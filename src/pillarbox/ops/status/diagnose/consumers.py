@@ -11,6 +11,7 @@ from datetime import timedelta
 from shlex import join
 from typing import Final
 
+from pillarbox.core.inbox.heartbeats import CONNECTING, Heartbeat
 from pillarbox.ops.queries.consumer_health import GRACE_SECONDS, ConsumerFacts, is_overdue, is_running
 from pillarbox.ops.queries.snapshot import Facts, Finding, Severity
 from pillarbox.support.text.i18n import gettext
@@ -31,6 +32,7 @@ def check_consumer_health(facts: Facts) -> Iterator[Finding]:
             _check_read_only,
             _check_down,
             _check_blocked,
+            _check_failed_starts,
             _check_stuck,
             _check_behind,
         )
@@ -149,6 +151,7 @@ def _check_crashing(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
         " If one event causes the crashes, the consumer makes it a dead letter after about ten restarts."
     )
     evidence = [f"{len(crashed)} processes ended abruptly in a row, most recently {crashed[0].instance}"]
+    evidence += _list_errors(crashed)
     return _build_finding("consumer-down", "critical", title, advice, evidence, crashed[-1].age, consumer, facts)
 
 
@@ -174,9 +177,7 @@ def _check_down(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
         if last.age <= GRACE_SECONDS:
             return None
         seconds, event = last.age, "stopped" if last.report.stopped else "sent its last heartbeat"
-        evidence = [f"{last.instance} {event} {age(last.age)} ago"]
-        if last.report.problem and last.report.uptime > 1:  # every first heartbeat says that it is connecting
-            evidence.append(last.report.problem)
+        evidence = [f"{last.instance} {event} {age(last.age)} ago", *_list_errors([last])]
         if last.report.interval:
             evidence.append(f"a run is scheduled every {age(last.report.interval)}, so it is overdue")
         if last.report.handling and not last.report.stopped:
@@ -225,6 +226,23 @@ def _check_blocked(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
     advice = gettext("Fix the problem that it reports. The consumer then continues automatically.")
     errors = [*dict.fromkeys(report.problem for report in reports)][:3]
     return _build_finding("consumer-down", "critical", title, advice, errors, seconds, consumer, facts)
+
+
+def _check_failed_starts(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
+    # A restart does not end a problem. If a supervisor keeps restarting the consumer, no single process lasts long.
+    failed = consumer.failed_starts
+    seconds = max((beat.age + beat.report.uptime for beat in failed), default=0.0)
+    if seconds <= GRACE_SECONDS:
+        return None
+    title = gettext("Consumer {name!r} cannot start", name=consumer.name)
+    advice = gettext("Fix the problem that it reports, and start it again.")
+    evidence = [f"none of its processes has worked in the last {age(seconds)}", *_list_errors(failed)]
+    return _build_finding("consumer-down", "critical", title, advice, evidence, seconds, consumer, facts)
+
+
+def _list_errors(heartbeats: Sequence[Heartbeat]) -> list[str]:
+    problems = dict.fromkeys(beat.report.problem for beat in heartbeats)
+    return [problem for problem in problems if problem not in ("", CONNECTING)][:3]
 
 
 def _check_stuck(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
