@@ -162,6 +162,7 @@ REFUSED: dict[str, Callable[[Any], object]] = {
     "rollback on the connection": lambda session: session.connection().rollback(),
     "real commit": lambda session: session.connection().get_transaction().commit(),
     "commit in a savepoint": lambda session: session.connection().begin_nested().connection.commit(),
+    "session's commit in that savepoint": lambda session: (session.connection().begin_nested(), session.commit()),
     "statement": lambda session: session.execute(text("COMMIT")),
 }
 

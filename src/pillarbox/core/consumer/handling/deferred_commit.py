@@ -135,6 +135,7 @@ class DeferredCommit:
 
     def _commit(self, **_options: Any) -> None:
         self._check()
+        self._guard.check_commit()  # The session has released its own savepoints, but not those of its connection.
         self._run_listeners_and_flush()
         if self.session.expire_on_commit:
             if self._application_listens_for("after_commit"):

@@ -56,7 +56,7 @@ class TransactionGuard:
         self._refusal, self._unfinished_statements = None, 0
         self.is_active = True
         try:
-            with override_attributes(connection, commit=self._defer_commit, begin=self.refuse_begin):
+            with override_attributes(connection, commit=self.check_commit, begin=self.refuse_begin):
                 yield
         except Exception as error:
             if self._refusal is not None and self._refusal is not error:
@@ -98,11 +98,12 @@ class TransactionGuard:
         self.check()  # After a rollback, SQLAlchemy calls begin() by itself. Report the rollback in that case.
         self.refuse("called begin(), but already runs in a transaction", "Remove the call, or use begin_nested().")
 
-    def _defer_commit(self) -> None:
+    def check_commit(self) -> None:
+        """Raise an error unless the handler's commit can be deferred (PB-043)."""
         self.check()
         if self.connection.get_nested_transaction() not in (None, self._transaction):
             # A rollback of that savepoint would undo writes that the handler considers committed.
-            self.refuse("called connection.commit() inside a savepoint", "Commit the savepoint first.")
+            self.refuse("called commit() inside a savepoint", "Commit the savepoint first.")
 
     def _on_real_commit(self, _connection: Connection) -> None:
         if self.is_active:
