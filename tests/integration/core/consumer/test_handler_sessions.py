@@ -401,6 +401,27 @@ def test_step_that_would_lose_collected_changes_fails_and_works_in_a_second_hand
 
 
 @on_sync_drivers
+def test_second_commit_does_not_repeat_a_queue_that_the_end_of_the_transaction_clears(service: Service) -> None:
+    @listens_for(service.sessions, "before_commit")
+    def write_queue(session: Session) -> None:
+        session.add_all(Note(event_id="", note=note) for note in session.info["queued"])
+
+    @listens_for(service.sessions, "after_transaction_end")
+    def clear_queue(session: Session, transaction: Any) -> None:
+        if transaction.parent is None:
+            session.info.pop("queued", None)
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        for note in ("first", "second"):
+            session.info.setdefault("queued", []).append(note)
+            session.commit()
+
+    consumer = service.consume(service.consumer(work))
+    assert service.harness.notes() == []
+    assert "a handler of its own" in service.harness.dead_letters(consumer)[0].error
+
+
+@on_sync_drivers
 def test_before_commit_listener_writes_what_the_handler_has_queued_after_its_commit(service: Service) -> None:
     listen(service.sessions, "before_commit", lambda session: session.add_all(session.info.pop("queued", [])))
 

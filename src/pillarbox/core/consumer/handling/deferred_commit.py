@@ -211,14 +211,16 @@ class DeferredCommit:
 
         Otherwise only warn. Listeners can also keep changes elsewhere, or read values that the handler changes later.
         """
-        if not self._application_listens_for("after_commit"):
-            return
+        if not any(map(self._application_listens_for, ("after_commit", "after_transaction_end"))):
+            return  # No listener would have cleared the collected changes between two commits of a request.
         has_collected_changes = not self._collections_at_commit <= self._collections_at_start
         if has_collected_changes and may_change_collection:
             self._guard.refuse(
-                f"{action}, which could lose or repeat the changes that its session keeps for after_commit listeners",
+                f"{action}, which could lose or repeat the changes that its session keeps for its listeners",
                 _COMMIT_ONCE,
             )
+        if not self._application_listens_for("after_commit"):
+            return
         warnings.warn(
             f"The handler {self._handler_name!r} {action}. Its session's after_commit listeners do not run after each"
             f" commit(), so they see only the final values. {_COMMIT_ONCE}",
