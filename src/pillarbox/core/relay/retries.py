@@ -238,7 +238,8 @@ class _DecisionBuilder:
         blocks_key = self._rules.on_failure == "hold" and is_ordered(delivery.message.key, delivery.key_hash)
         rejects_all = rejects_destination(outcome)
         if scope.part:
-            holds_key, holds_destination = was_rejected or blocks_key or self._batch.is_drain, False
+            holds_key = was_rejected or blocks_key or self._batch.is_drain
+            holds_destination = False
         else:
             self._failed_keys[destination] += 1
             held_keys = self._rules.count_held_keys(destination) + self._failed_keys[destination]

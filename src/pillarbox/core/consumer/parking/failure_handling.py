@@ -172,7 +172,8 @@ class FailureHandler:
         if self._should_log(job, fingerprint):
             log = _log.warning if isinstance(error, RetryLaterError | EffectPendingError) else _log.error
             # The traceback of an error at flush or commit has no frame of the handler.
-            names = ", ".join(handler.name for handler in self._handlers.for_type(event_type or "")) or "none"
+            handlers = self._handlers.for_type(event_type or "")
+            names = ", ".join(handler.name for handler in handlers) if handlers else "none"
             log(
                 "consumer %s: handling %s raised an exception"
                 " (handlers: %s; logged once a minute; see `pillarbox failures show %s`)",
