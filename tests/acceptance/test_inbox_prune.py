@@ -35,10 +35,10 @@ def test_a_dry_run_counts_and_prune_removes(shop: Shop, inline: Inline) -> None:
 
 
 def test_keep_is_rejected_if_it_is_invalid_or_shorter_than_the_redelivery_window(shop: Shop, inline: Inline) -> None:
-    result = inline.run("prune", "--part", "inbox", "--keep", "5d", env=shop.env)
+    result = inline.run("prune", "--part", "inbox", "--keep", "15d", env=shop.env)
     assert result.code == 3
-    assert "may be delivered again for 7 days" in result.err
-    assert inline.run("prune", "--part", "inbox", "--keep", "5d", "--force", env=shop.env).code == 0
+    assert "may be delivered again for 21 days" in result.err
+    assert inline.run("prune", "--part", "inbox", "--keep", "15d", "--force", env=shop.env).code == 0
     assert inline.run("prune", "--part", "inbox", "--keep", "soon", env=shop.env).code == 2
 
 

@@ -69,7 +69,7 @@ class InboxPruneSettings:
         ConfigError: ``batch`` is too large (PB-001).
 
     Example:
-        >>> settings = InboxPruneSettings(keep=14 * DAY, consumer="billing")
+        >>> settings = InboxPruneSettings(keep=60 * DAY, consumer="billing")
     """
 
     keep: float = INBOX_RETENTION
@@ -90,7 +90,8 @@ class InboxPruneSettings:
 def check_keep(keep: float, outbox_keep: float, reader: TopicReader | None = None, topics: Iterable[str] = ()) -> None:
     """Raise ConfigError (PB-001) if an event may be delivered again after its inbox record was deleted.
 
-    That can happen while the outbox or the broker has the event.
+    That can happen while the outbox or the broker has the event. An outbox in another database may keep the event for
+    longer, and an operator can publish it again without a confirmation until it is `OLD_EVENT_DAYS` old.
 
     Args:
         keep: Seconds to keep an inbox record.
@@ -99,7 +100,7 @@ def check_keep(keep: float, outbox_keep: float, reader: TopicReader | None = Non
         topics: The topics to check.
     """
     fix = "Pass a longer --keep. If you accept that such events are processed twice, pass --force."
-    if keep <= (window := max(REDELIVERY_WINDOW, outbox_keep)):
+    if keep <= (window := max(OLD_EVENT_DAYS * DAY, outbox_keep)):
         raise ConfigError(
             f"Inbox records would be kept for {age(keep)}, but an event may be delivered again for {age(window)}.",
             fix=fix,
