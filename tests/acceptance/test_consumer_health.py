@@ -172,7 +172,7 @@ def test_a_restart_does_not_end_the_finding_about_a_consumer_that_cannot_start(
     with pytest.raises(PillarboxError, match="typo"):
         consumer.start(60)
     status = pipeline.run("status").out
-    assert "CRITICAL  Consumer 'stock' cannot start" in status
+    assert "CRITICAL  Consumer 'stock' cannot consume 'orders'" in status
     assert "typo" in status
 
 

@@ -267,15 +267,16 @@ class ConsumerFacts:
         return crashed
 
     @property
-    def failed_starts(self) -> list[Heartbeat]:
-        """The latest instances in a row that have had a problem since their start. Empty if another one is working."""
+    def recent_failures(self) -> list[Heartbeat]:
+        """The latest instances with a problem, back to and including one that had worked. Empty while any one works."""
         if any(not beat.report.problem for beat in self.running):
             return []
-        return list(takewhile(_has_never_worked, self.heartbeats))
-
-
-def _has_never_worked(beat: Heartbeat) -> bool:
-    return bool(beat.report.problem) and beat.report.problem_seconds >= beat.report.uptime
+        failed = []
+        for beat in takewhile(lambda beat: beat.report.problem, self.heartbeats):
+            failed.append(beat)
+            if beat.report.problem_seconds < beat.report.uptime:
+                break
+        return failed
 
 
 def count_last_hour(heartbeats: Sequence[Heartbeat]) -> HandlerTotals:

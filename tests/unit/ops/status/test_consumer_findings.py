@@ -77,6 +77,16 @@ CASES = {
     "three processes that start together": ([beat(n, uptime=0.0) for n in (1, 2, 4)], group(3), ""),
     "restarts with a wrong password": ([failed_start(2), failed_start(15)], None, "consumer-down critical"),
     "next of those restarts": ([failed_start(1, 0.0, stopped=False), failed_start(40)], None, "consumer-down critical"),
+    "first restart during a long outage": (
+        [failed_start(1, 5.0, stopped=False), beat(8, stopped=True, problem="PB-005", problem_seconds=300.0)],
+        None,
+        "consumer-down critical",
+    ),
+    "short outage long after a failed start": (
+        [beat(problem="PB-005", problem_seconds=8.0), failed_start(700)],
+        None,
+        "",
+    ),
     "one failed start": ([failed_start(2), beat(15, stopped=True)], None, ""),
     "successful start after failed ones": ([beat(uptime=5.0), failed_start(8), failed_start(20)], group(1), ""),
     "failed start beside a working process": ([failed_start(1, 30.0), beat(4)], group(1), ""),

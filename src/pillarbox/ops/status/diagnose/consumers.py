@@ -32,7 +32,7 @@ def check_consumer_health(facts: Facts) -> Iterator[Finding]:
             _check_read_only,
             _check_down,
             _check_blocked,
-            _check_failed_starts,
+            _check_failed_restarts,
             _check_stuck,
             _check_behind,
         )
@@ -151,7 +151,9 @@ def _check_crashing(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
         " If one event causes the crashes, the consumer makes it a dead letter after about ten restarts."
     )
     evidence = [f"{len(crashed)} processes ended abruptly in a row, most recently {crashed[0].instance}"]
-    evidence += _list_errors(crashed)
+    if errors := _list_errors(crashed):
+        evidence += errors
+        advice = gettext("Fix the problem that it reports. Start the consumer if it has ended.")
     return _build_finding("consumer-down", "critical", title, advice, evidence, crashed[-1].age, consumer, facts)
 
 
@@ -228,14 +230,14 @@ def _check_blocked(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
     return _build_finding("consumer-down", "critical", title, advice, errors, seconds, consumer, facts)
 
 
-def _check_failed_starts(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
+def _check_failed_restarts(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
     # A restart does not end a problem. If a supervisor keeps restarting the consumer, no single process lasts long.
-    failed = consumer.failed_starts
-    seconds = max((beat.age + beat.report.uptime for beat in failed), default=0.0)
-    if seconds <= GRACE_SECONDS:
+    failed = consumer.recent_failures
+    seconds = max((beat.age + beat.report.problem_seconds for beat in failed), default=0.0)
+    if seconds <= GRACE_SECONDS or all(map(is_running, failed)):
         return None
-    title = gettext("Consumer {name!r} cannot start", name=consumer.name)
-    advice = gettext("Fix the problem that it reports, and start it again.")
+    title = gettext("Consumer {name!r} cannot consume {source!r}", name=consumer.name, source=consumer.source)
+    advice = gettext("Fix the problem that it reports. Start the consumer if it has ended.")
     evidence = [f"none of its processes has worked in the last {age(seconds)}", *_list_errors(failed)]
     return _build_finding("consumer-down", "critical", title, advice, evidence, seconds, consumer, facts)
 
