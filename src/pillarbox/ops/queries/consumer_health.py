@@ -268,9 +268,9 @@ class ConsumerFacts:
 
     @property
     def recent_failures(self) -> list[Heartbeat]:
-        """The latest instances with a problem, back to and including one that had worked. Empty while any one works."""
-        if any(not beat.report.problem for beat in self.running):
-            return []
+        """The latest instances with a problem, back to and including one that had worked."""
+        if any(beat.age <= GRACE_SECONDS and not beat.report.problem for beat in self.heartbeats):
+            return []  # Another instance works, or has only just stopped.
         failed = []
         for beat in takewhile(lambda beat: beat.report.problem, self.heartbeats):
             failed.append(beat)

@@ -87,7 +87,7 @@ CASES = {
         None,
         "",
     ),
-    "one failed start": ([failed_start(2), beat(15, stopped=True)], None, ""),
+    "failed start during a rolling deployment": ([failed_start(2, 30.0), beat(15, stopped=True)], None, ""),
     "successful start after failed ones": ([beat(uptime=5.0), failed_start(8), failed_start(20)], group(1), ""),
     "failed start beside a working process": ([failed_start(1, 30.0), beat(4)], group(1), ""),
     "stuck": ([beat(**SLOW)], group(1, 200, 25), "handler-stuck warning"),

@@ -238,7 +238,7 @@ def _check_failed_restarts(consumer: ConsumerFacts, facts: Facts) -> Finding | N
         return None
     title = gettext("Consumer {name!r} cannot consume {source!r}", name=consumer.name, source=consumer.source)
     advice = gettext("Fix the problem that it reports. Start the consumer if it has ended.")
-    evidence = [f"none of its processes has worked in the last {age(seconds)}", *_list_errors(failed)]
+    evidence = [f"its latest processes have had a problem for {age(seconds)}", *_list_errors(failed)]
     return _build_finding("consumer-down", "critical", title, advice, evidence, seconds, consumer, facts)
 
 
