@@ -125,8 +125,13 @@ def test_a_running_kafka_group_can_start_at_the_end_of_another_topic(
     new.send(new.message())
     with old.recording_consumer(new.consumer).start() as running:
         running.wait_until(lambda: running.stats.applied == 1, WAIT)
-        open_at_latest(new, new.source)
-    (later,) = new.send(new.message())
+        with closing(make_source(broker.broker, new.consumer, [new.source], {})) as first:
+            assert isinstance(first, HistorySource)
+            first.start_at_latest([new.source])
+            first.open()
+            (later,) = new.send(new.message())
+            # A client that is closed while it joins may not leave the group, and then keeps its partitions for 45 s.
+            assert fetch(first, 1)[0].headers["id"] == later
     with new.member() as member:
         assert fetch(member, 1)[0].headers["id"] == later
 
