@@ -132,7 +132,7 @@ def test_standby_processes_take_over_in_order(replicas: Replicas) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("replicas", ["rabbitmq4-quorum-leased", "nats"], indirect=True)
+@pytest.mark.parametrize("replicas", ["rabbitmq4-quorum-leased", "rabbitmq-classic-leased", "nats"], indirect=True)
 def test_a_process_that_is_frozen_for_longer_than_its_lease_is_not_overtaken(replicas: Replicas) -> None:
     replicas.start(2)
     frozen = replicas.signal_busy_process(signal.SIGSTOP)

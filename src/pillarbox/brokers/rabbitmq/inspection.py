@@ -418,15 +418,14 @@ async def check_queue(connection: Connection, url: RabbitUrl, name: str) -> Mapp
     return queue
 
 
-async def has_no_reachable_consumer(connection: Connection, url: RabbitUrl, name: str) -> bool:
-    """Return whether the queue's statistics show neither a consumer nor an unacknowledged message."""
+async def read_statistics(connection: Connection, url: RabbitUrl, name: str) -> Mapping[str, Any]:
+    """Return a queue's statistics, which are several seconds old. If the API fails, log that and return no values."""
     api = ManagementApi(url, time.monotonic() + _API_TIMEOUT_SECONDS, connection.raw.params)
     try:
-        queue = await asyncio.to_thread(api.get, "queues", name) or {}
+        return await asyncio.to_thread(api.get, "queues", name) or {}
     except PillarboxError as error:
-        _log.warning("could not check whether the other consumer of %r was on a failed node: %s", name, error)
-        return False
-    return (queue.get("consumers"), queue.get("messages_unacknowledged")) == (0, 0)
+        _log.warning("could not check whether another client still has messages of the queue %r: %s", name, error)
+        return {}
 
 
 async def _read_queue_with_policy(connection: Connection, url: RabbitUrl, name: str) -> Mapping[str, Any]:

@@ -23,7 +23,7 @@ from pillarbox.brokers.rabbitmq.inspection import (
     SINGLE_ACTIVE_ARGUMENT,
     check_queue,
     find_discards,
-    has_no_reachable_consumer,
+    read_statistics,
 )
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.errors import (
@@ -38,14 +38,15 @@ from pillarbox.events.message import KEY
 from pillarbox.events.queue_traits import COMPETING, QueueTraits
 from pillarbox.support.process.memory_limit import cap_to_memory_limit
 from pillarbox.support.text.logs import LogRateLimiter, get_logger
+from pillarbox.support.text.wording import counted
 
 _log = get_logger("pillarbox.consumer")
 
 DEFAULT_PREFETCH = 100
 MAX_PREFETCH = 65_535
 
-FAILOVER_SECONDS = 15.0
-"""The time that a cluster gets to elect a queue's leader and update its statistics, which it collects every 5 s."""
+TAKEOVER_SECONDS = 15.0
+"""The time that RabbitMQ gets to elect a queue's leader and update its statistics, which it collects every 5 s."""
 
 
 class RabbitDelivery(NamedTuple):
@@ -114,8 +115,10 @@ class RabbitSource(ThreadedSource):
         self._prefetch_bytes = cap_to_memory_limit(prefetch_bytes)
         self._queues = list(dict.fromkeys(sources))
         self._lease_names: dict[str, str] = {}  # for the queues that need a lease
+        self._classic: set[str] = set()  # the classic queues
         self._replicated: set[str] = set()  # the quorum queues in a cluster
-        self._waiting_since: dict[tuple[str, int], float] = {}  # by queue and its reported number of consumers
+        self._waiting_since: dict[str, float] = {}  # by queue
+        self._consumer_counts: dict[str, int] = {}  # by queue, as last reported
         self._subscribed: set[str] = set()
         self._decode_error_log = LogRateLimiter()
         self._generation = 0  # changes with each connection, because delivery tags are only valid on their own channel
@@ -176,6 +179,8 @@ class RabbitSource(ThreadedSource):
             has_several_nodes = len(description.get("members", self._url.nodes)) > 1
             if description.get("type") == "quorum" and has_several_nodes:
                 self._replicated.add(queue)
+            elif description.get("type", "classic") == "classic":
+                self._classic.add(queue)
             self.traits[queue] = QueueTraits(
                 single_active=not is_shared,
                 leased=is_shared and self.leases is not None,
@@ -196,38 +201,82 @@ class RabbitSource(ThreadedSource):
         if self.leases is None or queue not in self._lease_names:
             return True
         if self.leases.is_held(self._lease_names[queue]):
-            counts = (await channel.call(channel.raw.queue_declare, queue, passive=True)).method
-            if not await self._is_unused(queue, counts.consumer_count, counts.message_count):
-                if counts.consumer_count:
-                    self._report_other_client(queue)
+            if not await self._is_unused(channel, queue):
                 return False
             self.blocked.pop(queue, None)
             return self.leases.is_held(self._lease_names[queue])
         self.blocked.pop(queue, None)
+        self._waiting_since.pop(queue, None)
         return False
 
-    async def _is_unused(self, queue: str, consumers: int, messages: int) -> bool:
-        """Return whether no other client has the queue's messages. After a node fails, the counts can be wrong.
+    async def _is_unused(self, channel: Channel, queue: str) -> bool:
+        """Return whether no other client has the queue's messages. The number of consumers does not always show it."""
+        counts = (await channel.call(channel.raw.queue_declare, queue, passive=True)).method
+        consumers = counts.consumer_count
+        if consumers != self._consumer_counts.get(queue):
+            self._consumer_counts[queue] = consumers
+            self._waiting_since.pop(queue, None)
+        if consumers:
+            self._report_blocked(
+                queue,
+                f"waiting until another client stops reading the queue {queue!r}; give each consumer its own queue,"
+                " or set ConsumerSettings(competing=True) if order does not matter",
+            )
+        if queue in self._replicated:
+            return await self._is_replicated_queue_unused(queue, consumers, counts.message_count)
+        if not consumers and queue in self._classic and queue in self.blocked:
+            return await self._has_other_client_finished(queue)
+        return not consumers
+
+    async def _is_replicated_queue_unused(self, queue: str, consumers: int, messages: int) -> bool:
+        """After a node fails, the counts can be wrong.
 
         A quorum queue without a leader reports no consumers and no messages. Its new leader may count a consumer of
         the failed node until that node returns, although it has requeued that consumer's messages.
         """
-        if queue not in self._replicated or (messages and not consumers):
-            return not consumers
-        now = time.monotonic()
-        if now - self._waiting_since.setdefault((queue, consumers), now) < FAILOVER_SECONDS:
+        if messages and not consumers:
+            return True
+        if not self._is_check_due(queue):
             return False
-        del self._waiting_since[queue, consumers]
+        if not consumers:
+            return True
         assert self._connection is not None
-        return not consumers or await has_no_reachable_consumer(self._connection, self._url, queue)
+        statistics = await read_statistics(self._connection, self._url, queue)
+        return (statistics.get("consumers"), statistics.get("messages_unacknowledged")) == (0, 0)
 
-    def _report_other_client(self, queue: str) -> None:
-        if queue not in self.blocked:
-            self.blocked[queue] = (
-                f"waiting until another client stops reading the queue {queue!r}; give each consumer its own queue,"
-                " or set ConsumerSettings(competing=True) if order does not matter"
+    async def _has_other_client_finished(self, queue: str) -> bool:
+        """A classic queue stops counting a client that unsubscribes, although that client keeps its messages.
+
+        Most clients shut down in this way: they unsubscribe, finish some messages, and then return the others. Only the
+        management API shows those messages. It is optional for classic queues, so without it the wait has to suffice.
+        """
+        if queue not in self._waiting_since:
+            self._report_blocked(queue, f"waiting for the previous client of {queue!r} to return its messages")
+        if not self._is_check_due(queue):
+            return False
+        assert self._connection is not None
+        statistics = await read_statistics(self._connection, self._url, queue)
+        if unacknowledged := statistics.get("messages_unacknowledged"):
+            messages = counted(unacknowledged, "unacknowledged message")
+            self._report_blocked(
+                queue,
+                f"another client still has {messages} of the queue {queue!r};"
+                " let that client finish, or close its connection",
             )
-            _log.warning("consumer %s: %s", self.consumer, self.blocked[queue])
+        return not unacknowledged
+
+    def _is_check_due(self, queue: str) -> bool:
+        """Return True once every `TAKEOVER_SECONDS`, while the queue's number of consumers stays the same."""
+        now = time.monotonic()
+        if now - self._waiting_since.setdefault(queue, now) < TAKEOVER_SECONDS:
+            return False
+        self._waiting_since[queue] = now
+        return True
+
+    def _report_blocked(self, queue: str, reason: str) -> None:
+        if self.blocked.get(queue) != reason:
+            self.blocked[queue] = reason
+            _log.warning("consumer %s: %s", self.consumer, reason)
 
     async def _consume(self, queues: Sequence[str]) -> None:
         """Start consuming all queues at once. On a shared channel, pika would wait for each Basic.ConsumeOk in turn.

@@ -139,6 +139,29 @@ def test_a_consumer_waits_for_another_client_of_its_queue(rabbit: Rabbit, engine
     assert harness.notes() == ["1", "2"]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("has_api", [True, False])
+def test_a_client_that_has_unsubscribed_but_still_has_a_message_is_not_overtaken(
+    each_rabbitmq_url: str, engine: Engine, has_api: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    rabbit = Rabbit(each_rabbitmq_url)
+    rabbit.broker = with_api(rabbit.broker) if has_api else f"{rabbit.broker}?management=http://127.0.0.1:1"
+    harness, other = ConsumerHarness(rabbit, engine), rabbit.connection.channel()
+    harness.send(harness.message(1), harness.message(2))
+    other.basic_qos(prefetch_count=1)
+    next(other.consume(harness.source, inactivity_timeout=30))
+    consumer = harness.recording_consumer()
+    with closing(rabbit.connection), consumer.start():
+        wait_until(lambda: "another client stops reading" in str(consumer.health().problems))
+        other.cancel()
+        reason = "still has 1 unacknowledged" if has_api else "to return its messages"
+        wait_until(lambda: harness.notes() or reason in str(consumer.health().problems))
+        other.close()
+        wait_until(lambda: len(harness.notes()) == 2 and consumer.health().ready)
+    assert harness.notes() == ["1", "2"]
+    assert ("could not check" in caplog.text) == (not has_api)
+
+
 @pytest.mark.parametrize(("setting", "text"), [("max_length", "drops its oldest"), ("message_ttl", "after 9000 ms")])
 def test_a_policy_that_discards_events_is_reported(
     rabbit: Rabbit, engine: Engine, caplog: pytest.LogCaptureFixture, setting: str, text: str
