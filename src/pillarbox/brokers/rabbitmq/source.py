@@ -19,12 +19,8 @@ from pillarbox.brokers.loop_thread import LEASE_CHECK_SECONDS, ThreadedSource
 from pillarbox.brokers.rabbitmq.connection import Channel, Connection, connect, make_resolver
 from pillarbox.brokers.rabbitmq.encoding import DECODE_ERROR, RAW_PROPERTIES, text_headers, text_properties
 from pillarbox.brokers.rabbitmq.errors import ACCESS_REFUSED, NOT_FOUND, describe_error, translate_connect_error
-from pillarbox.brokers.rabbitmq.inspection import (
-    SINGLE_ACTIVE_ARGUMENT,
-    check_queue,
-    find_discards,
-    read_statistics,
-)
+from pillarbox.brokers.rabbitmq.inspection import SINGLE_ACTIVE_ARGUMENT, check_queue, find_discards
+from pillarbox.brokers.rabbitmq.takeover import QueueKind, Takeover
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.errors import (
     AccessDeniedError,
@@ -38,15 +34,11 @@ from pillarbox.events.message import KEY
 from pillarbox.events.queue_traits import COMPETING, QueueTraits
 from pillarbox.support.process.memory_limit import cap_to_memory_limit
 from pillarbox.support.text.logs import LogRateLimiter, get_logger
-from pillarbox.support.text.wording import counted
 
 _log = get_logger("pillarbox.consumer")
 
 DEFAULT_PREFETCH = 100
 MAX_PREFETCH = 65_535
-
-TAKEOVER_SECONDS = 15.0
-"""The time that RabbitMQ gets to elect a queue's leader and update its statistics, which it collects every 5 s."""
 
 
 class RabbitDelivery(NamedTuple):
@@ -115,10 +107,8 @@ class RabbitSource(ThreadedSource):
         self._prefetch_bytes = cap_to_memory_limit(prefetch_bytes)
         self._queues = list(dict.fromkeys(sources))
         self._lease_names: dict[str, str] = {}  # for the queues that need a lease
-        self._classic: set[str] = set()  # the classic queues
-        self._replicated: set[str] = set()  # the quorum queues in a cluster
-        self._waiting_since: dict[str, float] = {}  # by queue
-        self._consumer_counts: dict[str, int] = {}  # by queue, as last reported
+        self._kinds: dict[str, QueueKind] = dict.fromkeys(self._queues, "other")
+        self._takeovers: dict[str, Takeover] = {}  # for the leased queues that this process cannot read yet
         self._subscribed: set[str] = set()
         self._decode_error_log = LogRateLimiter()
         self._generation = 0  # changes with each connection, because delivery tags are only valid on their own channel
@@ -178,9 +168,9 @@ class RabbitSource(ThreadedSource):
                 _log.warning(template, self.consumer, queue, SINGLE_ACTIVE_ARGUMENT)
             has_several_nodes = len(description.get("members", self._url.nodes)) > 1
             if description.get("type") == "quorum" and has_several_nodes:
-                self._replicated.add(queue)
+                self._kinds[queue] = "replicated"
             elif description.get("type", "classic") == "classic":
-                self._classic.add(queue)
+                self._kinds[queue] = "classic"
             self.traits[queue] = QueueTraits(
                 single_active=not is_shared,
                 leased=is_shared and self.leases is not None,
@@ -200,83 +190,26 @@ class RabbitSource(ThreadedSource):
         """A lease is not enough: a frozen process keeps its messages until RabbitMQ closes its connection."""
         if self.leases is None or queue not in self._lease_names:
             return True
-        if self.leases.is_held(self._lease_names[queue]):
-            if not await self._is_unused(channel, queue):
-                return False
-            self.blocked.pop(queue, None)
-            return self.leases.is_held(self._lease_names[queue])
-        self.blocked.pop(queue, None)
-        self._waiting_since.pop(queue, None)
+        lease = self._lease_names[queue]
+        if self.leases.is_taken(lease):
+            self._end_takeover(queue)
+            return False
+        takeover = self._takeovers.setdefault(queue, Takeover(self._url, queue, self._kinds[queue]))
+        if not self.leases.is_held(lease):
+            takeover.restart_wait()
+            return False
+        assert self._connection is not None
+        if await takeover.is_queue_unused(self._connection, channel):
+            self._end_takeover(queue)
+            return self.leases.is_held(lease)
+        if takeover.blocked_reason != self.blocked.get(queue, ""):
+            self.blocked[queue] = takeover.blocked_reason
+            _log.warning("consumer %s: %s", self.consumer, takeover.blocked_reason)
         return False
 
-    async def _is_unused(self, channel: Channel, queue: str) -> bool:
-        """Return whether no other client has the queue's messages. The number of consumers does not always show it."""
-        counts = (await channel.call(channel.raw.queue_declare, queue, passive=True)).method
-        consumers = counts.consumer_count
-        if consumers != self._consumer_counts.get(queue):
-            self._consumer_counts[queue] = consumers
-            self._waiting_since.pop(queue, None)
-        if consumers:
-            self._report_blocked(
-                queue,
-                f"waiting until another client stops reading the queue {queue!r}; give each consumer its own queue,"
-                " or set ConsumerSettings(competing=True) if order does not matter",
-            )
-        if queue in self._replicated:
-            return await self._is_replicated_queue_unused(queue, consumers, counts.message_count)
-        if not consumers and queue in self._classic and queue in self.blocked:
-            return await self._has_other_client_finished(queue)
-        return not consumers
-
-    async def _is_replicated_queue_unused(self, queue: str, consumers: int, messages: int) -> bool:
-        """After a node fails, the counts can be wrong.
-
-        A quorum queue without a leader reports no consumers and no messages. Its new leader may count a consumer of
-        the failed node until that node returns, although it has requeued that consumer's messages.
-        """
-        if messages and not consumers:
-            return True
-        if not self._is_check_due(queue):
-            return False
-        if not consumers:
-            return True
-        assert self._connection is not None
-        statistics = await read_statistics(self._connection, self._url, queue)
-        return (statistics.get("consumers"), statistics.get("messages_unacknowledged")) == (0, 0)
-
-    async def _has_other_client_finished(self, queue: str) -> bool:
-        """A classic queue stops counting a client that unsubscribes, although that client keeps its messages.
-
-        Most clients shut down in this way: they unsubscribe, finish some messages, and then return the others. Only the
-        management API shows those messages. It is optional for classic queues, so without it the wait has to suffice.
-        """
-        if queue not in self._waiting_since:
-            self._report_blocked(queue, f"waiting for the previous client of {queue!r} to return its messages")
-        if not self._is_check_due(queue):
-            return False
-        assert self._connection is not None
-        statistics = await read_statistics(self._connection, self._url, queue)
-        if unacknowledged := statistics.get("messages_unacknowledged"):
-            messages = counted(unacknowledged, "unacknowledged message")
-            self._report_blocked(
-                queue,
-                f"another client still has {messages} of the queue {queue!r};"
-                " let that client finish, or close its connection",
-            )
-        return not unacknowledged
-
-    def _is_check_due(self, queue: str) -> bool:
-        """Return True once every `TAKEOVER_SECONDS`, while the queue's number of consumers stays the same."""
-        now = time.monotonic()
-        if now - self._waiting_since.setdefault(queue, now) < TAKEOVER_SECONDS:
-            return False
-        self._waiting_since[queue] = now
-        return True
-
-    def _report_blocked(self, queue: str, reason: str) -> None:
-        if self.blocked.get(queue) != reason:
-            self.blocked[queue] = reason
-            _log.warning("consumer %s: %s", self.consumer, reason)
+    def _end_takeover(self, queue: str) -> None:
+        self._takeovers.pop(queue, None)
+        self.blocked.pop(queue, None)
 
     async def _consume(self, queues: Sequence[str]) -> None:
         """Start consuming all queues at once. On a shared channel, pika would wait for each Basic.ConsumeOk in turn.
@@ -335,7 +268,8 @@ class RabbitSource(ThreadedSource):
         self._channels.clear()
         self._generation += 1
         self._subscribed.clear()
-        self._waiting_since.clear()
+        for takeover in self._takeovers.values():
+            takeover.restart_wait()
         self.drop_buffered()
         if connection is not None:
             await connection.close()

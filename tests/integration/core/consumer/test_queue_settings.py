@@ -6,20 +6,23 @@ import json
 import logging
 import re
 import threading
+import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine
+from sqlalchemy import Engine, make_url
 
-from pillarbox import Received
+from pillarbox import Consumer, Received
+from pillarbox.core.consumer.leased_source import MAX_LEASE_SECONDS
 from pillarbox.core.inbox import heartbeats
 from pillarbox.core.inbox.fetch_leases import LeaseOwner
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.connections.sharing import shared_pool
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
+from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
 from tests.conformance.test_consumer_nats import Nats
 from tests.conformance.test_consumer_rabbitmq import Rabbit
@@ -27,7 +30,7 @@ from tests.conformance.test_sqs import Sqs
 from tests.integration.core.consumer.commands import run_command
 from tests.own_rabbitmq import own_rabbitmq
 from tests.paths import ROOT
-from tests.rabbitmq_management import Management, with_api, without_limit_check
+from tests.rabbitmq_management import Management, management_address, with_api, without_limit_check
 
 
 @pytest.fixture
@@ -139,6 +142,22 @@ def test_a_consumer_waits_for_another_client_of_its_queue(rabbit: Rabbit, engine
     assert harness.notes() == ["1", "2"]
 
 
+@contextmanager
+def waiting_for_unsubscribed_client(rabbit: Rabbit, harness: ConsumerHarness) -> Iterator[Consumer]:
+    """Yield a running consumer while another client keeps the first of two messages. Then let it handle both."""
+    harness.send(harness.message(1), harness.message(2))
+    other = rabbit.connection.channel()
+    other.basic_qos(prefetch_count=1)
+    next(other.consume(harness.source, inactivity_timeout=30))
+    consumer = harness.recording_consumer()
+    with consumer.start():
+        wait_until(lambda: "another client stops reading" in str(consumer.health().problems))
+        other.cancel()
+        yield consumer
+        other.close()
+        wait_until(lambda: len(harness.notes()) == 2 and consumer.health().ready)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("has_api", [True, False])
 def test_a_client_that_has_unsubscribed_but_still_has_a_message_is_not_overtaken(
@@ -146,20 +165,39 @@ def test_a_client_that_has_unsubscribed_but_still_has_a_message_is_not_overtaken
 ) -> None:
     rabbit = Rabbit(each_rabbitmq_url)
     rabbit.broker = with_api(rabbit.broker) if has_api else f"{rabbit.broker}?management=http://127.0.0.1:1"
-    harness, other = ConsumerHarness(rabbit, engine), rabbit.connection.channel()
-    harness.send(harness.message(1), harness.message(2))
-    other.basic_qos(prefetch_count=1)
-    next(other.consume(harness.source, inactivity_timeout=30))
-    consumer = harness.recording_consumer()
-    with closing(rabbit.connection), consumer.start():
-        wait_until(lambda: "another client stops reading" in str(consumer.health().problems))
-        other.cancel()
+    harness = ConsumerHarness(rabbit, engine)
+    with closing(rabbit.connection), waiting_for_unsubscribed_client(rabbit, harness) as consumer:
         reason = "still has 1 unacknowledged" if has_api else "to return its messages"
         wait_until(lambda: harness.notes() or reason in str(consumer.health().problems))
-        other.close()
-        wait_until(lambda: len(harness.notes()) == 2 and consumer.health().ready)
     assert harness.notes() == ["1", "2"]
     assert ("could not check" in caplog.text) == (not has_api)
+
+
+@pytest.mark.long
+def test_an_outage_of_the_management_api_does_not_end_the_wait_for_another_client(
+    rabbit: Rabbit, rabbitmq4_url: str, engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    api = make_url(management_address(rabbitmq4_url))
+    with FaultProxy("127.0.0.1", api.port) as proxy:
+        rabbit.broker = f"{rabbitmq4_url}?management=http://127.0.0.1:{proxy.port}"
+        harness = ConsumerHarness(rabbit, engine)
+        with waiting_for_unsubscribed_client(rabbit, harness) as consumer:
+            wait_until(lambda: "still has 1 unacknowledged" in str(consumer.health().problems))
+            proxy.refuse()
+            wait_until(lambda: harness.notes() or caplog.text.count("could not check") == 2)
+            proxy.heal()
+    assert harness.notes() == ["1", "2"]
+
+
+@pytest.mark.long
+def test_an_expired_lease_does_not_end_the_wait_for_another_client(rabbit: Rabbit, engine: Engine) -> None:
+    harness = ConsumerHarness(rabbit, engine)
+    with waiting_for_unsubscribed_client(rabbit, harness) as consumer:
+        with engine.begin() as connection:
+            connection.exec_driver_sql("LOCK TABLE pillarbox_inbox_lease")
+            time.sleep(MAX_LEASE_SECONDS + 1)
+        wait_until(lambda: harness.notes() or "still has 1 unacknowledged" in str(consumer.health().problems))
+    assert harness.notes() == ["1", "2"]
 
 
 @pytest.mark.parametrize(("setting", "text"), [("max_length", "drops its oldest"), ("message_ttl", "after 9000 ms")])
