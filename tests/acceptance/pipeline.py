@@ -136,11 +136,9 @@ class Pipeline:
     def detectable(self, injected: dict[str, str]) -> list[tuple[str, str]]:
         """Return the inconsistencies that can be detected with this broker.
 
-        A RabbitMQ queue cannot be read back, so a loss shows only at the consumer. NATS drops duplicates itself.
+        A RabbitMQ queue cannot be read back, so a loss shows only at the consumer.
         """
-        overrides = {"amqp": {"duplicate": "", "lost": "not_applied"}, "nats": {"duplicate": ""}}.get(
-            self.shop.broker[:4], {}
-        )
+        overrides = {"duplicate": "", "lost": "not_applied"} if self.shop.broker.startswith("amqp") else {}
         return sorted(
             (overrides.get(kind, kind), event_id) for kind, event_id in injected.items() if overrides.get(kind, kind)
         )

@@ -34,8 +34,7 @@ class Deployment:
     def __init__(self, broker: Any, inline: Inline, sqlite_url: str, folder: Path) -> None:
         self.broker, self.inline, self.folder = broker, inline, folder
         self.scheme, self.source, self.name = broker.capabilities.scheme, broker.new_source(), unique("stock")
-        # The runbooks say to wait for NATS's duplicate window. A relay without deduplication has the same effect.
-        self.shop = Shop.create(sqlite_url, broker.broker + ("?deduplicate=no" if self.scheme == "nats" else ""))
+        self.shop = Shop.create(sqlite_url, broker.broker)
         self.shop.execute("CREATE TABLE applied (seq INTEGER PRIMARY KEY, n INTEGER, event_id TEXT)")
 
     def add(self, rounds: int) -> list[str]:

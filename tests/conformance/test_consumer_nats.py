@@ -26,8 +26,7 @@ class Nats:
         return self.streams.make()
 
     def send(self, messages: Sequence[Message]) -> None:
-        # Some tests publish the same event twice, and the server's deduplication would drop the second copy.
-        publisher = open_publisher(f"{self.broker}?deduplicate=no")
+        publisher = open_publisher(self.broker)
         assert all(isinstance(outcome, Confirmed) for outcome in publisher.publish(messages))
         publisher.close()
 

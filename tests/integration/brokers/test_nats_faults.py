@@ -154,10 +154,28 @@ def test_routing_key_is_appended_to_the_subject(streams: Streams, publisher: Pub
 # Duplicates -----------------------------------------------------------------------------------------------------------
 
 
-def test_duplicate_is_dropped_and_confirmed_with_the_original_position(streams: Streams, publisher: Publisher) -> None:
+@pytest.fixture
+def deduplicating(shared_server: OwnNats) -> Iterator[Publisher]:
+    with closing(open_publisher(f"{shared_server.url}?deduplicate=yes", timeout=5)) as publisher:
+        yield publisher
+
+
+def test_event_that_is_published_again_after_a_purge_is_stored_again(streams: Streams, publisher: Publisher) -> None:
+    """`requeue` does this. NATS would confirm and discard a message with a known message ID."""
+    name = streams.make()
+    lost = message(Topic(name))
+    publisher.publish([lost])
+    streams.api(f"STREAM.PURGE.{name}")
+    publisher.publish([lost])
+    assert streams.count(name) == 1
+
+
+def test_duplicate_is_dropped_and_confirmed_with_the_original_position(
+    streams: Streams, deduplicating: Publisher
+) -> None:
     destination = Topic(streams.make())
     same = message(destination)
-    assert publisher.publish([same, message(destination), same]) == [
+    assert deduplicating.publish([same, message(destination), same]) == [
         Confirmed(None, 1),
         Confirmed(None, 2),
         Confirmed(None, 1),
@@ -165,10 +183,10 @@ def test_duplicate_is_dropped_and_confirmed_with_the_original_position(streams: 
     assert streams.count(destination.name) == 2
 
 
-def test_same_event_on_two_subjects_of_a_stream_is_not_a_duplicate(streams: Streams, publisher: Publisher) -> None:
+def test_same_event_on_two_subjects_of_a_stream_is_not_a_duplicate(streams: Streams, deduplicating: Publisher) -> None:
     name = streams.make("{}", "{}.b")
     outgoing = message(Topic(name))
-    publisher.publish([outgoing, outgoing._replace(destination=f"{name}.b")])
+    deduplicating.publish([outgoing, outgoing._replace(destination=f"{name}.b")])
     assert streams.count(name) == 2
 
 
@@ -280,11 +298,12 @@ def test_a_frozen_server_blocks_publish_only_until_the_deadline() -> None:
             wait_until(lambda: isinstance(publisher.publish([message(destination)])[0], Confirmed))
 
 
-def test_repeated_server_kills_neither_lose_nor_reorder_messages() -> None:
+@pytest.mark.parametrize("deduplicate", ["no", "yes"])
+def test_repeated_server_kills_neither_lose_nor_reorder_messages(deduplicate: str) -> None:
     with own_nats() as server, closing(Streams(server.url)) as streams:
         destination = Topic(streams.make())
         sent = messages(destination, 1_000, keys=20)
-        with closing(open_publisher(server.url, timeout=5)) as publisher:
+        with closing(open_publisher(f"{server.url}?deduplicate={deduplicate}", timeout=5)) as publisher:
             stop = threading.Event()
 
             def kill_repeatedly() -> None:
@@ -303,7 +322,8 @@ def test_repeated_server_kills_neither_lose_nor_reorder_messages() -> None:
                 killer.join(30)
         arrived = streams.messages(destination.name)
     assert_delivered_in_order(sent, arrived)
-    assert len(arrived) == 1_000  # The server's deduplication window drops the resent messages.
+    if deduplicate == "yes":
+        assert len(arrived) == 1_000  # The server's deduplication window drops the resent messages.
 
 
 # Helpers --------------------------------------------------------------------------------------------------------------

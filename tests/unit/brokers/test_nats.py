@@ -98,9 +98,9 @@ def test_durable_names_are_valid_and_distinct(source: str) -> None:
 
 
 def test_a_url_names_servers_a_user_and_a_stream() -> None:
-    url = parse_nats_url("nats://re%40lay:p%2Fw@a,b:5222,[::1]:6222?stream=ORDERS&deduplicate=no")
+    url = parse_nats_url("nats://re%40lay:p%2Fw@a,b:5222,[::1]:6222?stream=ORDERS&deduplicate=yes")
     assert url.hosts == (("a", 4222), ("b", 5222), ("::1", 6222))
-    assert (url.user, url.password, url.token, url.stream, url.deduplicate) == ("re@lay", "p/w", None, "ORDERS", False)
+    assert (url.user, url.password, url.token, url.stream, url.deduplicate) == ("re@lay", "p/w", None, "ORDERS", True)
     assert [url.address(n) for n in range(4)] == [
         "nats://a:4222",
         "nats://b:5222",

@@ -104,8 +104,7 @@ def _nats_stream(url: str, name: str) -> Iterator[DemoBroker]:
     try:
         manage_stream("create", lambda jetstream: jetstream.add_stream(name=name, subjects=[name], storage="file"))
         try:
-            url_without_deduplication = f"{url}{'&' if '?' in url else '?'}deduplicate=no"
-            yield DemoBroker(url_without_deduplication, Topic(name), name, name, {"ack_wait": 3.0}, read_event_ids)
+            yield DemoBroker(url, Topic(name), name, name, {"ack_wait": 3.0}, read_event_ids)
         finally:
             manage_stream("delete", lambda jetstream: jetstream.delete_stream(name))
     finally:

@@ -363,8 +363,8 @@ class PublisherSession:
 class NatsPublisher(ThreadedPublisher[PublisherSession]):
     """Publishes each message to the subject that its destination names, and waits for its stream's acknowledgement.
 
-    The publisher does not create streams, so a subject without a stream is rejected. The message ID consists of the
-    event ID and the subject, which lets the server discard duplicates within the stream's duplicate window.
+    The publisher does not create streams, so a subject without a stream is rejected. With ``deduplicate=yes``, it
+    sends the event ID and the subject as the message ID, so the server discards duplicates within its duplicate window.
     """
 
     capabilities = PublisherCapabilities(

@@ -36,7 +36,8 @@ class NatsUrl(NamedTuple):
         token: The authentication token. If the URL has a user name but no password, that name is the token.
         context: Supplies the current TLS context. It is None for a plain-text connection.
         stream: The stream to publish to and read from. None means whichever stream has the subject.
-        deduplicate: Whether to send the event ID as the message ID, so that the server discards duplicates.
+        deduplicate: Whether to send the event ID as the message ID, so that the server discards duplicates. It is
+            off by default, because the server also confirms and discards an event that an operator has requeued.
         redacted: The URL without credentials and options, for errors and logs.
     """
 
@@ -92,7 +93,7 @@ def parse_nats_url(url: str) -> NatsUrl:
         None if has_password else parts.user,
         load_tls_context(parts) if secure else None,
         stream,
-        parse_bool_option(parts, "deduplicate", default=True),
+        parse_bool_option(parts, "deduplicate", default=False),
         parts.redacted,
     )
 
