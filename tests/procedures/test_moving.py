@@ -1,5 +1,7 @@
 """Procedures that move, rename or remove a part of a deployment."""
 
+import time
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -74,12 +76,17 @@ def test_a_move_into_other_tables_leaves_no_event_behind(
             for row in source.execute(table.select()).mappings():
                 destination.execute(table.insert().values(**row))
     workload.outbox = workload.inbox = new
+    page.says("a period that starts at least a minute after the move")
+    time.sleep(60)
+    page = Page("moving-an-outbox", workload, TIME=datetime.now(UTC).isoformat())
 
     workload.break_handler()
     workload.add_round()
     workload.work()
     workload.finish()
     workload.assert_applied_once_in_order()
+    page.says("From now on")
+    page.run("reconcile", "--grace", "0")
 
 
 @runs_on("database", "kafka", "mysql+database", in_ci="database")
