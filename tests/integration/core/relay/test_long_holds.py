@@ -112,7 +112,7 @@ def test_crash_tracking_needs_no_write_per_event(harness: RelayHarness, broker: 
                     insert.insert(connection, [insert.build_row(message, ()) for message in messages])
             wait_until(lambda: harness.sent() == 5_010)
             calls = broker.calls
-        assert active_relay.stats.sent == 5_010
+    assert active_relay.stats.sent == 5_010
     writes = [
         sql for sql in executed if not sql.lstrip().upper().startswith(("SELECT", "BEGIN", "COMMIT", "SET", "START"))
     ]

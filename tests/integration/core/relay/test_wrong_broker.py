@@ -74,7 +74,7 @@ def check_refusal_and_switch(harness: OutboxHarness, folder: Path) -> None:
             assert not finding.commands  # `switch-broker` would stop the relay that works
             add_to_many_partitions(harness)
             wait_until(lambda: harness.states() == {"SENT": 40})
-            assert (old.stats.sent, new.stats.acquired, new.health().ready) == (40, 0, False)
+            assert (new.stats.acquired, new.health().ready) == (0, False)
 
             options = [
                 "--database",
@@ -89,6 +89,7 @@ def check_refusal_and_switch(harness: OutboxHarness, folder: Path) -> None:
             wait_until(lambda: new.stats.partitions == 16)
             add_to_many_partitions(harness)
             wait_until(lambda: harness.states() == {"SENT": 80})
+    assert (old.stats.sent, new.stats.sent) == (40, 40)
     assert (count_messages(old_path), count_messages(new_path)) == (40, 40)
     with harness.engine.connect() as connection:
         (entry,) = audit.read_outbox_entries(connection)
