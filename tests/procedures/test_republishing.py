@@ -1,6 +1,9 @@
 """Procedures that publish or process events again."""
 
+import json
 from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
@@ -36,6 +39,38 @@ def test_a_late_handler_gets_the_events_that_were_dropped(workload: Workload) ->
     workload.finish()
     workload.assert_applied_once(stock)
     workload.assert_applied_once_in_order(workload.mail)
+
+
+@runs_on("database", "kafka")
+@pytest.mark.parametrize("runbook", ["new-consumer", "consumer-missed-events"])
+def test_one_consumer_gets_an_event_that_another_must_still_skip(
+    workload: Workload, runbook: str, tmp_path: Path
+) -> None:
+    stock, mail = workload.stock, workload.mail
+    for service in (stock, mail):
+        service.handles, service.ignores = (COMMON,), (RARE,)
+    workload.start()
+    workload.work()
+    skipped_number = workload.added["a"][-1]
+    mail.handles, mail.ignores = (COMMON, RARE), ()
+    deployed_at = datetime.now(UTC)
+    workload.add_round()
+    workload.work()
+
+    page = Page(runbook, workload, NAME=stock.name)
+    stock.handles, stock.ignores = (COMMON, RARE), ()
+    with workload.running(stock):
+        page.run("reconcile", code=1)
+        Page(runbook, workload).says("return immediately if `event.id` is the `event_id` of such a line")
+        for line in map(json.loads, (tmp_path / "missed.jsonl").read_text().splitlines()):
+            if line["sent_at"] and datetime.fromisoformat(line["sent_at"]) < deployed_at:
+                mail.skipped_ids.add(line["event_id"])
+        page.run("requeue")
+
+    workload.finish()
+    workload.assert_applied_once(stock)
+    workload.added["a"].remove(skipped_number)
+    workload.assert_applied_once_in_order(mail)
 
 
 @runs_on("kafka")

@@ -88,6 +88,7 @@ class Service:
     Attributes:
         role: The service's name in the ledger. The consumer's `name` is unique, because tests share the brokers.
         errors: The exception that the handler raises for a key.
+        skipped_ids: The IDs of the events for which the handler returns immediately.
     """
 
     role: str
@@ -96,9 +97,12 @@ class Service:
     handles: tuple[str, ...] = (COMMON, RARE)
     ignores: tuple[str, ...] = ()
     errors: dict[str, type[Exception]] = field(default_factory=dict)
+    skipped_ids: set[str] = field(default_factory=set)
     failures: FailurePolicy = FAILURES
 
     def handle(self, event: Received, session: Session) -> None:
+        if event.id in self.skipped_ids:
+            return
         self.apply(str(event.key), event.payload["number"], session)
 
     def apply(self, key: str, number: int, session: Session) -> None:
