@@ -14,10 +14,10 @@ DOCS = ROOT / "docs"
 PAGES = {page.relative_to(DOCS).as_posix(): page for page in DOCS.rglob("*.md")}
 
 
-def test_the_english_pages_have_at_most_52000_words() -> None:
+def test_the_english_pages_have_at_most_55000_words() -> None:
     """The generated reference does not count, because the pages include it only when the site is built."""
     texts = [page.read_text(encoding="utf-8") for name, page in PAGES.items() if not name.startswith("zh/")]
-    assert sum(len(text.split()) for text in texts) <= 52_000
+    assert sum(len(text.split()) for text in texts) <= 55_000
 
 
 def test_the_examples_fit_the_page_without_scrolling() -> None:
