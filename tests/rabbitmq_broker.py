@@ -17,6 +17,11 @@ from pillarbox_lab.proxy import FaultProxy
 QUEUE = Exchange("", "events")
 
 
+def queue_name(source: str) -> str:
+    """Return the queue of a source in the form ``queue:NAME``."""
+    return source.removeprefix("queue:")
+
+
 class RabbitBroker:
     """The test's virtual host, with the queue ``events``. ``url`` goes through ``proxy``; ``direct`` does not."""
 
@@ -41,6 +46,15 @@ class RabbitBroker:
             headers = dict(delivery[1].headers)
             messages.append(Arrived(headers, delivery[2], headers.pop("key", None)))
         return messages
+
+
+def bind_queue(url: str, exchange: str, queue: str, routing_key: str = "#", kind: str = "topic") -> None:
+    """Create an exchange and a classic queue, and bind them."""
+    with closing(pika.BlockingConnection(pika.URLParameters(url))) as connection:
+        channel = connection.channel()
+        channel.exchange_declare(exchange, kind, durable=True)
+        channel.queue_declare(queue, durable=True, arguments={"x-single-active-consumer": True})
+        channel.queue_bind(queue, exchange, routing_key)
 
 
 def declare_durably(url: str, name: str = "events") -> None:

@@ -100,14 +100,21 @@ class Management:
         self, *, may_write_topic: tuple[str, str], configure: str = ".*", read: str = ".*"
     ) -> Iterator[tuple[str, str]]:
         """Yield the name and password of a temporary user who may publish to one exchange, with matching keys."""
+        with self.user_with(configure, ".*", read) as (name, password):
+            exchange, pattern = may_write_topic
+            topic = {"exchange": exchange, "write": pattern, "read": ".*"}
+            self._call("PUT", f"/topic-permissions/{self._vhost}/{name}", topic)
+            yield name, password
+
+    @contextmanager
+    def user_with(self, configure: str, write: str, read: str, *, tags: str = "") -> Iterator[tuple[str, str]]:
+        """Yield the name and password of a temporary user with exactly these permissions."""
         name, password = f"t_{uuid.uuid4().hex[:12]}", uuid.uuid4().hex
-        exchange, pattern = may_write_topic
-        self._call("PUT", f"/users/{name}", {"password": password, "tags": ""})
-        resources = {"configure": configure, "write": ".*", "read": read}
-        self._call("PUT", f"/permissions/{self._vhost}/{name}", resources)
-        topic = {"exchange": exchange, "write": pattern, "read": ".*"}
-        self._call("PUT", f"/topic-permissions/{self._vhost}/{name}", topic)
+        self._call("PUT", f"/users/{name}", {"password": password, "tags": tags})
         try:
+            self._call(
+                "PUT", f"/permissions/{self._vhost}/{name}", {"configure": configure, "write": write, "read": read}
+            )
             yield name, password
         finally:
             self._call("DELETE", f"/users/{name}")

@@ -129,12 +129,13 @@ def measure(side: Callable[[Subscription], None], subscription: Subscription) ->
 
 def consume(subscription: Subscription) -> None:
     """Consume the events with a Pillarbox consumer."""
-    options = "?allow_delivery_limit=*" if subscription.broker.startswith("amqp") else ""  # The queue has no policy.
+    is_rabbitmq = subscription.broker.startswith("amqp")
+    options = "?allow_delivery_limit=*" if is_rabbitmq else ""  # The queue has no policy.
     consumer = Consumer(
         subscription.name,
         database=subscription.engine,
         broker=subscription.broker + options,
-        sources=[subscription.source],
+        sources=[f"queue:{subscription.source}" if is_rabbitmq else subscription.source],
         settings=ConsumerSettings(batch=subscription.batch),
     )
     handled: set[str] = set()

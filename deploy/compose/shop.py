@@ -4,15 +4,13 @@ import os
 import sys
 from dataclasses import dataclass
 
-import pika
 from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from pillarbox import Event, Pillarbox, Received, event_type
 
-BROKER = os.environ["PILLARBOX_BROKER"]
 engine = create_engine(os.environ["PILLARBOX_DATABASE"])
-pillarbox = Pillarbox(engine, broker=BROKER)
+pillarbox = Pillarbox(engine, broker=os.environ["PILLARBOX_BROKER"])
 consumer = pillarbox.consumer("stock", sources=["orders"])
 
 
@@ -53,17 +51,9 @@ def create_order() -> None:
     print(f"Saved order {event.order_id}")
 
 
-def create_tables_and_queue() -> None:
+def create_tables() -> None:
     Base.metadata.create_all(engine)
-    url = BROKER.partition("?")[0]  # pika does not know Pillarbox's URL options.
-    with pika.Connection(pika.URLParameters(url)) as connection:
-        channel = connection.channel()
-        channel.exchange_declare("orders", "topic", durable=True)
-        # By default, RabbitMQ 4 drops a message from a quorum queue after 20 deliveries.
-        arguments = {"x-queue-type": "quorum", "x-delivery-limit": -1, "x-single-active-consumer": True}
-        channel.queue_declare("orders", durable=True, arguments=arguments)
-        channel.queue_bind("orders", "orders", "#")
 
 
 if __name__ == "__main__":
-    {"setup": create_tables_and_queue, "order": create_order}[sys.argv[1]]()
+    {"setup": create_tables, "order": create_order}[sys.argv[1]]()

@@ -1,11 +1,9 @@
 """Create what the services need before they start: tables, outboxes, inboxes, exchanges and queues."""
 
-import pika
+import subprocess
+import sys
+
 from sqlalchemy.orm import Session
-
-from . import settings
-
-EXCHANGES = {"orders": settings.PLACED_QUEUE, "stock": settings.DECIDED_QUEUE}
 
 
 def prepare(shelves: dict[str, int]) -> None:
@@ -14,19 +12,9 @@ def prepare(shelves: dict[str, int]) -> None:
 
     for service in (orders, stock):
         service.Base.metadata.create_all(service.engine)
-        service.pillarbox.install()
+        init = ["pillarbox", "--app", f"{service.__name__}:pillarbox", "init"]
+        subprocess.run([sys.executable, "-m", *init], check=True, stdout=subprocess.DEVNULL)
     with Session(stock.engine) as session, session.begin():
         for item, free in shelves.items():
             if session.get(stock.Shelf, item) is None:
                 session.add(stock.Shelf(item=item, free=free))
-    url = settings.broker().partition("?")[0]  # pika does not know Pillarbox's URL options.
-    connection = pika.Connection(pika.URLParameters(url))
-    channel = connection.channel()
-    for exchange, queue in EXCHANGES.items():
-        channel.exchange_declare(exchange, "topic", durable=True)
-        # A quorum queue confirms a message once a majority of nodes has it. It also works on a single node.
-        channel.queue_declare(
-            queue, durable=True, arguments={"x-queue-type": "quorum", "x-single-active-consumer": True}
-        )
-        channel.queue_bind(queue, exchange, "#")
-    connection.close()

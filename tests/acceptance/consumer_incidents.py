@@ -23,6 +23,7 @@ from services.access import fresh_database, unique
 from tests.acceptance.incidents import Deployment, Incident, until
 from tests.acceptance.processes import Started
 from tests.acceptance.shop import Shop
+from tests.rabbitmq_broker import queue_name
 from tests.rabbitmq_management import with_api
 
 APPLICATION = """
@@ -60,7 +61,7 @@ class ConsumerDeployment(Deployment):
         self.kafka = broker == "kafka"
         self.admin = self.fixture("kafka_admin") if self.kafka else None
         self.name, self.destination = unique("stock"), f"{unique('shop')}.orders"
-        self.source = self.destination if self.kafka else "stock"
+        self.source = self.destination if self.kafka else "queue:stock"
         url = self.fixture("kafka_url") if self.kafka else with_api(self.fixture("rabbitmq_url"))
         self.shop = Shop.create(self.fixture("postgres_url"), url)
         self.inbox = self.create_inbox(None if separate_inbox else self.shop.database)
@@ -83,8 +84,8 @@ class ConsumerDeployment(Deployment):
             return
         with self.channel() as channel:
             channel.exchange_declare(self.destination, "fanout", durable=True)
-            channel.queue_declare(name, durable=True)
-            channel.queue_bind(name, self.destination)
+            channel.queue_declare(queue_name(name), durable=True)
+            channel.queue_bind(queue_name(name), self.destination)
 
     @contextmanager
     def channel(self) -> Iterator[Any]:
@@ -140,7 +141,7 @@ def stuck_handler(deployment: ConsumerDeployment) -> Incident:
 
 def misspelled_source(deployment: ConsumerDeployment) -> Incident:
     """Deploy a second consumer, with a letter missing from the name of its topic or queue."""
-    name, source = unique("billing"), deployment.source if deployment.kafka else "billing"
+    name, source = unique("billing"), deployment.source if deployment.kafka else "queue:billing"
     if not deployment.kafka:
         deployment.create_source(source)
     billing = deployment.start_consumer(NAME=name, SOURCE=source[:-1])
@@ -266,7 +267,7 @@ def delete_messages(deployment: ConsumerDeployment) -> None:
             deleted.result(30)
     else:
         with deployment.channel() as channel:
-            channel.queue_purge(deployment.source)
+            channel.queue_purge(queue_name(deployment.source))
 
 
 def messages_expire_while_the_consumer_is_stopped(deployment: ConsumerDeployment) -> Incident:
@@ -285,9 +286,10 @@ def source_deleted_under_the_consumer(deployment: ConsumerDeployment) -> Inciden
         deployment.admin.delete_topics([deployment.source], operation_timeout=20)[deployment.source].result(30)
     else:
         with deployment.channel() as channel:
-            channel.queue_delete(deployment.source)
+            channel.queue_delete(queue_name(deployment.source))
     deployment.add(30)
-    return Incident("destination-missing", "Create the topic", partial(deployment.create_source, deployment.source))
+    advice = "Create the topic" if deployment.kafka else "Bind a queue"
+    return Incident("destination-missing", advice, partial(deployment.create_source, deployment.source))
 
 
 def event_type_without_a_handler(deployment: ConsumerDeployment) -> Incident:

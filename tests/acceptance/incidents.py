@@ -95,8 +95,8 @@ class Deployment:
             with closing(pika.BlockingConnection(pika.URLParameters(self.shop.broker))) as connection:
                 channel = connection.channel()
                 channel.exchange_declare("orders", "fanout", durable=True)
-                channel.queue_declare("orders", durable=True)
-                channel.queue_bind("orders", "orders")
+                channel.queue_declare("stock.orders", durable=True)
+                channel.queue_bind("stock.orders", "orders")
         self.write_application(self.shop.database)
 
     def write_application(self, inbox: str) -> None:

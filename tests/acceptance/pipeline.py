@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 
-import pika
 import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
@@ -20,6 +19,7 @@ from services.waiting import wait_until
 from tests.acceptance.processes import Finished, Inline
 from tests.acceptance.shop import Shop
 from tests.nats_server import Streams
+from tests.rabbitmq_broker import bind_queue
 
 QUERIES = ("--business", "SELECT event_id FROM orders", "--applied", "stock=SELECT event_id FROM reserved")
 
@@ -167,11 +167,7 @@ def open_pipeline(request: pytest.FixtureRequest, inline: Inline, pair: str) -> 
         elif kind == "nats":
             topic = source = stack.enter_context(closing(Streams(broker))).make()
         elif kind == "rabbitmq":
-            with pika.BlockingConnection(pika.URLParameters(broker)) as connection:
-                channel, source = connection.channel(), "stock"
-                channel.exchange_declare(topic, "topic", durable=True)
-                channel.queue_declare(source, durable=True, arguments={"x-single-active-consumer": True})
-                channel.queue_bind(source, topic, "#")
+            bind_queue(broker, topic, f"stock.{topic}")
         pipeline = Pipeline(inline, Shop.create(request.getfixturevalue(f"{database}_url"), broker), topic, source)
         stack.callback(pipeline.engine.dispose)
         yield pipeline

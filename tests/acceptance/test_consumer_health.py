@@ -84,7 +84,7 @@ def test_a_stopped_consumer_is_reported_with_its_lag_until_it_is_retired(pipelin
     assert result.code == 1
     assert "CRITICAL  Consumer 'stock'" in result.out
     trace = pipeline.run("trace", event_id, "--json")
-    assert trace.code == (7 if pipeline.source != pipeline.topic else 1)  # only RabbitMQ knows its bindings
+    assert trace.code == 1
 
     pipeline.run("retire", "stok", "--reason", "typo").assert_stderr("PB-001", "stock")
     for name in ("stock", pipeline.topic):
@@ -115,7 +115,8 @@ def test_a_stuck_handler_and_a_second_environment_are_named(pipeline: Pipeline, 
     "pipeline", [KAFKA, pytest.param(RABBITMQ.values[0], marks=[*RABBITMQ.marks, pytest.mark.long])], indirect=True
 )
 def test_the_broker_alone_reveals_a_stopped_consumer_with_another_database(pipeline: Pipeline, sqlite_url: str) -> None:
-    options = ("--broker", with_api(pipeline.shop.broker)) if pipeline.source != pipeline.topic else ()
+    is_rabbitmq = pipeline.shop.broker.startswith("amqp")  # which does not know who reads a queue
+    options, name = (("--broker", with_api(pipeline.shop.broker)), None) if is_rabbitmq else ((), "stock")
     pipeline.order(1)
     pipeline.relay()
     with consuming(pipeline, Shop.create(sqlite_url, "").database) as consumer:
@@ -124,7 +125,7 @@ def test_the_broker_alone_reveals_a_stopped_consumer_with_another_database(pipel
     pipeline.relay()
 
     def read_status_with_age() -> Any:
-        status = wait_for_causes(pipeline, "consumer-down", options=options, consumer="stock", waiting=4, rate=None)
+        status = wait_for_causes(pipeline, "consumer-down", options=options, consumer=name, waiting=4, rate=None)
         # RabbitMQ samples a queue's length only every 5 seconds. Until then, the age is unknown.
         return (status["consumers"][0]["oldest_age_seconds"] or 0) > 1 and status
 
@@ -144,7 +145,7 @@ def test_no_command_reports_success_for_a_destination_that_nobody_consumes(pipel
 
 @pytest.mark.parametrize("pipeline", [RABBITMQ], indirect=True)
 def test_a_consumer_with_a_misspelled_source_is_reported_with_its_error(pipeline: Pipeline) -> None:
-    with consuming(pipeline, pipeline.shop.database, source="stok"):
+    with consuming(pipeline, pipeline.shop.database, source="queue:stok"):
         wait_for_causes(pipeline, "consumer-down", instances=1)
         wait_until(lambda: "PB-042" in pipeline.run("status").out, 60)
 

@@ -32,7 +32,7 @@ def queue(rabbitmq_url: str) -> str:
         channel.exchange_declare("orders", "topic", durable=True)
         channel.queue_declare("stock", durable=True, arguments={"x-queue-type": "quorum"})
         channel.queue_bind("stock", "orders", "order.#")
-    return "stock"
+    return "queue:stock"
 
 
 def assert_delivered_end_to_end(cli: Cli, database: str, broker: str, topic: str, source: str) -> None:

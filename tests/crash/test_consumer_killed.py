@@ -18,6 +18,7 @@ from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import SINGLE_ACTIVE, Rabbit
 from tests.crash.killed_consumer import EVENTS, MODES, POINTS, ConsumerScript, duplicates_of
+from tests.rabbitmq_broker import queue_name
 from tests.services_fixtures import MakeTopic
 
 QUICK_CASES = {
@@ -81,7 +82,9 @@ def run_on_rabbitmq(engine: Engine, url: str, folder: Path, *, point: str, mode:
 
     def start_successor() -> subprocess.Popen[str]:
         # The queue's message count is accurate only after the broker has noticed that the process is gone.
-        wait_until(lambda: rabbit.channel.queue_declare(harness.source, passive=True).method.consumer_count == 0)
+        wait_until(
+            lambda: rabbit.channel.queue_declare(queue_name(harness.source), passive=True).method.consumer_count == 0
+        )
         return script.start_successor(rabbit.unacknowledged(harness.source, script.name))
 
     assert_recovers_after_kill(harness, script, point, start_successor)

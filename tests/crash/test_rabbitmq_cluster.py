@@ -64,7 +64,9 @@ def test_killing_the_leader_loses_nothing_and_recovery_takes_seconds(
     """Kill two leaders in turn, so that the publisher and the consumer also lose the node they are connected to."""
     declare(cluster, single_active=single_active)
     url = without_limit_check(cluster.url)
-    consumer = Consumer("stock", database=engine, broker=url, sources=[QUEUE], settings=ConsumerSettings(workers=2))
+    consumer = Consumer(
+        "stock", database=engine, broker=url, sources=[f"queue:{QUEUE}"], settings=ConsumerSettings(workers=2)
+    )
 
     @consumer.on("thing.happened")
     def handle(event: Received[bytes], session: Session) -> None:

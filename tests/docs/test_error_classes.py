@@ -60,7 +60,10 @@ def test_only_errors_that_end_without_an_operator_count_as_unavailable() -> None
 
 def test_relays_and_consumers_wait_after_exactly_these_errors() -> None:
     codes = sorted(error.code.removeprefix("PB-") for error in CLASSES if is_transient(error.__new__(error)))
-    assert codes == ["004", "005", "006", "007", "008", "009", "031", "042", "101", "102", "103", "156", "157", "170"]
+    assert codes == [
+        *("004", "005", "006", "007", "008", "009", "031", "042", "057", "058"),
+        *("101", "102", "103", "156", "157", "170"),
+    ]
 
 
 def test_no_handler_in_the_package_catches_only_temporary_errors() -> None:

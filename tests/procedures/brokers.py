@@ -34,12 +34,5 @@ def _set_offsets(admin: AdminClient, group: str, offsets: list[TopicPartition]) 
 
 @contextmanager
 def open_channel(url: str) -> Iterator[Any]:
-    with pika.BlockingConnection(pika.URLParameters(url)) as connection:
+    with pika.BlockingConnection(pika.URLParameters(url.partition("?")[0])) as connection:
         yield connection.channel()
-
-
-def bind_queue(url: str, exchange: str, queue: str) -> None:
-    with open_channel(url) as channel:
-        channel.exchange_declare(exchange, "topic", durable=True)
-        channel.queue_declare(queue, durable=True, arguments={"x-single-active-consumer": True})
-        channel.queue_bind(queue, exchange, "#")

@@ -5,8 +5,9 @@ import pytest
 
 from tests.acceptance.conftest import inline as inline
 from tests.acceptance.processes import Inline
-from tests.procedures.brokers import PARTITIONS, bind_queue
+from tests.procedures.brokers import PARTITIONS
 from tests.procedures.workload import Workload
+from tests.rabbitmq_management import with_api
 
 
 def runs_on(*setups: str, in_ci: str | None = None) -> pytest.MarkDecorator:
@@ -26,10 +27,11 @@ def workload(request: pytest.FixtureRequest, inline: Inline) -> Iterator[Workloa
     database, _, broker = request.param.rpartition("+")
     database_url = request.getfixturevalue(f"{database or 'postgres'}_url")
     broker_url = "database" if broker == "database" else request.getfixturevalue(f"{broker}_url")
+    if broker == "rabbitmq":  # RabbitMQ 3 needs seconds to report the policy of a new quorum queue.
+        broker_url = f"{with_api(broker_url)}&declare=classic"
     topic = request.getfixturevalue("make_topic")(PARTITIONS) if broker == "kafka" else "orders"
     with ExitStack() as stack:
         workload = Workload(inline, stack, database_url, broker_url, topic)
-        for service in workload.services if broker == "rabbitmq" else ():
-            bind_queue(broker_url, topic, service.role)
-            service.sources = [service.role]
+        if broker == "rabbitmq":
+            assert workload.run("init").code == 0
         yield workload

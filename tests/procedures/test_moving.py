@@ -1,5 +1,6 @@
 """Procedures that move, rename or remove a part of a deployment."""
 
+import re
 import time
 from datetime import UTC, datetime
 from pathlib import Path
@@ -16,7 +17,7 @@ from services.waiting import wait_until
 from tests.docs.guides import GUIDES
 from tests.docs.test_documentation import blocks
 from tests.docs.test_guides import run_python
-from tests.procedures.brokers import connect_to_kafka, copy_offsets
+from tests.procedures.brokers import connect_to_kafka, copy_offsets, open_channel
 from tests.procedures.conftest import runs_on
 from tests.procedures.pages import Page
 from tests.procedures.workload import Database, Workload, ledger
@@ -111,12 +112,41 @@ def test_renamed_consumers_run_their_unfinished_events_and_repeat_nothing(worklo
     assert not any(name in findings for name in old_names)
 
 
-@runs_on("kafka")
-def test_a_move_from_the_database_broker_to_kafka_keeps_the_order(workload: Workload) -> None:
-    kafka, workload.broker = workload.broker, "database"
+@runs_on("rabbitmq")
+def test_consumers_that_are_renamed_on_rabbitmq_lose_and_repeat_nothing(workload: Workload) -> None:
     workload.start()
 
-    page = Page("guides/brokers.md", workload, **{"kafka://kafka:9092": kafka})
+    for service in workload.services:
+        old_name, new_name = service.name, unique("renamed")
+        page = Page("rename-consumer", workload, OLD=old_name, NEW=new_name)
+        service.name = new_name
+        page.run("init")
+        workload.add_round()
+        workload.publish()  # to both queues
+        service.name = old_name
+        page.run("consume")
+        workload.add_round()
+        workload.publish()  # Only the new name handles these events.
+        service.name = new_name
+        page.execute_all("UPDATE")
+        assert re.findall(r"delete_queue -p \S+ (\S+)", page.run("retire").out) == [f"{old_name}.orders"]
+        with open_channel(workload.broker) as channel:
+            channel.queue_delete(f"{old_name}.orders")
+
+    workload.finish()
+    workload.assert_applied_once_in_order()
+
+
+@runs_on("kafka", "rabbitmq")
+def test_a_move_from_the_database_broker_keeps_the_order(workload: Workload) -> None:
+    target, workload.broker = workload.broker, "database"
+    workload.start()
+
+    page = Page("guides/brokers.md", workload, **{"kafka://kafka:9092": target})
+    if target.startswith("amqp"):
+        workload.broker = target
+        page.run("init")
+        workload.broker = "database"
     page.run("switch-broker")
     workload.add_round()
     page.says("until no consumer has waiting events")
@@ -124,7 +154,7 @@ def test_a_move_from_the_database_broker_to_kafka_keeps_the_order(workload: Work
     with workload.running():
         workload.wait_for_status(lambda status: [consumer["waiting"] for consumer in status["consumers"]] == [0, 0])
     page.says("Stop all relays and consumers")
-    workload.broker = kafka
+    workload.broker = target
 
     workload.finish()
     workload.assert_applied_once_in_order()

@@ -73,12 +73,13 @@ def test_one_consumer_gets_an_event_that_another_must_still_skip(
     workload.assert_applied_once_in_order(mail)
 
 
-@runs_on("kafka")
+@runs_on("kafka", "rabbitmq")
 def test_a_new_consumer_gets_the_events_that_the_broker_has_deleted(workload: Workload) -> None:
     workload.start()
     workload.make_scheduled_event_due()
     workload.work()
-    expire_messages(workload)
+    if workload.broker.startswith("kafka"):
+        expire_messages(workload)
     workload.add_round(rare=False)
     billing = workload.add_service("billing")
 
@@ -101,7 +102,7 @@ def test_a_consumer_gets_the_events_that_were_deleted_while_it_was_down(workload
         expire_messages(workload)
     else:
         with open_channel(workload.broker) as channel:
-            channel.queue_purge("mail")
+            channel.queue_purge(f"{workload.mail.name}.{workload.topic}")
     workload.add_round(rare=False)
     workload.work(workload.mail)
 

@@ -180,8 +180,8 @@ class Workload:
         return [] if self.inbox is self.outbox else ["--inbox", self.inbox.url]
 
     def run(self, *arguments: str) -> Finished:
-        """Run a `pillarbox` command. `consume` gets the consumers' application, and the others get the outbox's URL."""
-        if arguments[0] != "consume":
+        """Run a `pillarbox` command. `consume` and `init` get the application, and the others the outbox's URL."""
+        if arguments[0] not in ("consume", "init"):
             env = {"PILLARBOX_DATABASE": self.outbox.url, "PILLARBOX_BROKER": self.broker}
             return self._inline.run(*arguments, env=env)
         application = self._create_application()

@@ -47,6 +47,7 @@ _EXIT_CODE_BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
     errors.LogMisconfiguredError: ExitCode.CONFIG,
     errors.PublisherMismatchError: ExitCode.CONFIG,
     errors.BrokerMisconfiguredError: ExitCode.CONFIG,
+    errors.UnsuitableSourceError: ExitCode.CONFIG,
     errors.DatabaseUnavailableError: ExitCode.UNAVAILABLE,
     errors.BrokerUnavailableError: ExitCode.UNAVAILABLE,
     errors.DeadlineExceededError: ExitCode.UNAVAILABLE,

@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple
 from urllib.parse import parse_qs
 
 from pillarbox.brokers.kafka.url import CLOUDEVENTS_OPTION
+from pillarbox.brokers.rabbitmq.names import queue_of
 from pillarbox.brokers.registry import scheme_of
 from pillarbox.core.consumer.consumer import Consumer, runtime_of
 from pillarbox.core.outbox.drafts import Routes
@@ -111,8 +112,9 @@ def _add_consumer(document: _Document, consumer: Consumer) -> None:
     for source in consumer.sources:
         fields: dict[str, Any] = {"address": source}
         if runtime.broker_scheme.startswith("amqp"):
-            fields["bindings"] = {"amqp": {"is": "queue", "queue": {"name": source}}}
-        channel = document.add_channel(source, fields)
+            queue = queue_of(consumer.name, source)
+            fields = {"address": queue, "bindings": {"amqp": {"is": "queue", "queue": {"name": queue}}}}
+        channel = document.add_channel(fields["address"], fields)
         for name in consumer.event_types:
             types = [handler.payload_type for handler in runtime.handlers.for_type(name)]
             for payload_type in [each for each in types if each not in (Any, object, bytes)] or [Any]:

@@ -12,6 +12,7 @@ from pillarbox.brokers import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import messages
+from tests.rabbitmq_broker import bind_queue
 
 SCRIPT = """
 import resource, sys
@@ -49,7 +50,9 @@ def test_publishing_300_mib_uses_less_than_100_mib(
 def test_rabbitmq_publisher_does_not_keep_the_last_batch_of_every_exchange(rabbitmq_url: str) -> None:
     payload = bytes(1_000)
     references_before = sys.getrefcount(payload)
-    with closing(open_publisher(f"{rabbitmq_url}?declare=quorum", timeout=60)) as publisher:
+    for name in ("orders", "payments", "invoices"):
+        bind_queue(rabbitmq_url, name, name)
+    with closing(open_publisher(rabbitmq_url, timeout=60)) as publisher:
         for name in ("orders", "payments", "invoices"):
             (outcome,) = publisher.publish([messages(Topic(name), 1)[0]._replace(payload=payload)])
             assert isinstance(outcome, Confirmed)

@@ -31,13 +31,12 @@ def channel(rabbitmq4_url: str) -> Iterator[BlockingChannel]:
         yield connection.channel()
 
 
-@pytest.mark.parametrize(("destination", "queue"), [(Topic("shop"), "shop"), (Exchange("", "tasks"), "tasks")])
-def test_queue_declared_by_the_relay_has_no_delivery_limit(
-    rabbitmq4_url: str, channel: BlockingChannel, destination: Topic | Exchange, queue: str
-) -> None:
-    with closing(open_publisher(f"{rabbitmq4_url}?declare=quorum", timeout=20)) as publisher:
-        assert publisher.publish([message(destination)]) == [Confirmed()]
-    deliveries = channel.consume(queue, inactivity_timeout=30)
+def test_queue_created_by_a_consumer_has_no_delivery_limit(rabbitmq4_url: str, channel: BlockingChannel) -> None:
+    with closing(RabbitSource(with_api(rabbitmq4_url), "stock", ["shop"])) as source:
+        source.open()
+    with closing(open_publisher(rabbitmq4_url, timeout=20)) as publisher:
+        assert publisher.publish([message(Topic("shop"))]) == [Confirmed()]
+    deliveries = channel.consume("stock.shop", inactivity_timeout=30)
     for _ in range(26):
         method, _, _ = next(deliveries)
         assert method is not None
@@ -45,7 +44,7 @@ def test_queue_declared_by_the_relay_has_no_delivery_limit(
 
 
 def start_consumer(url: str, queue: str) -> None:
-    with closing(RabbitSource(url, "stock", [queue])) as source:
+    with closing(RabbitSource(url, "stock", [f"queue:{queue}"])) as source:
         source.open()
 
 
@@ -123,7 +122,7 @@ def test_a_queue_that_is_declared_again_with_a_limit_is_refused_on_reconnection(
     rabbitmq4_url: str, channel: BlockingChannel
 ) -> None:
     channel.queue_declare("orders", durable=True)
-    with closing(RabbitSource(without_api(rabbitmq4_url), "stock", ["orders"])) as source:
+    with closing(RabbitSource(without_api(rabbitmq4_url), "stock", ["queue:orders"])) as source:
         source.open()
         channel.queue_delete("orders")
         channel.queue_declare("orders", durable=True, arguments=QUORUM)

@@ -67,7 +67,7 @@ def test_a_full_consumer_stops_reading_over_tls_and_stays_connected(node: OwnRab
     url, size = f"{node.tls(ca=ca)}&allow_delivery_limit=*", 500_000
     with closing(open_publisher(url, timeout=30)) as publisher:
         assert publisher.publish([message(QUEUE, payload=b"x" * size) for _ in range(40)]) == [Confirmed()] * 40
-    with closing(RabbitSource(f"{url}&heartbeat=1", "stock", ["events"], prefetch_bytes=size)) as source:
+    with closing(RabbitSource(f"{url}&heartbeat=1", "stock", ["queue:events"], prefetch_bytes=size)) as source:
         source.open()
         time.sleep(13)  # pika checks twice in this time whether the connection is silent.
         assert size <= source.buffered_bytes <= 2 * size

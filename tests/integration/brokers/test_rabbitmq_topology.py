@@ -1,4 +1,4 @@
-"""RabbitMQ exchanges and queues: checked before publishing by default, and declared if the URL requests it."""
+"""RabbitMQ exchanges and queues: the relay checks them before publishing, and never creates them."""
 
 from __future__ import annotations
 
@@ -45,19 +45,18 @@ def test_missing_exchange_is_detected_before_sending_and_is_not_declared(broker:
 
 
 def test_write_permission_is_enough_to_publish(broker: RabbitBroker) -> None:
-    """Checking requires only access to the virtual host. Declaring would require the `configure` permission."""
+    """Checking requires only access to the virtual host."""
     broker.channel.exchange_declare("shop", "fanout")
     broker.channel.queue_bind("events", "shop")
     management = Management.of(broker.direct)
     with management.user(may_write_topic=("shop", ".*"), configure="^$", read="^$") as (user, password):
-        for options, missing in (("", "no exchange"), ("?declare=quorum", "ACCESS_REFUSED")):
-            url = make_url(broker.url).set(username=user, password=password).render_as_string(hide_password=False)
-            with closing(open_publisher(url + options, timeout=5)) as publisher:
-                existing, absent = publisher.publish([message(Topic("shop")), message(Topic("nowhere"))])
-            assert existing == Confirmed()
-            assert isinstance(absent, Rejected)
-            assert (absent.scope, absent.certain) != ("event", True)
-            assert missing in absent.reason
+        url = make_url(broker.url).set(username=user, password=password).render_as_string(hide_password=False)
+        with closing(open_publisher(url, timeout=5)) as publisher:
+            existing, absent = publisher.publish([message(Topic("shop")), message(Topic("nowhere"))])
+    assert existing == Confirmed()
+    assert isinstance(absent, Rejected)
+    assert (absent.scope, absent.certain) != ("event", True)
+    assert "no exchange" in absent.reason
 
 
 def test_connection_lost_during_the_exchange_check_makes_messages_unavailable(broker: RabbitBroker) -> None:
@@ -72,40 +71,11 @@ def test_connection_lost_during_the_exchange_check_makes_messages_unavailable(br
         assert publisher.publish(messages(Topic("shop"), 5)) == [Confirmed()] * 5
 
 
-# Declaring ----------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("kind", ["quorum", "classic"])
-def test_declare_option_creates_missing_exchanges_and_queues(broker: RabbitBroker, kind: str) -> None:
-    with closing(open_publisher(f"{broker.url}?declare={kind}", timeout=10)) as publisher:
-        sent = [*messages(Topic("shop"), 3), *messages(Exchange("", "tasks"), 3), *messages(Topic("other"), 3)]
-        assert publisher.publish(sent) == [Confirmed()] * 9
-        assert publisher.publish(messages(Topic("shop"), 4, keys=2)) == [Confirmed()] * 4
-    shop, tasks = inspect_destinations(broker, Topic("shop"), Exchange("", "tasks"))
-    assert [(queue.name, queue.type, queue.durable) for queue in shop.queues] == [("shop", kind, True)]
-    assert [(queue.name, queue.type, queue.durable) for queue in tasks.queues] == [("tasks", kind, True)]
-    assert broker.channel.queue_declare("shop", passive=True).method.message_count == 7
-
-
-def test_existing_exchanges_and_queues_are_not_changed(broker: RabbitBroker) -> None:
-    broker.channel.exchange_declare("shop", "direct")  # neither durable nor of type topic
-    broker.channel.queue_bind("events", "shop", "thing.happened")
-    outgoing = message(Exchange("shop", "thing.happened"))
+def test_relay_creates_nothing_even_with_the_declare_option(broker: RabbitBroker) -> None:
     with closing(open_publisher(f"{broker.url}?declare=quorum", timeout=10)) as publisher:
-        assert publisher.publish([outgoing, message(QUEUE)]) == [Confirmed()] * 2
-    (shop, events) = inspect_destinations(broker, Topic("shop"), QUEUE)
-    assert [queue.name for queue in shop.queues] == ["events"]
-    assert events.queues[0].type == "classic"
-
-
-def test_conflicting_queue_is_reported_and_does_not_block_other_exchanges(broker: RabbitBroker) -> None:
-    broker.channel.queue_declare("shop", durable=True, arguments={"x-single-active-consumer": True})  # a classic one
-    with closing(open_publisher(f"{broker.url}?declare=quorum", timeout=10)) as publisher:
-        bad, good = publisher.publish([message(Topic("shop")), message(QUEUE)])
-    assert isinstance(bad, Rejected)
-    assert (bad.scope, bad.certain) == ("destination", True)
-    assert "x-queue-type" in bad.reason
-    assert good == Confirmed()
+        outcomes = publisher.publish([message(Topic("shop")), message(Exchange("", "tasks"))])
+    assert [outcome.cause for outcome in outcomes] == ["destination-missing", "unroutable"]
+    assert [found.exists for found in inspect_destinations(broker, Topic("shop"), Exchange("", "tasks"))] == [False] * 2
 
 
 def test_PB_002_unknown_queue_type_is_refused() -> None:

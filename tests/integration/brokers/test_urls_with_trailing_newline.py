@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.services, pytest.mark.timeout(60)]
 
 
 def test_relay_and_consumer_ignore_a_trailing_newline(postgres_url: str, rabbitmq4_url: str) -> None:
-    database, broker = f"{postgres_url}\n", f"{rabbitmq4_url}\n"
+    database, broker = f"{postgres_url}\n", f"{rabbitmq4_url}?declare=classic\n"
     install(database)
     consumer = Consumer("stock", database=database, broker=broker, sources=["orders"])
 
@@ -22,5 +22,5 @@ def test_relay_and_consumer_ignore_a_trailing_newline(postgres_url: str, rabbitm
     with engine.begin() as connection:
         Outbox(bind=engine).add(connection, Event({"n": 1}, type="order.created"), to="orders")
     engine.dispose()
-    with relay_for(database, f"{rabbitmq4_url}?declare=classic\n").started(), consumer.start(timeout=0):
+    with consumer.start(), relay_for(database, f"{rabbitmq4_url}\n").started():
         wait_until(lambda: consumer.stats.applied == 1, 30)

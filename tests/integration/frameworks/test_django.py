@@ -160,6 +160,7 @@ def test_kills_of_producer_relay_and_consumer_leave_one_reservation_for_each_ord
     relay = {"lease": 3, "broker_timeout": 1.4}
     project = Project(tmp_path, database_url, BROKER=f"{rabbitmq_url}?declare=classic", RELAY=relay)
     project.migrate()
+    project.manage("pillarbox", "init")
     project.killed_at("outbox.before-commit:3", *PLACE_THREE)
     assert (count(database_url, "shop_order"), count(database_url, "pillarbox_event")) == (2, 2)
     project.killed_at("outbox.after-commit:3", *PLACE_THREE)

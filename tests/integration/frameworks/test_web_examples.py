@@ -52,6 +52,7 @@ def test_each_worker_runs_a_relay_and_releases_its_leases_at_shutdown(
     )
     if example == "fastapi":
         subprocess.run(python("shop"), check=True, timeout=60, **options)
+    subprocess.run(python("pillarbox --app shop:pillarbox init"), check=True, timeout=60, **options)
     with (
         listening() as (socket, address),
         process(python(f"{server}{socket} --workers {workers} shop:app"), pass_fds=[socket], **options) as serving,

@@ -200,8 +200,15 @@ def test_an_event_with_several_destinations_is_one_event(engine: Engine, pillarb
     assert event.headers == {"h": "1"}
 
 
+def test_on_rabbitmq_a_plain_source_gets_only_its_own_events(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
+    consumer = Consumer("stock", database=engine, broker="amqp://nowhere", sources=["payments"])
+    consumer.on("order.created")(lambda event: None)
+    create_order(engine, 1)
+    assert pillarbox_outbox.deliver_to(consumer).received == 0
+
+
 def test_a_handler_exception_propagates_to_the_test(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
-    consumer = Consumer("stock", database=engine, broker="amqp://nowhere", sources=["stock-queue"])
+    consumer = Consumer("stock", database=engine, broker="amqp://nowhere", sources=["queue:stock"])
 
     @consumer.on("order.created")
     def reserve(event: Received[dict[str, str]], session: Session) -> None:

@@ -15,6 +15,7 @@ from uuid import uuid4
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
+from pillarbox.brokers.rabbitmq.names import QUEUE_PREFIX
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.brokers.url import URL_PATTERN
 from pillarbox.errors import BrokerUnavailableError
@@ -74,6 +75,10 @@ class RabbitSandbox:
         return Exchange(self.exchange, ROUTING_KEY)
 
     def source(self, consumer: str) -> str:
+        """Return the consumer's queue as a source. The sandbox declares it, so that it has the marker and expires."""
+        return QUEUE_PREFIX + self._ensure_queue(consumer)
+
+    def _ensure_queue(self, consumer: str) -> str:
         """Declare the consumer's quorum queue if needed, and return its name. A new queue gets only later messages."""
         queue = consumer if consumer.startswith(f"{self.exchange}.") else f"{self.exchange}.{consumer}"
         if queue not in self._queues:
@@ -116,7 +121,7 @@ class RabbitSandbox:
 
     def consumer_position(self, consumer: str) -> Mapping[str, Any]:
         """Return the numbers of ready and unacknowledged messages in the consumer's queue."""
-        queue = self.source(consumer)
+        queue = self._ensure_queue(consumer)
         with open_channel(self._parsed) as channel:
             counts = _queue_counts(channel, queue)
         return {"queue": queue, **counts, "unacknowledged": self._unacknowledged(queue, counts)}

@@ -1,5 +1,6 @@
 """The RabbitMQ adapter, built on pika."""
 
+from pillarbox.brokers.rabbitmq.names import may_route
 from pillarbox.brokers.registry import BrokerAdapter
 
 ADAPTER = BrokerAdapter(
@@ -8,6 +9,5 @@ ADAPTER = BrokerAdapter(
     subscriptions="pillarbox.brokers.rabbitmq.subscriptions:read_subscriptions",
     client_module="pika",
     requirement="pillarbox[rabbitmq]",
-    # Any destination may reach any queue: that depends on the bindings, which only the broker knows.
-    may_route=lambda destination, source: True,
+    may_route=may_route,
 )

@@ -25,6 +25,7 @@ from pillarbox.events.message import Message
 
 NOT_FOUND: Final = 404
 ACCESS_REFUSED: Final = 403
+RESOURCE_LOCKED: Final = 405  # an exclusive queue, such as that of a debugging tool
 CAUSES_BY_REPLY_CODE: Final[dict[int, Cause]] = {ACCESS_REFUSED: "access-denied", NOT_FOUND: "destination-missing"}
 _PERMANENT: Final = frozenset({311, 406, 501, 502, 503})
 """The reply codes after which a retry cannot succeed.
@@ -42,7 +43,7 @@ def unroutable(message: Message, routing_key: str, reply_text: str) -> Rejected:
     return Rejected(
         f"unroutable ({reply_text}): {exchange} has no queue for routing key {routing_key!r}; bind a queue to it",
         scope="route",
-        cause="destination-missing",
+        cause="unroutable",
     )
 
 

@@ -34,6 +34,7 @@ from tests.integration.core.consumer.test_other_producers import (
 from tests.integration.core.consumer.test_untrusted_headers import BODY, RawKafka, RawNats, RawRabbit
 from tests.integration.core.consumer.test_untrusted_headers import broker as broker
 from tests.integration.ops.debezium.harness import open_debezium_harness
+from tests.rabbitmq_broker import queue_name
 
 
 @pytest.fixture(scope="module")
@@ -122,7 +123,7 @@ def test_events_that_share_an_order_number_as_message_id_are_each_handled_once(
         for order in range(50):
             for event_type in (TYPE, "thing.paid"):
                 properties = pika.BasicProperties(message_id=str(order), type=event_type)
-                broker.channel.basic_publish("", harness.source, BODY, properties)
+                broker.channel.basic_publish("", queue_name(harness.source), BODY, properties)
     consume(harness, consumer, 200)
     assert len(events) == len({event.id for event in events}) == 100
     assert Counter(event.headers["originalId"] for event in events) == {str(order): 2 for order in range(50)}
@@ -179,7 +180,7 @@ def test_equal_ids_on_two_subjects_of_one_pattern_are_different_events(
 @on_rabbitmq
 def test_trace_accepts_the_uuid_that_another_producer_has_sent(harness: ConsumerHarness, broker: RawRabbit) -> None:
     properties = pika.BasicProperties(message_id=str(uuid4()), type=TYPE)
-    broker.channel.basic_publish("", harness.source, BODY, properties)
+    broker.channel.basic_publish("", queue_name(harness.source), BODY, properties)
     consume(harness, harness.recording_consumer(), 1)
     trace = json.loads(run_command(harness, "trace", properties.message_id, "--json"))
     assert [trace["event_id"]] == harness.effects() != [properties.message_id]

@@ -16,6 +16,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from services.waiting import wait_until
 from tests.conformance.test_consumer_rabbitmq import Rabbit
+from tests.rabbitmq_broker import queue_name
 
 MODULE = """
     import time, os
@@ -60,7 +61,9 @@ def test_a_consumer_killed_with_a_large_prefetch_loses_nothing(
     sent = [harness.message(n) for n in range(40)]
     with ExitStack() as processes:
         victim, other = (processes.enter_context(consumer_process(tmp_path)) for _ in range(2))
-        wait_until(lambda: rabbit.channel.queue_declare(harness.source, passive=True).method.consumer_count == 2)
+        wait_until(
+            lambda: rabbit.channel.queue_declare(queue_name(harness.source), passive=True).method.consumer_count == 2
+        )
         harness.send(*sent)
         wait_until(lambda: set(harness.notes()) == {str(victim.pid), str(other.pid)})
         os.kill(victim.pid, signal.SIGKILL)

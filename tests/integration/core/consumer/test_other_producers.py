@@ -24,6 +24,7 @@ from services.layout import Layout
 from tests.conformance.shared_database import shared_database
 from tests.integration.core.consumer.test_untrusted_headers import RawKafka, RawRabbit
 from tests.integration.core.consumer.test_untrusted_headers import broker as broker
+from tests.rabbitmq_broker import queue_name
 
 TYPE = "thing.happened"
 TIME = datetime(2026, 1, 1, tzinfo=UTC)
@@ -75,7 +76,7 @@ def send_cloudevent(broker: Any, source: str, event: CloudEvent, mode: str) -> N
     message = getattr(binding, f"to_{mode}_event")(event)
     if binding is rabbitmq:
         properties = pika.BasicProperties(message.content_type, headers=message.headers)
-        broker.channel.basic_publish("", source, message.body, properties)
+        broker.channel.basic_publish("", queue_name(source), message.body, properties)
     elif binding is kafka:
         headers = {name.encode(): value for name, value in message.headers.items()}
         broker.send_with_headers(source, [(headers, message.value)])

@@ -30,6 +30,7 @@ from tests.conformance.test_sqs import Sqs
 from tests.integration.core.consumer.commands import run_command
 from tests.own_rabbitmq import own_rabbitmq
 from tests.paths import ROOT
+from tests.rabbitmq_broker import queue_name
 from tests.rabbitmq_management import Management, management_address, with_api, without_limit_check
 
 
@@ -74,12 +75,10 @@ def test_a_lease_has_one_owner_until_it_is_released_or_expires(database_url: str
 
 
 def test_replicas_on_a_declared_queue_need_no_lease(rabbit: Rabbit, engine: Engine) -> None:
-    rabbit.broker += "&declare=quorum"
     harness = ConsumerHarness(rabbit, engine)
-    harness.send(harness.message(0, destination="orders"))
     first, second = (harness.recording_consumer("stock", sources=["orders"]) for _ in range(2))
     with first.start(), second.start():
-        harness.send(*(harness.message(n, destination="orders") for n in range(1, 20)))
+        harness.send(*(harness.message(n, destination="orders") for n in range(20)))
         wait_until(lambda: len(harness.notes()) == 20)
         wait_until(lambda: json.loads(run_command(harness, "status", "--json"))["consumers"][0]["members"] == 2)
     assert (first.stats.applied, second.stats.applied) == (20, 0)
@@ -132,7 +131,7 @@ def test_a_standard_sqs_queue_is_reported(sqs_url: str, engine: Engine, caplog: 
 def test_a_consumer_waits_for_another_client_of_its_queue(rabbit: Rabbit, engine: Engine) -> None:
     harness, other = ConsumerHarness(rabbit, engine), rabbit.connection.channel()
     other.basic_qos(prefetch_count=1)
-    other.basic_consume(harness.source, lambda *_: None)
+    other.basic_consume(queue_name(harness.source), lambda *_: None)
     harness.send(harness.message(1), harness.message(2))
     consumer = harness.recording_consumer()
     with consumer.start():
@@ -148,7 +147,7 @@ def waiting_for_unsubscribed_client(rabbit: Rabbit, harness: ConsumerHarness) ->
     harness.send(harness.message(1), harness.message(2))
     other = rabbit.connection.channel()
     other.basic_qos(prefetch_count=1)
-    next(other.consume(harness.source, inactivity_timeout=30))
+    next(other.consume(queue_name(harness.source), inactivity_timeout=30))
     consumer = harness.recording_consumer()
     with consumer.start():
         wait_until(lambda: "another client stops reading" in str(consumer.health().problems))
@@ -206,12 +205,12 @@ def test_a_policy_that_discards_events_is_reported(
 ) -> None:
     harness = ConsumerHarness(rabbit, engine)
     with harness.recording_consumer("stock").start():
-        Management.of(rabbit.broker).set_policy(harness.source, wait=True, **{setting: 9000})
+        Management.of(rabbit.broker).set_policy(queue_name(harness.source), wait=True, **{setting: 9000})
         wait_until(lambda: text in run_command(harness, "status"), interval=0.5)
     with harness.recording_consumer("stock").start():
         assert text in caplog.text
         wait_until(lambda: text in run_command(harness, "doctor", "--only", "consumer-order", "--json"))
-        rabbit.broker += f"&allow_discard={harness.source}"
+        rabbit.broker += f"&allow_discard={queue_name(harness.source)}"
         assert text not in run_command(harness, "status")
 
 
@@ -244,11 +243,9 @@ def test_the_guides_consistent_hash_exchange_divides_the_keys_in_order(engine: E
         rabbit = Rabbit(node.url)
         stack.callback(rabbit.connection.close)
         rabbit.broker = f"{without_limit_check(node.url)}&management={node.management}"
-        rabbit.channel.exchange_declare("orders", "topic", durable=True)
-        arguments = {"x-queue-type": "quorum", "x-single-active-consumer": True}
-        exec(recipe, {"channel": rabbit.channel, "arguments": arguments})
+        exec(recipe, {"channel": rabbit.channel, "major_version": 3})
         harness = ConsumerHarness(rabbit, engine)
-        consumers = [harness.recording_consumer("stock", sources=[f"stock.orders.{n % 3}"]) for n in range(6)]
+        consumers = [harness.recording_consumer("stock", sources=[f"queue:stock.orders.{n % 3}"]) for n in range(6)]
         active = [stack.enter_context(consumer.start()) for consumer in consumers][:3]
         messages = [harness.message(n, key=f"k{n % 30}", destination="orders") for n in range(600)]
         harness.send(*messages[:300])

@@ -18,6 +18,7 @@ from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from pillarbox_lab.proxy import FaultProxy
 from tests.conformance.test_consumer_rabbitmq import Rabbit
+from tests.rabbitmq_broker import queue_name
 
 
 @dataclass
@@ -108,10 +109,10 @@ def test_consumer_resumes_after_a_broker_outage(proxied: ProxiedBroker) -> None:
 def test_recreated_queue_is_consumed_again(proxied: ProxiedBroker) -> None:
     consumer, source = proxied.consumer(), proxied.harness.source
     with consumer.start() as running:
-        proxied.rabbit.channel.queue_delete(source)
+        proxied.rabbit.channel.queue_delete(queue_name(source))
         time.sleep(0.2)
-        proxied.rabbit.channel.queue_declare(source, durable=True)
-        proxied.rabbit.channel.queue_bind(source, source)
+        proxied.rabbit.channel.queue_declare(queue_name(source), durable=True)
+        proxied.rabbit.channel.queue_bind(queue_name(source), source)
         proxied.harness.send(proxied.harness.message(1))
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
 

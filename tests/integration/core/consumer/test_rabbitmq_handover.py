@@ -37,7 +37,7 @@ def test_the_successor_of_a_stopped_consumer_keeps_the_order_of_each_key(
     sent, some_applied = threading.Event(), threading.Event()
 
     def make_consumer(name: str) -> Consumer:
-        consumer = harness.consumer("stock", sources=["things"], broker=without_limit_check(each_rabbitmq_url))
+        consumer = harness.consumer("stock", sources=["queue:things"], broker=without_limit_check(each_rabbitmq_url))
 
         @consumer.on("thing.happened", atomic=True)
         def handle(event: Received[Thing]) -> None:

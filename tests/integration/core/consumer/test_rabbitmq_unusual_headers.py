@@ -8,6 +8,7 @@ from pika import BasicProperties
 from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from tests.conformance.test_consumer_rabbitmq import Rabbit
+from tests.rabbitmq_broker import queue_name
 
 INVALID_UTF8 = b"\xff\xfe"
 
@@ -29,7 +30,7 @@ def test_message_with_unusual_headers_is_delivered_and_blocks_no_others(
     source = RabbitSource(rabbitmq_url, harness.consumer, [harness.source], prefetch=1)
     source.open()
     for headers in (unusual_headers, {"n": "2"}):
-        rabbit.channel.basic_publish("", harness.source, b"{}", BasicProperties(headers=headers))
+        rabbit.channel.basic_publish("", queue_name(harness.source), b"{}", BasicProperties(headers=headers))
     (first,) = fetch(source, 1)
     source.acknowledge([first])
     (second,) = fetch(source, 1)

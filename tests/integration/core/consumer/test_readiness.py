@@ -64,7 +64,7 @@ def test_not_ready_while_rabbitmq_is_unavailable(sqlite_url: str, rabbitmq_url: 
     with pika.BlockingConnection(pika.URLParameters(rabbitmq_url)) as connection:
         connection.channel().queue_declare("orders", durable=True)
     with proxied(rabbitmq_url) as (proxy, url):
-        assert_not_ready_during_outage(proxy, sqlite_url, url, "orders")
+        assert_not_ready_during_outage(proxy, sqlite_url, url, "queue:orders")
 
 
 @pytest.mark.long

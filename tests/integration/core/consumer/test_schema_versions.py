@@ -96,7 +96,7 @@ def test_old_versions_are_upcast_through_postgresql_and_kafka(
 def test_old_versions_are_upcast_through_mysql_and_rabbitmq(mysql_url: str, rabbitmq_url: str) -> None:
     with pika.BlockingConnection(pika.URLParameters(rabbitmq_url)) as connection:
         connection.channel().queue_declare("orders", durable=True)
-    assert_all_versions_are_upcast(mysql_url, rabbitmq_url, Exchange("", "orders"), "orders")
+    assert_all_versions_are_upcast(mysql_url, rabbitmq_url, Exchange("", "orders"), "queue:orders")
 
 
 def newer_version_message(n: int) -> tuple[bytes, dict[str, str]]:

@@ -158,8 +158,8 @@ def test_a_new_consumer_reports_that_earlier_messages_were_deleted(
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq"], indirect=True)
-def test_a_broker_without_history_refuses_to_start_at_the_latest_event(broker: Any, database: Engine) -> None:
-    with pytest.raises(InvalidConsumerError, match="no history"):
+def test_an_existing_queue_refuses_to_start_at_the_latest_event(broker: Any, database: Engine) -> None:
+    with pytest.raises(InvalidConsumerError, match="reads the existing queue"):
         consume(ConsumerHarness(broker, database), "mail", 0)
 
 

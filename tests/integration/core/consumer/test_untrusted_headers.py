@@ -26,6 +26,7 @@ from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_nats import Nats
 from tests.conformance.test_consumer_rabbitmq import Rabbit
+from tests.rabbitmq_broker import queue_name
 
 Headers = dict[bytes, bytes]
 
@@ -65,7 +66,7 @@ class RawRabbit(Rabbit):
     def send_with_headers(self, source: str, messages: list[tuple[Headers, bytes]]) -> None:
         for headers, body in messages:
             fields = {name: length_prefixed(b"S", value) for name, value in headers.items()}
-            self.channel.basic_publish("", source, body, RawProperties(fields))
+            self.channel.basic_publish("", queue_name(source), body, RawProperties(fields))
 
 
 class RawKafka(Kafka):
@@ -216,7 +217,9 @@ def test_amqp_values_of_every_type_are_delivered(broker: RawRabbit) -> None:
     ]
     for number, table in enumerate(tables):
         # The lowest flag announces more flags, which RabbitMQ ignores.
-        broker.channel.basic_publish("", harness.source, b"%d" % number, RawProperties(table, flags=number % 2))
+        broker.channel.basic_publish(
+            "", queue_name(harness.source), b"%d" % number, RawProperties(table, flags=number % 2)
+        )
     with harness.member() as member:
         first = fetch(member, len(tables))
     assert first[2].headers == {"large": "1e+30", "fraction": "3.75"}
@@ -237,7 +240,7 @@ def test_undecodable_amqp_messages_become_dead_letters_and_block_no_others(
     harness = ConsumerHarness(broker, database)
     undecodable = [nested_too_deeply(number) for number in range(5)]  # more than the prefetch limit
     for number, properties in enumerate(undecodable):
-        broker.channel.basic_publish("", harness.source, b"body", properties)
+        broker.channel.basic_publish("", queue_name(harness.source), b"body", properties)
         broker.send_with_headers(harness.source, [(event(b"e-%d" % number), BODY)])
     consumer = harness.recording_consumer(broker_options={"prefetch": 2})
     with consumer.start() as running:
@@ -258,7 +261,9 @@ def test_acknowledging_later_messages_does_not_cover_an_undecodable_one(
 ) -> None:
     harness = SourceHarness(broker)
     for body in (b"1", b"2", b"undecodable", b"4", b"5"):
-        broker.channel.basic_publish("", harness.source, body, properties if body == b"undecodable" else None)
+        broker.channel.basic_publish(
+            "", queue_name(harness.source), body, properties if body == b"undecodable" else None
+        )
     with harness.member() as member:
         member.acknowledge([message for message in fetch(member, 5) if message.body != b"undecodable"])
     wait_until(lambda: broker.unacknowledged(harness.source, harness.consumer) == 1)

@@ -21,6 +21,7 @@ from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_event
 from services.waiting import wait_until
+from tests.rabbitmq_broker import bind_queue
 from tests.rabbitmq_management import without_limit_check
 
 MIB = 1 << 20
@@ -58,9 +59,10 @@ def test_events_that_together_exceed_the_memory_limit_are_published_and_consumed
         with Session(engine) as session, session.begin():
             film = Event({"frames": "x" * SIZE}, type="film.cut", aggregate=("film", str(number)))
             outbox.add(session, film, to=["films", "others"][number % 2])
-    broker = f"{rabbitmq_url}?declare=quorum"
+    for name in ("films", "others"):
+        bind_queue(rabbitmq_url, name, f"stock.{name}")
     pillarbox = [sys.executable, "-m", "pillarbox"]
-    relay = [*pillarbox, "relay", "--database", database, "--broker", broker, "--until-empty", "--timeout", "90"]
+    relay = [*pillarbox, "relay", "--database", database, "--broker", rabbitmq_url, "--until-empty", "--timeout", "90"]
     subprocess.run(relay, preexec_fn=limit_memory(RELAY_LIMIT), check=True, timeout=120)
     (tmp_path / "stock.py").write_text(MODULE.format(database=database, broker=without_limit_check(rabbitmq_url)))
     environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
@@ -89,7 +91,7 @@ def test_rabbitmq_consumer_buffers_no_more_than_its_prefetch_limit(each_rabbitmq
             channel.queue_declare(queue, durable=True)
             for _ in range(10):
                 channel.basic_publish("", queue, b"x" * MIB)
-    source = RabbitSource(each_rabbitmq_url, "stock", queues, prefetch_bytes=2 * MIB)
+    source = RabbitSource(each_rabbitmq_url, "stock", [f"queue:{queue}" for queue in queues], prefetch_bytes=2 * MIB)
     source.open()
     peak = received = 0
     deadline = time.monotonic() + 60

@@ -83,8 +83,8 @@ def test_one_trace_goes_from_the_request_to_the_handler(
         with pika.BlockingConnection(pika.URLParameters(broker_url)) as connection:
             channel = connection.channel()
             channel.exchange_declare(source, "topic", durable=True)
-            channel.queue_declare(source, durable=True)
-            channel.queue_bind(source, source, "#")
+            channel.queue_declare("orders.orders", durable=True)
+            channel.queue_bind("orders.orders", source, "#")
     consumer = Consumer(source, database=shop.database, broker=broker_url, sources=[source])
 
     @consumer.on("order.created")

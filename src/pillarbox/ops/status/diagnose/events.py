@@ -31,7 +31,7 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
         )
         commands = [join(["pillarbox", "failures", "list", "--destination", name])]
         # Kafka answers "not authorized" for a topic that does not exist, unless the user may use that name.
-        if cause != "too-few-replicas" and (intended := find_intended(name, known)):
+        if cause not in ("too-few-replicas", "unroutable") and (intended := find_intended(name, known)):
             advice = gettext(
                 "Did you mean {intended!r}? Then correct the application and redirect the waiting events."
                 " Otherwise: {fix}",
@@ -39,13 +39,18 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
                 fix=fix,
             )
             commands.insert(0, join(["pillarbox", "redirect", name, intended, "--reason", "TEXT"]))
+        evidence = [error]
+        if cause == "unroutable":  # Each routing key has its own error. The runbook is that of a missing destination.
+            unroutable = (group for group in facts.failures if (group.destination, group.cause) == (name, cause))
+            evidence = [*dict.fromkeys([error, *(group.error for group in unroutable)])][:MAX_FINDINGS_PER_CAUSE]
+            cause = "destination-missing"
         yield Finding(
             cause,
             "critical",
             title,
             advice,
             commands,
-            evidence=[error],
+            evidence=evidence,
             since=since,
             events=backlog.waiting if backlog else None,
             keys=backlog.keys if backlog else None,
@@ -82,8 +87,11 @@ def _describe_outage(name: str, cause: str) -> tuple[str, str]:
             return title, gettext("Grant the permission to the relay's user.")
         case "destination-missing":
             title = gettext("Destination {name!r} does not exist on the broker", name=name)
-            fix = gettext("Create the topic, stream or queue. On RabbitMQ, create the exchange and bind a queue to it.")
+            fix = gettext("Create the topic, stream or queue. On RabbitMQ, run `pillarbox init` for its consumers.")
             return title, fix
+        case "unroutable":
+            title = gettext("No queue accepts some events of the exchange {name!r}", name=name)
+            return title, gettext("Bind a queue to the routing key, or run `pillarbox init` for the consumers.")
         case "too-few-replicas":
             title = gettext("Destination {name!r} has too few replicas", name=name)
             return title, gettext("Restart the brokers that are down.")

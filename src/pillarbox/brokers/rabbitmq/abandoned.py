@@ -1,0 +1,76 @@
+"""Finds the queues that a retired consumer leaves behind. `pillarbox retire` lists them, and deletes none."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterator
+from shlex import join
+from typing import Final, NamedTuple
+
+from pillarbox.brokers.rabbitmq.declaring import matches_everything
+from pillarbox.brokers.rabbitmq.inspection import ManagementApi
+from pillarbox.brokers.rabbitmq.subscriptions import count_queues
+from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
+from pillarbox.errors import PillarboxError
+
+_TIMEOUT_SECONDS: Final = 10.0
+
+
+class AbandonedQueues(NamedTuple):
+    """The command that deletes each queue, and what to know before running those commands."""
+
+    commands: list[str]
+    warnings: list[str]
+
+
+def find_abandoned_queues(url: str, consumer: str, known: Collection[str], in_use: Collection[str]) -> AbandonedQueues:
+    """Return the consumer's queues that exist and that nobody reads. A failure becomes a warning.
+
+    Args:
+        url: The broker's URL.
+        consumer: The consumer's name.
+        known: The queues that the consumer has reported. The management API adds those of its earlier sources.
+        in_use: The queues that a consumer still needs, even if that consumer is not running.
+    """
+    parsed = parse_rabbitmq_url(url, connect_timeout=_TIMEOUT_SECONDS / 2)
+    api, queues, warnings = ManagementApi(parsed, time.monotonic() + _TIMEOUT_SECONDS), set(known), []
+    try:
+        queues.update(_list_own_queues(api, consumer))
+    except PillarboxError as error:
+        warnings.append(f"The consumer may have further queues: {error.message}")
+    try:
+        counts, problem = count_queues(parsed, sorted(queues.difference(in_use)), _TIMEOUT_SECONDS)
+        if problem:
+            warnings.append(f"Not all queues were checked: {problem}.")
+        queues = {queue for queue, (consumers, _) in counts.items() if not consumers}
+    except PillarboxError as error:
+        return AbandonedQueues([], [f"The consumer's queues could not be listed: {error.message}"])
+    try:
+        warnings += _warn_about_last_queues(ManagementApi(parsed, time.monotonic() + _TIMEOUT_SECONDS), queues)
+    except PillarboxError as error:
+        warnings.append(f"If you delete an exchange's last queue, its events wait in the outbox: {error.message}")
+    virtual_host = parsed.nodes.virtual_host
+    commands = [join(["rabbitmqctl", "delete_queue", "-p", virtual_host, queue]) for queue in sorted(queues)]
+    return AbandonedQueues(commands, warnings)
+
+
+def _list_own_queues(api: ManagementApi, consumer: str) -> Iterator[str]:
+    """Yield the queues named ``CONSUMER.EXCHANGE`` that are bound to that exchange."""
+    for queue in api.arguments("queues"):
+        if queue.startswith(f"{consumer}.") and queue.removeprefix(f"{consumer}.") in _find_exchanges(api, queue):
+            yield queue
+
+
+def _find_exchanges(api: ManagementApi, queue: str) -> set[str]:
+    return {binding["source"] for binding in api.get("queues", queue, "bindings") or () if binding["source"]}
+
+
+def _warn_about_last_queues(api: ManagementApi, queues: Collection[str]) -> Iterator[str]:
+    for name in sorted({exchange for queue in queues for exchange in _find_exchanges(api, queue)}):
+        exchange, bindings = api.get("exchanges", name), api.get("exchanges", name, "bindings/source") or ()
+        others = (binding for binding in bindings if binding["destination"] not in queues)
+        if exchange and not any(matches_everything(exchange["type"], binding) for binding in others):
+            yield (
+                f"No other queue receives all events of the exchange {name!r}. After the deletion, an event without a"
+                " queue waits in the outbox, and so do the later events of its key. Stop publishing such events first."
+            )

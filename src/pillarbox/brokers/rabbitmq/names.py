@@ -1,0 +1,53 @@
+"""Maps a consumer's sources to RabbitMQ queues. This module does not import pika.
+
+A *plain* source, such as ``orders``, is an exchange, which each consumer reads through a queue of its own.
+The source ``queue:invoices`` is the existing queue ``invoices``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from pillarbox.errors import InvalidConsumerError
+
+SCHEMES: Final = ("amqp", "amqps")
+QUEUE_PREFIX: Final = "queue:"
+_MAX_NAME_BYTES: Final = 255  # AMQP 0-9-1 encodes a queue's name as a short string
+
+
+def is_plain(source: str) -> bool:
+    return not source.startswith(QUEUE_PREFIX)
+
+
+def queue_of(consumer: str, source: str) -> str:
+    """Return the name of the queue from which a consumer reads a source.
+
+    >>> queue_of("stock", "orders"), queue_of("stock", "queue:invoices")
+    ('stock.orders', 'invoices')
+    """
+    return f"{consumer}.{source}" if is_plain(source) else source.removeprefix(QUEUE_PREFIX)
+
+
+def map_queues(consumer: str, sources: Sequence[str]) -> dict[str, str]:
+    """Return the consumer's sources by the names of their queues. Raise InvalidConsumerError if a name is unusable."""
+    sources_by_queue: dict[str, str] = {}
+    for source in sources:
+        queue = queue_of(consumer, source)
+        if not 1 <= len(queue.encode()) <= _MAX_NAME_BYTES:
+            raise InvalidConsumerError(
+                f"The consumer {consumer!r} would read {source!r} from the queue {queue!r}, which is not a valid name.",
+                fix=f"Choose names that give the queue a name of 1 to {_MAX_NAME_BYTES} bytes.",
+            )
+        if sources_by_queue.setdefault(queue, source) != source:
+            raise InvalidConsumerError(
+                f"The sources {sources_by_queue[queue]!r} and {source!r} of the consumer {consumer!r} are both the"
+                f" queue {queue!r}.",
+                fix="Remove one of them.",
+            )
+    return sources_by_queue
+
+
+def may_route(destination: str, source: str) -> bool:
+    """Any destination may reach an existing queue, because only the broker knows that queue's bindings."""
+    return destination == source or not is_plain(source)

@@ -1,0 +1,191 @@
+"""On RabbitMQ, a source means what it means on other brokers: each consumer receives every event."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any
+
+import pika
+import pytest
+from sqlalchemy import make_url
+
+from pillarbox import Event, Outbox
+from pillarbox.db.connections.engines import relay_engine
+from pillarbox_lab.proxy import FaultProxy
+from services.waiting import wait_until
+from tests.acceptance.processes import Cli
+from tests.acceptance.shop import Shop
+from tests.paths import ROOT
+from tests.rabbitmq_broker import bind_queue
+from tests.rabbitmq_management import Management, with_api
+
+APPLICATION = """
+from sqlalchemy import Connection, text
+from pillarbox import Pillarbox, Received
+
+pillarbox = Pillarbox({database!r}, broker={broker!r})
+
+def add_consumer(name, source, broker=None):
+    def record(event: Received, connection: Connection):
+        row = dict(name=name, source=event.source, n=event.payload["n"])
+        connection.execute(text("INSERT INTO handled (consumer, source, n) VALUES (:name, :source, :n)"), row)
+
+    consumer = pillarbox.consumer(name, sources=[source], broker=broker)
+    for event_type in ("order.created", "order.viewed"):
+        consumer.on(event_type)(record)
+
+for arguments in {consumers!r}:
+    add_consumer(*arguments)
+"""
+APP = ("--app", "shop:pillarbox")
+BOTH = [("stock", "orders"), ("billing", "orders")]
+
+
+@dataclass
+class Service:
+    """An application whose consumers record the events of one key. `url` has no options."""
+
+    cli: Cli
+    shop: Shop
+    url: str
+    added: int = 0
+
+    def deploy(self, consumers: list[tuple[str, ...]], broker: str | None = None) -> None:
+        text = APPLICATION.format(database=self.shop.database, broker=broker or self.shop.broker, consumers=consumers)
+        (self.cli.folder / "shop.py").write_text(text)
+
+    def add(self, *event_types: str) -> None:
+        engine = relay_engine(self.shop.database)
+        with engine.begin() as connection:
+            for event_type in event_types:
+                Outbox().add(connection, Event({"n": self.added}, type=event_type, aggregate=("order", 1)), to="orders")
+                self.added += 1
+        engine.dispose()
+
+    def handled(self, consumer: str) -> list[int]:
+        return [n for (n,) in self.shop.rows(f"SELECT n FROM handled WHERE consumer = '{consumer}' ORDER BY id")]
+
+    def status(self) -> Any:
+        return self.cli.run(*APP, "status", "--json").json
+
+
+def make_service(cli: Cli, database: str, url: str) -> Service:
+    shop = Shop.create(database, with_api(url))
+    shop.execute("CREATE TABLE handled (id SERIAL, consumer TEXT, source TEXT, n INTEGER)")
+    return Service(cli, shop, url)
+
+
+@pytest.fixture
+def on_each_version(cli: Cli, postgres_url: str, each_rabbitmq_url: str) -> Service:
+    return make_service(cli, postgres_url, each_rabbitmq_url)
+
+
+@pytest.fixture
+def service(cli: Cli, postgres_url: str, rabbitmq4_url: str) -> Service:
+    return make_service(cli, postgres_url, rabbitmq4_url)
+
+
+def test_two_consumers_of_one_source_both_get_the_backlog_and_every_type(on_each_version: Service) -> None:
+    service = on_each_version
+    service.deploy(BOTH)
+    service.add(*["order.created", "order.viewed"] * 5)
+    with service.cli.started(*APP, "run") as running:
+        running.until(lambda: len(service.handled("stock") + service.handled("billing")) == 20, timeout=60)
+        running.process.terminate()
+        log = running.ended().err
+    assert service.handled("stock") == service.handled("billing") == [*range(10)]
+    assert service.shop.rows("SELECT DISTINCT source FROM handled") == [("orders",)]
+    assert "no earlier events" not in log
+
+
+def test_with_a_typed_binding_another_type_waits_and_status_names_its_routing_key(on_each_version: Service) -> None:
+    service = on_each_version
+    bind_queue(service.url, "orders", "created", "order.created")
+    service.deploy([("stock", "queue:created")])
+    service.add("order.created", "order.viewed", "order.created")
+    with service.cli.started(*APP, "run") as running:
+        outage = "SELECT 1 FROM pillarbox_hold WHERE cause IS NOT NULL"
+        running.until(lambda: service.handled("stock") and service.shop.rows(outage), timeout=60)
+        (finding,) = [item for item in service.status()["findings"] if item["cause"] == "destination-missing"]
+        assert finding["title"] == "No queue accepts some events of the exchange 'orders'"
+        assert "exchange 'orders' has no queue for routing key 'order.viewed'" in finding["evidence"][0]
+        assert service.handled("stock") == [0]
+        bind_queue(service.url, "orders", "created", "order.viewed")
+        running.until(lambda: service.handled("stock") == [0, 1, 2], timeout=60)
+
+
+@pytest.fixture
+def documented_users(on_each_version: Service) -> Iterator[dict[str, str]]:
+    """Create the users of the guide's commands, and provide their URLs by name."""
+    guide = (ROOT / "docs/guides/rabbitmq.md").read_text().replace("\\\n", "")
+    tags = dict(re.findall(r"rabbitmqctl set_user_tags (\w+) (\w+)", guide))
+    api, urls = Management.of(on_each_version.url), {}
+    with ExitStack() as stack:
+        for arguments in re.findall(r"rabbitmqctl set_permissions -p shop (.*)", guide):
+            name, *patterns = shlex.split(arguments)
+            user, password = stack.enter_context(api.user_with(*patterns, tags=tags.get(name, "")))
+            url = make_url(on_each_version.url).set(username=user, password=password)
+            urls[name] = with_api(url.render_as_string(hide_password=False))
+        yield urls
+
+
+def test_the_documented_permissions_are_enough(on_each_version: Service, documented_users: dict[str, str]) -> None:
+    service = on_each_version
+    service.deploy([("stock", "orders", documented_users["stock"])], broker=documented_users["relay"])
+    service.add("order.created", "order.viewed")
+    with service.cli.started(*APP, "run") as running:
+        running.until(lambda: service.handled("stock") == [0, 1], timeout=60)
+        running.process.terminate()
+        log = running.ended().err
+    assert not re.search("WARNING|ERROR", log), log
+
+
+@pytest.mark.long
+def test_init_creates_the_queues_and_status_shows_them_without_inventing_consumers(service: Service) -> None:
+    service.deploy(BOTH[:1])
+    assert "Created the queue 'stock.orders'" in service.cli.run(*APP, "init").out
+    service.deploy([("amq", "orders"), *BOTH])  # RabbitMQ reserves the names that start with "amq."
+    failed, again = (service.cli.run(*APP, "init") for _ in range(2))
+    assert failed.code != 0
+    assert "Create the durable queue 'amq.orders'" in failed.err
+    assert re.search(r"'billing.orders' .* no earlier events.* runbook new-consumer", failed.out)
+    assert "no earlier events" not in again.out
+
+    service.add("order.created", "order.viewed")
+    with service.cli.started(*APP, "run", "amq", "stock") as running:  # The failure stops only `amq`.
+        running.until(lambda: service.handled("stock") == [0, 1], timeout=60)
+    (unread,) = [item for item in service.status()["consumers"] if item["source"] != "orders"]
+    assert (unread["consumer"], unread["source"], unread["waiting"]) == (None, "queue:billing.orders", 2)
+
+
+@pytest.mark.long
+def test_both_consumers_get_the_backlog_if_the_broker_starts_after_them(service: Service) -> None:
+    url = make_url(service.url)
+    with FaultProxy(url.host, url.port) as proxy:
+        proxy.refuse()
+        service.deploy(BOTH, broker=service.shop.broker.replace(f":{url.port}/", f":{proxy.port}/", 1))
+        service.add(*["order.created"] * 10)
+        with service.cli.started(*APP, "run") as running:
+            wait_until(lambda: service.shop.rows("SELECT 1 FROM pillarbox_relay"), 60)
+            proxy.heal()
+            running.until(lambda: service.handled("stock") == service.handled("billing") == [*range(10)], timeout=60)
+
+
+@pytest.mark.long
+def test_retire_lists_the_abandoned_queues_and_warns_about_the_last_one(service: Service) -> None:
+    service.deploy(BOTH)
+    assert service.cli.run(*APP, "run", "--until-empty").code == 0
+    service.add("order.created")
+    assert service.cli.run(*APP, "relay", "--until-empty").code == 0
+    backlog = {item["consumer"]: item["waiting"] for item in service.status()["consumers"]}
+    assert backlog == {"stock": 1, "billing": 1}
+    with pika.BlockingConnection(pika.URLParameters(service.url)) as connection:
+        for name, is_last in (("stock", False), ("billing", True)):
+            output = service.cli.run(*APP, "retire", name, "--reason", "removed").out
+            assert re.findall(r"rabbitmqctl delete_queue -p \S+ (\S+)", output) == [f"{name}.orders"]
+            assert ("No other queue receives all events of the exchange 'orders'" in output) == is_last
+            assert connection.channel().queue_delete(f"{name}.orders").method.message_count == 1
