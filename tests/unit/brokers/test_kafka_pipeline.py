@@ -95,6 +95,19 @@ def test_next_batch_is_produced_while_the_previous_one_is_in_flight() -> None:
     assert kinds(wait_for(first_batch)) == kinds(wait_for(second_batch)) == [Confirmed] * 6
 
 
+def test_batch_whose_wait_raised_does_not_fail_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = Harness(PausableProducer())
+    (first_batch,) = harness.begin(batches()[0])
+    monkeypatch.setattr(harness.first, "flush", lambda timeout: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        first_batch(0.01)
+    monkeypatch.undo()
+    (second_batch,) = harness.begin(batches()[1])
+    assert second_batch(0.01) is None, "the publisher still waits for the first batch"
+    harness.first.responds = True
+    assert kinds(wait_for(second_batch)) == [Confirmed] * 6
+
+
 def test_waiting_for_a_later_batch_also_completes_the_earlier_ones() -> None:
     harness = Harness(PausableProducer())
     first_batch, second_batch = harness.begin(*batches())
