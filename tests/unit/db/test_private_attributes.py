@@ -79,6 +79,16 @@ def test_sqlalchemy_can_share_an_engines_listeners_with_a_copy() -> None:
     assert copy.pool is not engine.pool
 
 
+def test_sqlalchemy_can_keep_the_listeners_of_the_engine_class_from_a_copy() -> None:
+    connected: list[Connection] = []
+    event.listen(Engine, "engine_connect", listener := lambda connection: connected.append(connection))
+    try:
+        with private_sqlalchemy.copy_engine_without_pool(create_engine("sqlite://")).connect() as connection:
+            assert connected == [connection], "_sa_propagate_class_events has no effect"
+    finally:
+        event.remove(Engine, "engine_connect", listener)
+
+
 def test_sqlalchemy_lists_the_binds_and_shards_of_a_session() -> None:
     engine = create_engine("sqlite://")
     assert private_sqlalchemy.get_session_binds(Session(binds={outbox_event: engine})) == [engine]
