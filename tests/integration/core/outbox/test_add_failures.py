@@ -190,7 +190,9 @@ from sqlalchemy.orm import Session
 from tests.integration.shop import open_engine, order_created
 
 engine, name = open_engine(sys.argv[1]), sys.argv[2]
-outbox = Outbox(engine)
+if sys.argv[3] == "only opened":  # This precedes the outbox, which does not know the engine either.
+    engine.connect().close()
+outbox = Outbox()
 
 
 def add():
@@ -222,8 +224,6 @@ def add_on_new_connection():
 
 if sys.argv[3] == "used":
     add()
-else:
-    engine.connect().close()
 fork(add_on_inherited_connection)
 fork(add_on_new_connection)
 add()  # the parent can still use the connection that the first child inherited
@@ -235,7 +235,7 @@ def test_a_connection_used_before_a_fork_is_refused_in_the_child_and_still_works
     check_fork(engine, "used")
 
 
-@on_drivers("mysql-pymysql")
+@on_drivers("postgres-psycopg", "mysql-pymysql")
 def test_a_connection_only_opened_before_a_fork_is_refused_in_the_child(engine: Engine) -> None:
     check_fork(engine, "only opened")
 

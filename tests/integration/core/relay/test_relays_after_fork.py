@@ -85,6 +85,7 @@ from pillarbox import Event, Outbox, relay_for, sqlite_engine
 from sqlalchemy.orm import Session
 
 engine = sqlite_engine({database!r})
+engine.connect().close()  # as create_all() does
 outbox = Outbox(bind=engine)
 relay = relay_for({database!r}, {broker!r})      # the mistake: with --preload this is made before the fork
 
@@ -108,12 +109,12 @@ def test_gunicorn_with_preload_runs_a_relay_per_worker_and_refuses_the_preloaded
     urls: tuple[str, str], tmp_path: Path
 ) -> None:
     database, broker = urls
-    (tmp_path / "shop_wsgi.py").write_text(APPLICATION.format(database=database, broker=broker))
+    (tmp_path / "shop.py").write_text(APPLICATION.format(database=database, broker=broker))
     examples = dict(blocks(ROOT / "docs" / "operations" / "deployment.md"))
     (tmp_path / "gunicorn.conf.py").write_text(examples["file: gunicorn.conf.py"])
     env = os.environ | {"PILLARBOX_DATABASE": database, "PILLARBOX_BROKER": broker}
     port = free_port()
-    command = ["-m", "gunicorn", "--preload", "--workers", "2", "--bind", f"127.0.0.1:{port}", "shop_wsgi:app"]
+    command = ["-m", "gunicorn", "--preload", "--workers", "2", "--bind", f"127.0.0.1:{port}", "shop:app"]
     with (tmp_path / "gunicorn.log").open("wb") as log:
         server = subprocess.Popen([sys.executable, *command], cwd=tmp_path, env=env, stdout=log, stderr=log)
     engine = relay_engine(database)
