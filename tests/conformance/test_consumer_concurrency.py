@@ -14,7 +14,6 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.consumer.parking.claiming import LeaseRenewer
-from pillarbox.core.consumer.parking.failure_handling import MAX_DEADLOCKS
 from pillarbox.effects import MANUAL, Effects
 from pillarbox.events.message import PACKED
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, unique_names, write_effect
@@ -106,25 +105,6 @@ def test_deadlock_is_retried_at_once_and_is_not_an_attempt(harness: ConsumerHarn
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied == 2, WAIT)
     assert (attempts, sorted(harness.notes()), consumer.stats.retried) == ([1, 1, 1], ["0", "1"], 0)
-
-
-def test_repeated_deadlocks_count_as_one_attempt(harness: ConsumerHarness) -> None:
-    consumer, attempts = harness.consumer(retry=AN_HOUR), list[int]()
-    report_deadlock = {
-        "postgresql": "DO $$ BEGIN RAISE deadlock_detected; END $$",
-        "mysql": "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213",
-    }
-
-    @consumer.on("thing.happened")
-    def handle(event: Received[Thing], session: Session) -> None:
-        attempts.append(event.attempt)
-        session.connection().exec_driver_sql(report_deadlock[harness.database.dialect.name])
-
-    harness.send(harness.message())
-    with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.retried == 1, WAIT)
-    assert attempts == [1] * (MAX_DEADLOCKS + 1)
-    assert [(row.state, row.attempts) for row in harness.parked(consumer)] == [("RETRY", 1)]
 
 
 @pytest.mark.matrix("each_case")

@@ -23,9 +23,9 @@ def sees_new_commits(transaction):
     return transaction.exec_driver_sql("SELECT count(*) FROM pillarbox_inbox_event").scalar() > before
 
 inbox = DjangoInboxConnection(atomic_engine("default"))
-in_write = inbox.write(sees_new_commits)
+in_write, in_read = inbox.write(sees_new_commits), inbox.read(sees_new_commits)
 handler_connection = inbox.begin()
-print(f"{in_write=} in_handler={sees_new_commits(handler_connection)} {inbox.reads_committed=}")
+print(f"{in_write=} {in_read=} in_handler={sees_new_commits(handler_connection)}")
 inbox.end()
 """
 
@@ -42,7 +42,7 @@ def test_only_handlers_use_the_isolation_level_of_the_project(
     project.settings["DATABASES"]["default"]["OPTIONS"]["isolation_level"] = level
     install(database_url, ["inbox"])
     output = run_script(project, PRINT_ISOLATION_LEVELS)
-    assert f"in_write=True in_handler={reads_committed} inbox.reads_committed={reads_committed}" in output
+    assert f"in_write=True in_read=True in_handler={reads_committed}" in output
 
 
 SURVIVE_A_SILENT_SERVER = """

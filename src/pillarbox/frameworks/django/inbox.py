@@ -29,6 +29,7 @@ def once(consumer: str, event_id: UUID | str, *, using: conf.Using = None) -> bo
 
     Raises:
         TransactionError: The call is outside ``transaction.atomic()`` (PB-020).
+        ConsumerError: A handler passed its own event's ID and the name of a consumer (PB-063).
 
     Example:
         In a webhook view:

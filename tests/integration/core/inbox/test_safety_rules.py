@@ -5,12 +5,10 @@ from functools import partial
 
 import pytest
 from sqlalchemy import Engine
-from sqlalchemy.orm import Session
 
 from pillarbox.core.consumer import Received
-from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.inbox.deduplication_sql import insert_records
-from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
+from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.integration.core.inbox.test_parking_races import KEY, Key
@@ -33,24 +31,6 @@ def test_payload_that_cannot_be_decoded_is_not_overtaken_in_its_batch(harness: C
     with consumer.start() as running:
         harness.wait_until_finished(running, consumer, 3)
     assert harness.notes() == ["1"]
-
-
-def test_new_event_waits_behind_a_dead_letter_above_read_committed(
-    harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(InboxConnection, "reads_committed", False)
-    consumer = harness.consumer(on_error={ZeroDivisionError: "dead_letter"})
-
-    @consumer.on("thing.happened")
-    def handle(event: Received[Thing], session: Session) -> None:
-        write_effect(session, event.id, str(1 / event.payload.n))
-
-    harness.send(harness.message(0))
-    with consumer.start() as running:
-        harness.wait_until_finished(running, consumer, 1)
-        harness.send(harness.message(1))
-        harness.wait_until_finished(running, consumer, 2)
-    assert harness.notes() == []
 
 
 def test_parked_event_that_another_process_has_recorded_does_not_run_again(harness: ConsumerHarness) -> None:

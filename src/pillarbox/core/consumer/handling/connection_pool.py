@@ -17,6 +17,7 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
 
 from pillarbox.core.consumer.error_reporting import describe_database_error
+from pillarbox.core.consumer.handling.isolation import Isolation
 from pillarbox.core.consumer.handling.transaction_guard import TransactionGuard
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.drivers.private_sqlalchemy import restore_execution_options
@@ -53,7 +54,7 @@ class OpenConnection:
     connection: Connection
     guard: TransactionGuard
     idle_timeout: float | None
-    reads_committed: bool = True
+    isolation: Isolation = field(default_factory=Isolation)
     restore_timeouts_sql: str | None = None
     used_at: float = field(default_factory=time.monotonic)
     _execution_options: Any = field(init=False)

@@ -53,6 +53,9 @@ class SavepointInboxConnection(InboxConnection):
             self._opened = OpenConnection(self._test_connection, guard, self.idle_timeout)
         return self._opened
 
+    def _set_level(self, opened: OpenConnection, level: str) -> None:
+        """Keep the level of the test's transaction."""
+
     def _begin_transaction(self, connection: Connection) -> Transaction:
         return connection.begin_nested()
 

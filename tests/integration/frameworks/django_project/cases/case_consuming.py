@@ -15,7 +15,7 @@ from shop.models import Reservation
 from shop.orders import OrderPlaced, place_order
 
 from pillarbox import ConsumerSettings, Event, FailurePolicy, RetryPolicy
-from pillarbox.frameworks.django import Consumer, clear_tables, dead_letters_for, outbox
+from pillarbox.frameworks.django import Consumer, clear_tables, dead_letters_for, inbox, outbox
 
 from .case_adding import column, refused, with_settings
 
@@ -139,6 +139,29 @@ class Consuming(TransactionTestCase):
                 column("SELECT nothing_of_the_kind")
 
         self.consume(swallow)
+
+    @on_a_server
+    def test_conflicts_use_no_attempt_even_if_the_handler_catches_them(self):
+        def conflict():
+            postgresql = connection.vendor == "postgresql"
+            raise_on_postgres = "DO $$ BEGIN RAISE serialization_failure; END $$"
+            column(raise_on_postgres if postgresql else "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213")
+
+        def replace_conflict():
+            with suppress(DatabaseError):
+                conflict()
+            raise LookupError
+
+        assert "keeps conflicting" in self.consume(*[conflict, replace_conflict] * 3, orders=1, attempts=1)
+
+    def test_a_handler_cannot_record_its_event_under_the_name_of_a_consumer(self):
+        def record_event(name):
+            (event_id,) = column("SELECT event_id FROM pillarbox_inbox_event")
+            inbox.once(name, event_id)
+
+        billing = Consumer("billing", sources=["orders"])
+        output = self.consume(lambda: record_event("stock"), lambda: record_event(billing.name), orders=1)
+        assert "PB-063" in output
 
     def test_an_error_caught_outside_a_nested_block_is_not_a_failure(self):
         def catch():
