@@ -4,6 +4,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 
+import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -128,10 +129,31 @@ def test_slow_query_is_repeated_less_often() -> None:
 
     cache = BacklogCache(query, clock=clock, first_query_timeout=10)
     first_reading(cache)
-    clock.advance(50)
+    wait_until(lambda: not cache._refreshing, 30, "the query to finish")
+    clock.advance(14)
     cache.latest()
+    assert not cache._refreshing
     assert queries == [0.0]
-    assert cache.latest().age == 50
+    assert cache.latest().age == 14
+
+
+@pytest.mark.parametrize("seconds", [1, 16, 600])
+def test_slow_refresh_does_not_freeze_the_metrics(seconds: int) -> None:
+    clock = FakeClock()
+    queries: list[float] = []
+
+    def query() -> Backlog:
+        queries.append(clock.monotonic())
+        clock.advance(seconds if len(queries) == 1 else 0)
+        return EMPTY
+
+    cache = BacklogCache(query, clock=clock, first_query_timeout=10)
+    for _ in range(5):  # Prometheus scrapes every 15 seconds.
+        cache.latest()
+        wait_until(lambda: not cache._refreshing, 30, "the query to finish")
+        clock.advance(15)
+
+    assert len(queries) == 5
 
 
 def test_timed_out_query_does_not_delay_detecting_the_end_of_an_outage() -> None:
