@@ -1,5 +1,6 @@
 """The tasks that need their own environments: `make test-matrix`, `make dist` and a part of `make long`."""
 
+import os
 import re
 import shutil
 import sys
@@ -18,6 +19,7 @@ QUICK_TESTS = ["-n", "3", "--dist", "worksteal", "-m", "not integration and not 
 # If micromamba is installed, it provides the interpreters. Otherwise uv uses the installed ones and downloads the rest.
 nox.options.default_venv_backend = "micromamba|uv"
 nox.options.error_on_missing_interpreters = True
+HAS_MICROMAMBA = shutil.which("micromamba") is not None
 
 
 @nox.session(python=PYTHONS)
@@ -42,6 +44,26 @@ def lowest(session: nox.Session) -> None:
         "--ignore=tests/integration/frameworks/test_faststream.py",
         "--ignore=tests/unit/core/consumer/test_lazy_annotations.py",
     )
+
+
+@nox.session(
+    name="free-threaded",
+    python="3.14" if HAS_MICROMAMBA else "3.14t",
+    venv_params=["python-freethreading"] if HAS_MICROMAMBA else [],
+)
+def free_threaded(session: nox.Session) -> None:
+    """Test the relay and the consumer without the global interpreter lock (GIL), and kill consumers on MySQL."""
+    install_project(session, "requirements/test.txt", "--excludes=requirements/free-threaded-excludes.in")
+    # A C extension that needs the GIL turns it on with a warning. This makes its import fail, also in child processes.
+    session.env["PYTHONWARNINGS"] = "error:The global interpreter lock"
+    session.run("python", "-c", "import sys, confluent_kafka, pillarbox, pymysql; assert not sys._is_gil_enabled()")
+    run_tests(session, "tests/unit/core", "tests/conformance")
+
+    pytest = ["pytest", "tests/crash/test_consumer_killed.py", "tests/crash/test_consumer_poison.py", "-n", "2"]
+    pytest += ["-m", "not fault", "-k", "(mysql or kafka) and not group_protocol"]  # The Kafka tests use MySQL.
+    with_servers = [sys.executable, "-m", "services", "run", "--no-fsync", "mysql", "kafka", "--"]
+    command = pytest if "PILLARBOX_TEST_MYSQL" in os.environ else [*with_servers, *pytest]
+    session.run(*command, *session.posargs, env={"PYTHONDONTWRITEBYTECODE": None}, external=True)
 
 
 @nox.session(python=PYTHONS[-2], default=False)  # A new release often lacks wheels for the newest Python.
@@ -112,8 +134,8 @@ def run_quick_start(session: nox.Session, name: str, programs: Path) -> None:
     session.run("python", "-m", "tests.docs.quickstart", f"docs/getting-started/{name}.md", "--bin", programs)
 
 
-def install_project(session: nox.Session, lock: str) -> None:
-    install(session, "--require-hashes", "--requirement", lock)
+def install_project(session: nox.Session, lock: str, *options: str) -> None:
+    install(session, *options, "--require-hashes", "--requirement", lock)
     install(session, "--no-deps", "--no-build-isolation", "--editable", ".", "--editable", "lab")
 
 
