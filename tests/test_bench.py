@@ -360,7 +360,9 @@ class TestHandlers:
 
     @pytest.mark.timeout(600)
     @pytest.mark.usefixtures("postgres_url", "redis_url")
-    @pytest.mark.parametrize("case", ["latency", "wait", "connection", "network", "equal-connections"])
+    @pytest.mark.parametrize(
+        "case", ["latency", "wait", "session", "connection", "network", "read-wait-equal-connections"]
+    )
     def test_every_contender_is_measured_and_shown(self, case: str, capsys: pytest.CaptureFixture[str]) -> None:
         sizes = "--rounds 1 --seconds 0.1 --sparse-events 1 --waiting 20"
         assert main(["handlers", case, *sizes.split(), "--json"]) == 0

@@ -46,9 +46,9 @@ def test_new_figures_replace_the_old_ones() -> None:
 @pytest.mark.parametrize(
     ("case", "pgqueuer", "cells"),
     [
-        ("session", [1, 2, 3], "| **5 (4–6)** | - | 2 (1–3) |"),
-        ("session", [1, 2, 4], "| 5 (4–6) | - | 2 (1–4) |"),
-        ("session", [7, 8, 9], "| 5 (4–6) | - | **8 (7–9)** |"),
+        ("empty", [1, 2, 3], "| **5 (4–6)** | - | 2 (1–3) |"),
+        ("empty", [1, 2, 4], "| 5 (4–6) | - | 2 (1–4) |"),
+        ("empty", [7, 8, 9], "| 5 (4–6) | - | **8 (7–9)** |"),
         ("latency", [1, 2, 3], "| 5.0 (4.0–6.0) | - | **2.0 (1.0–3.0)** |"),
     ],
 )
@@ -63,6 +63,20 @@ def test_a_small_difference_is_not_a_win_for_either_library(pgqueuer: float, bol
     results = {"handlers-session": handlers_result("session", [100, 100], [pgqueuer, pgqueuer])}
 
     assert re.findall(r"\*\*(\d+)", render_sections(results)["handlers"]) == bold
+
+
+@pytest.mark.parametrize(
+    ("case", "guarantees"),
+    [
+        ("empty", {"Pillarbox, sync": "at least once, in order", "PgQueuer": "at least once"}),
+        ("session", {"Pillarbox, sync": "once, in order", "PgQueuer": "at least once", "DBOS": "once"}),
+        ("read-wait", {"PgQueuer, with an inbox": "once", "Hand-written": "once, in order"}),
+    ],
+)
+def test_each_figure_is_shown_under_its_guarantee(case: str, guarantees: dict[str, str]) -> None:
+    table = render_sections({case: handlers_result(case, [1], [1])})["handlers"]
+
+    assert guarantees.items() <= dict(re.findall(r"\| ([^|]+)<br>\*(.+?)\*", table)).items()
 
 
 def test_each_row_names_its_own_recording_and_duration() -> None:

@@ -178,7 +178,7 @@ def render_sections(results: Results) -> dict[str, str]:
         "history": table("history", _history, "Database", *history),
         "hand-written": table("drain", _relays, *comparison),
         "consumers": table("consume", _consumers, *comparison),
-        "handlers": table("handlers", handlers_report.rows, *handlers_report.HEADINGS),
+        "handlers": handlers_report.render_tables(_of_kind(results, "handlers")),
         "scale": _scale(results["scale"]) if "scale" in results else NOT_RECORDED,
         "scenarios": table("scenarios", _scenarios, "Situation", "Measurement", "Result"),
         "shards": table("shards", _shards, "", "One outbox", "32 outboxes"),

@@ -1,7 +1,7 @@
-"""Compare handlers on the database broker with the same handlers in job queues.
+"""Compare handlers on the database broker with the same handlers in job queues, DBOS and a hand-written consumer.
 
 Each contender has one worker and its own PostgreSQL database. The workers start once, and take turns.
-They have their default settings, except in the case ``equal-connections``.
+They have their default settings, except in the ``equal-connections`` cases.
 
 - Rate: one transaction adds a backlog, and the time runs from its commit until the last handler ends. This includes
   Pillarbox's relay. Each round lasts at least ``--seconds``.
@@ -9,6 +9,10 @@ They have their default settings, except in the case ``equal-connections``.
 
 The ``retries`` cases compare two Pillarbox workers. In one of them, many events of other keys wait for a retry.
 The first run installs the job queues into ``.bench/peers``.
+
+To compare two Python builds, such as 3.14t and 3.14, install Pillarbox in both, and run::
+
+    python3.14t -m bench handlers session --no-peers --baseline python3.14 --rounds 4 --seconds 5
 """
 
 from __future__ import annotations
@@ -51,7 +55,7 @@ def run(options: argparse.Namespace) -> Summary:
     contenders = [*(own if options.no_peers else case.contenders)]
     if options.baseline:
         contenders += [each._replace(name=f"{each.name} (baseline)", python=options.baseline) for each in own]
-    peers = {peer.name: install_peers()[peer.package] for peer in contenders if peer.is_peer}
+    peers = {peer.name: install_peers().get(peer.package) for peer in contenders if peer.is_peer}
     conditions = {"delay_ms": case.delay_ms, "connections": case.connections}
     with ExitStack() as stack:
         pipelines = [stack.enter_context(start_pipeline(contender, case)) for contender in contenders]

@@ -108,5 +108,5 @@ def load_results() -> dict[str, Summary]:
 
 
 def format_table(summary: dict[str, Any]) -> str:
-    lines = [f"{name:26} {outcome}" for name, outcome in summary["outcomes"].items()]
+    lines = [f"{name:36} {outcome}" for name, outcome in summary["outcomes"].items()]
     return "\n".join([*lines, "To update the documentation, run: python -m bench figures"])

@@ -1,4 +1,4 @@
-"""The workers that ``python -m bench handlers`` compares: Pillarbox with the database broker, and three job queues.
+"""The workers that ``python -m bench handlers`` compares: Pillarbox with the database broker, and its alternatives.
 
 Each ``with_<library>`` module runs in a child process (``bench.processes.peer``) and has these functions:
 
@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 WAIT_SECONDS = 0.05
+READ = "SELECT 1"
 INSERT = "INSERT INTO effect VALUES (:number)"
 RECORD = struct.Struct("qd")
 """An entry in a worker's log: an event's number, and the monotonic time at which its handler ended."""
@@ -29,8 +30,10 @@ class Worker(NamedTuple):
 
     Attributes:
         log: The path of the file that gets a `RECORD` for each handled event.
+        reads: The handler first runs a query in its session, and so holds a connection from then on.
         waits: The handler sleeps for `WAIT_SECONDS`, as if it called another service.
         insert: The handler then inserts a row, through a SQLAlchemy session or the library's cheapest connection.
+        has_inbox: The handler first inserts its job's ID, so that a repeated job adds no row. Only for PgQueuer.
         has_failures: Events with a negative number fail, and wait for a retry. Only Pillarbox supports this.
         connections: The number of database connections for handlers, or None for the library's default.
     """
@@ -39,8 +42,10 @@ class Worker(NamedTuple):
     queue: str
     log: str
     is_async: bool
+    reads: bool
     waits: bool
     insert: Insert | None
+    has_inbox: bool
     has_failures: bool
     connections: int | None
 

@@ -11,11 +11,19 @@ WAITING_EVENTS = 10_000
 
 
 class Contender(NamedTuple):
-    """A library's worker. With ``has_waiting_events``, events of other keys wait for a retry while it is measured."""
+    """A library's worker.
+
+    Attributes:
+        commits_once: A handler's writes are committed once, even if the worker crashes.
+        keeps_order: The events of a key are handled in order.
+        has_waiting_events: Events of other keys wait for a retry while the worker is measured.
+    """
 
     name: str
     package: str
     is_async: bool
+    commits_once: bool = False
+    keeps_order: bool = False
     has_waiting_events: bool = False
     python: str = sys.executable
 
@@ -24,9 +32,12 @@ class Contender(NamedTuple):
         return self.package != "pillarbox"
 
 
-SYNC = Contender("Pillarbox, sync", "pillarbox", is_async=False)
-ASYNC = Contender("Pillarbox, async", "pillarbox", is_async=True)
+SYNC = Contender("Pillarbox, sync", "pillarbox", is_async=False, commits_once=True, keeps_order=True)
+ASYNC = SYNC._replace(name="Pillarbox, async", is_async=True)
+HAND_WRITTEN = Contender("Hand-written", "hand_written", is_async=False, commits_once=True, keeps_order=True)
+DBOS = Contender("DBOS", "dbos", is_async=False, commits_once=True)
 PGQUEUER = Contender("PgQueuer", "pgqueuer", is_async=True)
+PGQUEUER_WITH_INBOX = PGQUEUER._replace(name="PgQueuer, with an inbox", commits_once=True)
 CELERY = Contender("Celery", "celery", is_async=False)
 PROCRASTINATE = Contender("Procrastinate", "procrastinate", is_async=False)
 NONE_WAITING = "No event waits"
@@ -40,6 +51,7 @@ class Case(NamedTuple):
     """
 
     contenders: tuple[Contender, ...]
+    reads: bool = False
     waits: bool = False
     insert: Insert | None = None
     is_latency: bool = False
@@ -51,16 +63,22 @@ def _with_and_without_retries(contender: Contender) -> tuple[Contender, ...]:
     return contender._replace(name=NONE_WAITING), contender._replace(name=MANY_WAITING, has_waiting_events=True)
 
 
+_WRITERS = (SYNC, ASYNC, PGQUEUER_WITH_INBOX, PGQUEUER)
+
 CASES = {
     "latency": Case((SYNC, ASYNC, PGQUEUER), is_latency=True),
     "empty": Case((SYNC, ASYNC, PGQUEUER)),
     "wait": Case((SYNC, ASYNC, PGQUEUER, CELERY, PROCRASTINATE), waits=True),
-    "session": Case((SYNC, ASYNC, PGQUEUER), insert="session"),
-    "connection": Case((SYNC, ASYNC, PGQUEUER), insert="connection"),
-    "wait-session": Case((SYNC, ASYNC, PGQUEUER), waits=True, insert="session"),
-    "network": Case((SYNC, ASYNC, PGQUEUER), insert="session", delay_ms=2),
+    "session": Case((SYNC, ASYNC, HAND_WRITTEN, DBOS, PGQUEUER_WITH_INBOX, PGQUEUER), insert="session"),
+    "connection": Case(_WRITERS, insert="connection"),
+    "wait-session": Case(_WRITERS, waits=True, insert="session"),
+    "read-wait": Case((SYNC, PGQUEUER_WITH_INBOX), reads=True, waits=True, insert="session"),
+    "network": Case((*_WRITERS, HAND_WRITTEN), insert="session", delay_ms=2),
     # A default SQLAlchemy engine, which PgQueuer's handlers use in the other cases, opens up to 15 connections.
-    "equal-connections": Case((SYNC, ASYNC, PGQUEUER), waits=True, insert="session", connections=15),
+    "equal-connections": Case(_WRITERS, waits=True, insert="session", connections=15),
+    "read-wait-equal-connections": Case(
+        (SYNC, ASYNC, PGQUEUER_WITH_INBOX), reads=True, waits=True, insert="session", connections=15
+    ),
     "retries-session": Case(_with_and_without_retries(SYNC), insert="session"),
     "retries-empty": Case(_with_and_without_retries(ASYNC)),
 }

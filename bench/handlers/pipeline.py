@@ -14,7 +14,7 @@ from redis import Redis
 from sqlalchemy import make_url
 
 from bench.handlers import RECORD, Worker
-from bench.handlers.cases import CELERY, Case, Contender
+from bench.handlers.cases import CELERY, HAND_WRITTEN, PGQUEUER_WITH_INBOX, Case, Contender
 from bench.network_delay import delayed
 from bench.peers.contenders import PEER_PYTHON
 from bench.processes.child import Child, start_child
@@ -73,12 +73,15 @@ class Pipeline:
         self._wait_until(lambda: self._query(query) == (count,), interval=0.2)
 
     def verify(self, case: Case) -> None:
-        """Raise RuntimeError unless each event was handled once, and its row was committed."""
+        """Raise RuntimeError unless each event was handled once, and its row and its inbox record were committed."""
         numbers = sorted(number for number, _ in RECORD.iter_unpack(self.log.read_bytes()))
         if numbers != list(range(self.written)):
             raise RuntimeError(f"{self.contender.name} ran {len(numbers)} handlers for {self.written} events")
         rows = (self.written if case.insert else 0,) * 2
         self._wait_until(lambda: self._query("SELECT count(*), count(DISTINCT number) FROM effect") == rows, 0.1)
+        has_inbox = self.contender in (HAND_WRITTEN, PGQUEUER_WITH_INBOX)
+        if has_inbox and self._query("SELECT count(*) FROM inbox") != (self.written,):
+            raise RuntimeError(f"{self.contender.name} did not write one inbox record for each event")
 
     def _query(self, query: str) -> object:
         with psycopg.connect(self.database) as connection:
@@ -100,16 +103,24 @@ def start_pipeline(contender: Contender, case: Case) -> Iterator[Pipeline]:
         libpq_url = make_url(url).set(drivername="postgresql").render_as_string(hide_password=False)
         with psycopg.connect(libpq_url) as connection:
             connection.execute("CREATE TABLE effect (number bigint)")
+            connection.execute('CREATE TABLE inbox (event_id text COLLATE "C" PRIMARY KEY, applied_at timestamptz)')
         if contender == CELERY:
             url = find_server("redis").url
             stack.callback(_delete_keys, url, prefix=queue)
         elif contender.is_peer:
             url = libpq_url
         log = stack.enter_context(NamedTemporaryFile(prefix="pillarbox-bench-")).name
-        has_failures = any(other.has_waiting_events for other in case.contenders)
-        worker_url = stack.enter_context(delayed(url, case.delay_ms))
         settings = Worker(
-            worker_url, queue, log, contender.is_async, case.waits, case.insert, has_failures, case.connections
+            database=stack.enter_context(delayed(url, case.delay_ms)),
+            queue=queue,
+            log=log,
+            is_async=contender.is_async,
+            reads=case.reads,
+            waits=case.waits,
+            insert=case.insert,
+            has_inbox=contender == PGQUEUER_WITH_INBOX,
+            has_failures=any(other.has_waiting_events for other in case.contenders),
+            connections=case.connections,
         )
         module = f"bench.handlers.with_{contender.package}"
         config = {"module": module, "is_peer": contender.is_peer, "database": url, "queue": queue}

@@ -1,12 +1,13 @@
-"""Turn the results of ``python -m bench handlers`` into the documentation's table."""
+"""Turn the results of ``python -m bench handlers`` into the documentation's tables."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from functools import partial
 
-from bench.handlers.cases import CASES
+from bench.handlers.cases import CASES, Contender
 from bench.runs import Summary
-from bench.tables import Figure, Row, format_contenders
+from bench.tables import NOT_RECORDED, Figure, Row, format_contenders, recorded_table
 
 LABELS = {
     "latency": "Commit to handler, median ms",
@@ -17,17 +18,34 @@ LABELS = {
     "connection": "INSERT through the cheapest connection",
     "wait-session": "Waits 50 ms, then INSERT",
     "equal-connections": "Waits 50 ms, then INSERT, {connections} connections each",
+    "read-wait": "Reads, waits 50 ms, then INSERT",
+    "read-wait-equal-connections": "Reads, waits 50 ms, then INSERT, {connections} connections each",
 }
-NAMES = [contender.name for contender in CASES["wait"].contenders]
-HEADINGS = ("Events per second", *NAMES, "Seconds per round")
 
 
 def read_figures(summary: Summary) -> dict[str, Figure]:
     return {name: Figure.median_of(rounds) for name, rounds in summary["rounds"].items()}
 
 
-def rows(summary: Summary) -> Iterator[Row]:
-    cells = format_contenders(read_figures(summary), NAMES, is_rate=summary["unit"] != "ms")
+def render_tables(summaries: Sequence[Summary]) -> str:
+    """Return one table for the handlers that write nothing, and one for those that insert a row."""
+    tables = []
+    for inserts, contenders in ((False, CASES["wait"].contenders), (True, CASES["session"].contenders)):
+        if shown := [summary for summary in summaries if bool(CASES[summary["case"]].insert) == inserts]:
+            columns = [f"{contender.name}<br>*{_describe_guarantee(contender, inserts)}*" for contender in contenders]
+            rows = partial(_rows, names=[contender.name for contender in contenders])
+            tables.append(recorded_table(("Events per second", *columns, "Seconds per round"), shown, rows))
+    return "\n\n".join(tables) or NOT_RECORDED
+
+
+def _describe_guarantee(contender: Contender, inserts: bool) -> str:
+    """Only a transaction can commit once. In every library, a handler without one may run again after a crash."""
+    times = "once" if inserts and contender.commits_once else "at least once"
+    return f"{times}, in order" if contender.keeps_order else times
+
+
+def _rows(summary: Summary, names: Sequence[str]) -> Iterator[Row]:
+    cells = format_contenders(read_figures(summary), names, is_rate=summary["unit"] != "ms")
     if "shortest_seconds" in summary:
         duration = f"at least {int(summary['shortest_seconds'])}"
     else:

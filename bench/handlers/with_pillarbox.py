@@ -12,7 +12,7 @@ from sqlalchemy import Connection, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from bench.handlers import INSERT, WAIT_SECONDS, Worker
+from bench.handlers import INSERT, READ, WAIT_SECONDS, Worker
 from bench.peers import Write, key_of, payload_of
 from bench.peers.with_pillarbox import install
 from pillarbox import ConsumerSettings, Event, Outbox, Pillarbox, Received, Topic, cli
@@ -20,6 +20,7 @@ from pillarbox.errors import RetryLaterError
 
 __all__ = ["install", "open_writer", "run_worker"]
 
+QUERY = text(READ)
 STATEMENT = text(INSERT)
 DRIVER_SQL = "INSERT INTO effect VALUES (%s)"
 
@@ -70,6 +71,8 @@ def _sync_handler(worker: Worker) -> Callable[..., Any]:
         record(event.payload)
 
     def handle_with_session(event: Received[Any], session: Session) -> None:
+        if worker.reads:
+            session.execute(QUERY)
         if worker.waits:
             time.sleep(WAIT_SECONDS)
         session.execute(STATEMENT, {"number": event.payload["number"]})
@@ -96,6 +99,8 @@ def _async_handler(worker: Worker) -> Callable[..., Any]:
         record(event.payload)
 
     async def handle_with_session(event: Received[Any], session: AsyncSession) -> None:
+        if worker.reads:
+            await session.execute(QUERY)
         if worker.waits:
             await asyncio.sleep(WAIT_SECONDS)
         await session.execute(STATEMENT, {"number": event.payload["number"]})
