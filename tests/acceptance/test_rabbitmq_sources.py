@@ -189,3 +189,15 @@ def test_retire_lists_the_abandoned_queues_and_warns_about_the_last_one(service:
             assert re.findall(r"rabbitmqctl delete_queue -p \S+ (\S+)", output) == [f"{name}.orders"]
             assert ("No other queue receives all events of the exchange 'orders'" in output) == is_last
             assert connection.channel().queue_delete(f"{name}.orders").method.message_count == 1
+
+
+@pytest.mark.long
+def test_retire_lists_only_the_queue_of_a_source_that_a_running_consumer_has_dropped(service: Service) -> None:
+    service.deploy([("stock", "returns"), ("stock.eu", "returns")])
+    assert service.cli.run(*APP, "init").code == 0
+    service.deploy([("stock", "orders")])
+    service.add("order.created")
+    with service.cli.started(*APP, "run") as running:
+        running.until(lambda: service.handled("stock"))
+        output = service.cli.run(*APP, "retire", "stock", "--reason", "moved").out
+    assert re.findall(r"rabbitmqctl delete_queue -p \S+ (\S+)", output) == ["stock.returns"]

@@ -26,6 +26,7 @@ from pillarbox_lab.sandboxes.reservations import OWNERSHIP_MARKER, PREFIX, local
 from services.access import PREFIX as SETTING
 from services.access import bootstrap_of, fresh_virtual_host, read_settings, unique
 from tests.deadlines import FOREVER
+from tests.rabbitmq_broker import queue_name
 from tests.services_fixtures import require_server
 
 
@@ -273,7 +274,7 @@ def test_unacknowledged_count_on_rabbitmq_is_only_reported_after_the_consumer_di
     server: str, sandbox: BrokerSandbox
 ) -> None:
     consumer = f"{sandbox.destination.name}.bell"
-    queue = sandbox.source(consumer)
+    queue = queue_name(sandbox.source(consumer))
     _send(sandbox, 2)
     with closing(pika.BlockingConnection(pika.URLParameters(server.partition("?")[0]))) as connection:
         deliveries = connection.channel().consume(queue, inactivity_timeout=10)

@@ -41,6 +41,11 @@ class Checks(TestCase):
             second.stock = Consumer("stock", sources=["returns"])
             assert "shop and django.contrib.auth each have a consumer 'stock'" in check_output()
 
+    def test_two_consumers_may_not_read_one_rabbitmq_queue(self):
+        sharing = {name: Consumer(name, sources=["queue:orders"], broker="amqp://rabbit") for name in ("mail", "audit")}
+        with mock.patch.multiple(consumers, create=True, **sharing):
+            assert "'mail' and 'audit' both read the queue 'orders'" in check_output()
+
     def test_a_consumer_that_would_commit_separately_from_the_orm_causes_a_warning(self):
         plain = pillarbox.Consumer("mail", database="sqlite://", broker="database", sources=["orders"])
         with mock.patch.object(consumers, "mail", plain, create=True):
