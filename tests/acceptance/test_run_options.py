@@ -107,6 +107,12 @@ def test_the_shutdown_timeout_applies_to_the_handlers_and_the_relay(cli: Cli, sh
     result.assert_stderr("finishing the work in flight, for at most 125 s")  # This includes 5 seconds to disconnect.
 
 
+def test_the_shutdown_waits_for_the_consumer_with_the_longest_timeout(cli: Cli, shop: Shop) -> None:
+    mail = "pillarbox.consumer('mail', sources=['mails'], settings=ConsumerSettings(shutdown_timeout=1))"
+    prepare(cli, shop, "press_ctrl_c()", settings="shutdown_timeout=120", more=f"{mail}.on('mail.sent')(handle)")
+    cli.run("run", env=ENV).assert_stderr("finishing the work in flight, for at most 125 s")
+
+
 @proves("--timeout")
 def test_a_scheduled_run_gives_up_after_its_timeout(cli: Cli, shop: Shop) -> None:
     prepare(cli, shop, more="stock.pause()")

@@ -10,9 +10,9 @@ from typing import Any
 
 import pymysql
 import pytest
-from sqlalchemy import Connection, Engine, create_engine, event, insert
+from sqlalchemy import Column, Connection, Engine, Integer, create_engine, event, insert
 from sqlalchemy.ext.horizontal_shard import ShardedSession
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, declarative_base
 
 from pillarbox.db.drivers import private_pymysql, private_sqlalchemy
 from pillarbox.db.schema import outbox_event
@@ -107,6 +107,30 @@ def test_sqlalchemy_marks_a_flush_with_the_attribute_that_routing_sessions_read(
     session = RoutingSession()
     assert private_sqlalchemy.get_bind_during_flush(session, insert(outbox_event)) is primary
     assert session.get_bind() is replica
+
+
+def test_sqlalchemy_knows_whether_a_session_has_opened_its_connection() -> None:
+    engine = create_engine("sqlite://")
+    with engine.connect() as connection:
+        for bind in (engine, connection):
+            with Session(bind) as session, session.begin() as transaction:
+                assert private_sqlalchemy.session_has_opened(transaction, session.connection()) is (bind is engine)
+
+
+def test_sqlalchemy_passes_each_change_of_an_object_through_the_observed_attributes() -> None:
+    class Row(declarative_base()):
+        __tablename__ = "row"
+        id = Column(Integer, primary_key=True)
+
+    with Session(create_engine("sqlite://")) as session:
+        Row.metadata.create_all(session.connection())
+        row, calls = Row(), list[None]()
+        private_sqlalchemy.observe_changes(session, lambda: calls.append(None))
+        for change in (session.add, lambda _: setattr(row, "id", 7), session.delete):
+            calls.clear()
+            change(row)
+            assert calls
+            session.flush()
 
 
 def test_pymysql_stores_its_socket_timeouts() -> None:

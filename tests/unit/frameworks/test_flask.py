@@ -8,12 +8,12 @@ import pytest
 from flask import Flask, current_app, g
 from flask_sqlalchemy import SQLAlchemy
 from flask_sqlalchemy.track_modifications import models_committed
-from sqlalchemy import text
+from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.event import listen
 from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from pillarbox import Event, Pillarbox, Received
+from pillarbox import Event, Pillarbox, PillarboxError, Received
 from pillarbox.errors import ConfigError, InvalidHandlerError
 from pillarbox.testing import OutboxRecorder
 
@@ -83,10 +83,31 @@ def test_a_model_that_commits_itself_runs_the_listeners_and_signals_of_db_sessio
         db.session.commit()
         engine = db.engine
     listen(db.session, "before_commit", lambda session: seen.append("before"))
+    listen(db.session, "after_commit", lambda session: seen.append(db.session() is session))
     with models_committed.connected_to(record_changes):
         assert pillarbox_outbox.deliver_to(forum).applied == 1
-    assert seen == ["before", 1, ("ann", 1, "insert")]
+    assert seen == ["before", 1, ("ann", 1, "insert"), True]
     engine.dispose()
+
+
+def test_teardown_can_commit_a_global_session_before_its_writes_are_checked(
+    tmp_path: Path, pillarbox_outbox: OutboxRecorder
+) -> None:
+    engine, app = create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=NullPool), Flask("shop")
+    scoped, pillarbox = scoped_session(sessionmaker(engine)), Pillarbox(engine, broker="database")
+    stock = pillarbox.consumer("stock", sources=["orders"])
+    stock.on("order.placed")(lambda _: scoped.execute(text("INSERT INTO reservations VALUES (1)")))
+    pillarbox.init_app(app)
+    pillarbox.install()
+    scoped.execute(text("CREATE TABLE reservations (id INTEGER)"))
+    pillarbox.add(scoped, Event({}, type="order.placed"), to="orders")
+    scoped.commit()
+    with pytest.raises(PillarboxError, match="PB-061"):
+        pillarbox_outbox.deliver_to(stock)
+    app.teardown_appcontext(lambda _: scoped.commit())
+    assert pillarbox_outbox.deliver_to(stock, again=True).applied == 1
+    assert scoped.scalar(text("SELECT count(*) FROM reservations")) == 1
+    scoped.remove()
 
 
 def test_error_explains_that_the_application_factory_was_not_called() -> None:

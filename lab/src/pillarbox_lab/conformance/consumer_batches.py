@@ -195,7 +195,7 @@ class BatchTransactionConformance:
         assert sorted(harness.notes()) == list("0124567")
         assert (harness.inbox_count(consumer), consumer.stats.dead, consumer.stats.duplicates) == (7, 1, 1)
 
-    @pytest.mark.parametrize("ending", ["begin", "rollback", "close"])
+    @pytest.mark.parametrize("ending", ["rollback", "close"])
     def test_only_the_event_whose_handler_ends_the_batch_transaction_is_dead_lettered(
         self, harness: ConsumerHarness, ending: str
     ) -> None:

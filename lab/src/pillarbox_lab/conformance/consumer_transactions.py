@@ -114,7 +114,9 @@ class TransactionConformance:
         assert {*harness.effects(), dead.event_id} == {first.event_id, second.event_id}
         assert consumer.stats.duplicates == 0
 
-    @pytest.mark.parametrize("ending", ["begin", "rollback", "close", "swallowed begin", "connection rollback"])
+    @pytest.mark.parametrize(
+        "ending", ["rollback", "close", "connection begin", "swallowed connection begin", "connection rollback"]
+    )
     def test_event_is_dead_lettered_if_its_handler_ends_the_transaction(
         self, harness: ConsumerHarness, ending: str
     ) -> None:

@@ -12,7 +12,7 @@ from sqlalchemy import Engine, MetaData, NullPool, create_engine, func, select, 
 from sqlalchemy.event import listen, listens_for
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
-from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker, with_loader_criteria
+from sqlalchemy.orm import Session, scoped_session, sessionmaker, with_loader_criteria
 
 from pillarbox import Consumer, Event, Inbox, Outbox, Pillarbox, PillarboxError, Received, after_commit
 from pillarbox.core.consumer.handling.once import OnceHandler
@@ -23,22 +23,16 @@ from pillarbox_lab.conformance.consumer_harness import Thing, effect, write_effe
 from services.access import unique
 from tests.integration.core.consumer import any_driver
 from tests.integration.core.consumer.any_driver import Service
+from tests.integration.core.consumer.notes import (
+    SYNC_DRIVERS,
+    Note,
+    on_async_drivers,
+    on_main_drivers,
+    on_sync_drivers,
+    save,
+)
 
 driver, database, service = any_driver.driver, any_driver.database, any_driver.service
-
-SYNC_DRIVERS = ["sqlite+pysqlite", "postgres+psycopg", "mysql+pymysql"]
-ASYNC_DRIVERS = ["postgres+asyncpg", "mysql+asyncmy"]
-on_sync_drivers = pytest.mark.parametrize("driver", SYNC_DRIVERS, indirect=True)
-on_async_drivers = pytest.mark.parametrize("driver", ASYNC_DRIVERS, indirect=True)
-on_main_drivers = pytest.mark.parametrize("driver", [*SYNC_DRIVERS, *ASYNC_DRIVERS], indirect=True)
-
-
-class Base(DeclarativeBase):
-    pass
-
-
-class Note(Base):
-    __table__ = effect
 
 
 class Reading(sqlmodel.SQLModel, table=True):
@@ -46,14 +40,6 @@ class Reading(sqlmodel.SQLModel, table=True):
 
     id: int | None = sqlmodel.Field(default=None, primary_key=True)
     n: int
-
-
-def save(session: Session, note: str) -> Any:
-    row = Note(event_id="", note=note)
-    session.add(row)
-    session.commit()
-    session.refresh(row)
-    return row
 
 
 def count_events(database: Engine, topic: str) -> int:
@@ -157,7 +143,7 @@ def close_and_save(session: Session) -> None:
 REFUSED: dict[str, Callable[[Any], object]] = {
     "rollback": roll_back_and_begin,
     "close": close_and_save,
-    "begin": lambda session: session.begin(),
+    "begin in a savepoint": lambda session: (session.begin_nested(), session.begin()),
     "begin on the connection": lambda session: session.connection().begin(),
     "rollback on the connection": lambda session: session.connection().rollback(),
     "real commit": lambda session: session.connection().get_transaction().commit(),
@@ -187,13 +173,14 @@ def test_once_refuses_the_same_calls_and_defers_a_commit(service: Service, call:
     def run_task(last_step: Callable[[Session], object]) -> None:
         with service.sessions() as session, handler.transaction(session, ["t-1"]):
             save(session, "saved")
+            write_effect(session, "", "written")
             last_step(session)
 
     with pytest.raises(PillarboxError, match="PB-043"):
         run_task(REFUSED[call])
     assert service.harness.notes() == []
     run_task(Session.commit)
-    assert service.harness.notes() == ["saved"]
+    assert service.harness.notes() == ["saved", "written"]
 
 
 @on_sync_drivers

@@ -4,12 +4,15 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 import pytest
 from sqlalchemy import Engine, text
+from sqlalchemy.event import listens_for
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from pillarbox import Inbox, PillarboxError, Received
@@ -81,6 +84,27 @@ def test_partial_commit_becomes_a_dead_letter_that_a_replay_runs_again(service: 
     service.consume(consumer, 0)
     assert (harness.notes(), harness.inbox_count(consumer)) == (["before", "before", "after"], 1)
     assert not harness.parked(consumer)
+
+
+@on_each_dialect
+def test_event_is_not_dropped_if_the_check_for_a_partial_commit_fails(service: Service) -> None:
+    failing_threads = set[int]()
+
+    @listens_for(service.engine, "begin")
+    def fail_after_the_handler(_connection: object) -> None:
+        if threading.get_ident() in failing_threads:
+            failing_threads.clear()
+            raise OperationalError("BEGIN", None, OSError("connection reset"))
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        try:
+            transfer(session, event.id, fails=True)
+        finally:
+            failing_threads.add(threading.get_ident())
+
+    consumer = service.consume(service.consumer(work, on_error={Exception: "drop"}))
+    (dead,) = service.harness.dead_letters(consumer)
+    assert (dead.cause, service.harness.notes(), failing_threads) == ("partial-commit", ["before"], set())
 
 
 @pytest.mark.parametrize("batched", [True, False], ids=["on_batch", "shared transaction"])

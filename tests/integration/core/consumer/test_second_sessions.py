@@ -1,0 +1,330 @@
+"""A handler uses a session besides the one that it receives, such as a global ``scoped_session``."""
+
+import asyncio
+import threading
+import warnings
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import copy_context
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import NullPool, create_engine, select, text
+from sqlalchemy.event import listen
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
+from sqlalchemy.orm import Session, close_all_sessions, scoped_session
+
+from pillarbox import Consumer, Event, Outbox, PillarboxError, Received
+from pillarbox.errors import PillarboxWarning
+from pillarbox.testing import OutboxRecorder
+from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, write_effect
+from tests.integration.core.consumer import any_driver
+from tests.integration.core.consumer.any_driver import Service
+from tests.integration.core.consumer.notes import Note, on_async_drivers, on_sync_servers, save
+
+driver, database, service = any_driver.driver, any_driver.database, any_driver.service
+
+on_each_database = pytest.mark.matrix("each_case_and_database")
+
+
+@pytest.fixture(autouse=True)
+def warned() -> Iterator[Callable[[], list[str]]]:
+    """Return a function that lists Pillarbox's warnings. Python's own filter for repeated warnings is off."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield lambda: [str(warning.message) for warning in caught if warning.category is PillarboxWarning]
+
+
+@pytest.fixture
+def scoped(service: Service) -> Iterator[scoped_session[Session]]:
+    yield scoped_session(service.sessions)
+    close_all_sessions()
+
+
+def create_consumer(service: Service, work: Callable[[Received[Thing]], object], *, atomic: bool = True) -> Consumer:
+    """Create a consumer with one worker. Its handler ignores the session, if it has one."""
+    consumer = service.harness.consumer(database=service.sessions, workers=1)
+
+    @consumer.on("thing.happened", atomic=atomic)
+    def handle(event: Received[Thing]) -> None:
+        work(event)
+
+    return consumer
+
+
+def list_codes(service: Service, consumer: Consumer) -> list[str]:
+    return [dead.error.partition("[")[2][:6] for dead in service.harness.dead_letters(consumer)]
+
+
+# The warning
+
+
+@on_sync_servers
+@on_each_database
+def test_second_session_commits_separately_and_causes_one_warning_for_each_handler(
+    service: Service, warned: Any
+) -> None:
+    other_engine = create_engine(service.engine.url, poolclass=NullPool)
+    consumer = service.harness.consumer(database=service.sessions)
+
+    @consumer.on("thing.happened")
+    def audit(event: Received[Thing], session: Session) -> None:
+        with service.sessions() as second:
+            save(second, "audit")
+
+    @consumer.on("thing.happened")
+    def read(event: Received[Thing], session: Session) -> None:
+        with Session(other_engine) as second:
+            second.execute(select(Note))
+        assert event.attempt == 2
+
+    service.consume(service.consume(consumer, 2))
+    assert service.harness.notes() == ["audit"] * 6
+    assert sorted(message.split("'")[1].rpartition(".")[2] for message in warned()) == ["audit", "read"]
+
+
+@on_sync_servers
+def test_no_warning_without_a_transaction_after_the_commit_or_for_another_database(
+    service: Service, warned: Any, tmp_path: Path
+) -> None:
+    def read(engine: Any) -> None:
+        with Session(engine) as second:
+            second.execute(text("SELECT 1"))
+
+    listen(service.sessions, "after_commit", lambda _: read(service.engine))
+    other_database = create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=NullPool)
+    with_transaction = service.consume(create_consumer(service, lambda _: read(other_database)))
+    without = create_consumer(service, lambda _: read(service.engine), atomic=False)
+    with without.start() as running:
+        service.harness.wait_until_finished(running, without, 1)
+    assert (with_transaction.stats.applied, without.stats.applied, warned()) == (1, 1, [])
+
+
+# Uncommitted writes
+
+
+@on_sync_servers
+@on_each_database
+@pytest.mark.parametrize("atomic", [True, False], ids=["with a transaction", "without a transaction"])
+def test_write_that_nobody_commits_fails_the_attempt_and_a_middleware_can_commit_it(
+    service: Service, scoped: Any, atomic: bool
+) -> None:
+    consumer = create_consumer(service, lambda _: scoped.add(Note(event_id="", note="saved")), atomic=atomic)
+    service.consume(consumer)
+    assert (list_codes(service, consumer), service.harness.inbox_count(consumer)) == (["PB-061"], 0)
+
+    @consumer.add_middleware
+    @contextmanager
+    def commit(_call: object) -> Iterator[None]:
+        yield
+        scoped.commit()
+
+    service.harness.act(consumer, "replay", service.harness.dead_letters(consumer)[0].event_id)
+    service.consume(consumer, 0)
+    assert (service.harness.notes(), service.harness.inbox_count(consumer)) == (["saved"], 1)
+
+
+WRITES: dict[str, Callable[[Any, Any], object]] = {
+    "add": lambda session, _: session.add(Note(event_id="", note="lost")),
+    "modify": lambda _, row: setattr(row, "note", "lost"),
+    "delete": lambda session, row: session.delete(row),
+    "statement": lambda session, _: write_effect(session.connection(), "", "lost"),
+    "event": lambda session, _: Outbox().add(session, Event({}, type="note.saved"), to="notes"),
+}
+
+
+@on_sync_servers
+@pytest.mark.parametrize("write", WRITES)
+def test_write_is_noticed_in_a_transaction_that_an_earlier_event_has_begun(
+    service: Service, scoped: Any, write: str
+) -> None:
+    rows = []
+
+    def work(event: Received[Thing]) -> None:
+        if event.payload.n == 0:
+            rows.append(save(scoped, "saved"))  # Its refresh() begins the next transaction.
+        elif event.attempt == 1:
+            WRITES[write](scoped, rows[0])
+        else:
+            scoped.commit()
+
+    consumer = service.consume(create_consumer(service, work), 2)
+    assert (consumer.stats.applied, consumer.stats.retried, service.harness.notes()) == (2, 1, ["saved"])
+
+
+@on_sync_servers
+def test_write_is_noticed_in_a_transaction_that_a_listener_has_begun_between_calls(
+    service: Service, scoped: Any
+) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        if event.attempt == 1:
+            listen(session, "after_rollback", lambda _: scoped.execute(select(Note)))
+            raise TimeoutError
+        write_effect(scoped, event.id)
+
+    assert list_codes(service, service.consume(service.consumer(work, workers=1))) == ["PB-061"]
+
+
+@on_sync_servers
+def test_failed_handler_keeps_its_error_and_leaves_no_write_for_the_next_commit(service: Service, scoped: Any) -> None:
+    def work(event: Received[Thing]) -> None:
+        write_effect(scoped, event.id, f"{event.payload.n} {event.attempt}")
+        if event.payload.n == 0:
+            raise LookupError("no such order")
+        scoped.commit()
+
+    (dead,) = service.harness.dead_letters(service.consume(create_consumer(service, work), 2))
+    assert (dead.error, service.harness.notes()) == ("LookupError: no such order", ["1 1"])
+
+
+@on_sync_servers
+def test_sessions_without_uncommitted_writes_stay_as_they_are(service: Service, scoped: Any) -> None:
+    rows = []
+
+    def work(event: Received[Thing]) -> None:
+        rows.append(save(scoped, "committed"))
+        rows[0].note = "committed"
+        with service.sessions() as closed:
+            write_effect(closed, event.id, "discarded")
+        autocommit = service.sessions(bind=service.engine.execution_options(isolation_level="AUTOCOMMIT"))
+        write_effect(autocommit, event.id, "autocommit")
+
+    assert service.consume(create_consumer(service, work)).stats.retried == 0
+    assert (service.harness.notes(), vars(rows[0])["note"]) == (["committed", "autocommit"], "committed")
+
+
+@on_async_drivers
+@on_each_database
+@pytest.mark.parametrize("atomic", [True, False], ids=["with a transaction", "without a transaction"])
+def test_async_write_that_nobody_commits_is_rolled_back(service: Service, atomic: bool) -> None:
+    scoped, sessions = async_scoped_session(service.sessions, asyncio.current_task), list[AsyncSession]()
+    consumer = service.harness.consumer(database=service.sessions)
+
+    @consumer.on("thing.happened", atomic=atomic)
+    async def handle(event: Received[Thing]) -> None:
+        sessions.append(scoped())
+        await scoped().run_sync(write_effect, event.id)
+
+    assert list_codes(service, service.consume(consumer)) == ["PB-061"]
+    assert [session.in_transaction() for session in sessions] == [False] * 3
+
+
+@on_async_drivers
+def test_concurrent_handlers_that_write_to_one_session_both_fail(service: Service) -> None:
+    shared, barrier = service.sessions(), asyncio.Barrier(2)
+    consumer = service.harness.consumer(database=service.sessions)
+
+    @consumer.on("thing.happened")
+    async def handle(event: Received[Thing]) -> None:
+        if event.attempt == 1:
+            shared.add(Note(event_id="", note="lost"))
+            await asyncio.wait_for(barrier.wait(), WAIT)
+
+    assert (service.consume(consumer, 2).stats.retried, list(shared.new)) == (2, [])
+
+
+# Sessions of other threads, tasks and tests
+
+
+@on_sync_servers
+@pytest.mark.parametrize("opened_by", ["thread", "handler"])
+def test_background_thread_keeps_its_session(service: Service, opened_by: str) -> None:
+    has_changed, handlers_ended, jobs = threading.Event(), threading.Event(), list[Any]()
+
+    def open_session() -> tuple[Session, Any]:
+        session = service.sessions()
+        return session, save(session, "new")
+
+    def run_job(opened: tuple[Session, Any] | None) -> None:
+        session, row = opened or open_session()
+        with session:
+            row.note = "first half"
+            has_changed.set()
+            assert handlers_ended.wait(WAIT)
+            save(session, "second half")
+
+    def work(event: Received[Thing]) -> None:
+        if not jobs:
+            jobs.append(pool.submit(copy_context().run, run_job, open_session() if opened_by == "handler" else None))
+            assert has_changed.wait(WAIT)
+
+    with ThreadPoolExecutor() as pool:
+        consumer = service.consume(create_consumer(service, work), 2)
+        handlers_ended.set()
+        jobs[0].result()
+    assert (service.harness.notes(), consumer.stats.retried) == (["first half", "second half"], 0)
+
+
+@on_async_drivers
+@pytest.mark.parametrize("opened_by", ["task", "handler"])
+def test_background_task_keeps_its_session(service: Service, opened_by: str) -> None:
+    has_written, handler_ended, jobs = asyncio.Event(), asyncio.Event(), list[Any]()
+    consumer = service.harness.consumer(database=service.sessions, workers=1)
+
+    async def run_job(session: AsyncSession) -> None:
+        async with session:
+            await session.run_sync(write_effect, "", "first half")
+            has_written.set()
+            await handler_ended.wait()
+            await session.run_sync(save, "second half")
+
+    @consumer.on("thing.happened")
+    async def handle(event: Received[Thing], session: AsyncSession) -> None:
+        if jobs:
+            handler_ended.set()
+            await jobs[0]
+            return
+        second = service.sessions()
+        if opened_by == "handler":
+            second.add(Note(event_id="", note="job"))
+        jobs.append(asyncio.create_task(run_job(second)))
+        await has_written.wait()
+
+    assert service.consume(consumer, 2).stats.retried == 0
+    assert {"first half", "second half", *["job"] * (opened_by == "handler")} == set(service.harness.notes())
+
+
+@on_sync_servers
+@pytest.mark.parametrize("route", ["bind", "get_bind"])
+def test_session_on_the_handlers_connection_is_part_of_its_transaction(
+    service: Service, warned: Any, route: str
+) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        class JoinedSession(Session):
+            def get_bind(self, *_args: Any, **_kwargs: Any) -> Any:
+                return session.connection()
+
+        write_effect(Session(session.connection()) if route == "bind" else JoinedSession(), event.id, "saved")
+
+    service.consume(service.consumer(work))
+    assert (service.harness.notes(), warned()) == (["saved"], [])
+
+
+@on_sync_servers
+def test_deliver_to_leaves_the_sessions_of_the_test_and_reports_those_of_the_handler(
+    service: Service, scoped: Any, pillarbox_outbox: OutboxRecorder
+) -> None:
+    with service.engine.connect() as connection, connection.begin() as transaction:
+        joined = service.sessions(bind=connection)
+        Outbox().add(joined, Event({"n": 0}, type="thing.happened"), to=service.harness.source)
+        joined.commit()
+        scoped.add(pending := Note(event_id="", note="the test's"))
+        consumer = create_consumer(service, lambda event: write_effect(joined, event.id, "saved"))
+        assert pillarbox_outbox.deliver_to(consumer).applied == 1
+        assert (pending in scoped.new, [row.note for row in joined.scalars(select(Note))]) == (True, ["saved"])
+
+        forgetful = create_consumer(service, lambda _: service.sessions().add(Note(event_id="", note="lost")))
+        with pytest.raises(PillarboxError, match="PB-061"):
+            pillarbox_outbox.deliver_to(forgetful)
+        transaction.rollback()
+
+
+@on_sync_servers
+def test_session_of_a_request_is_not_changed(service: Service) -> None:
+    service.consumer(lambda session, event: None)
+    with service.sessions() as session:
+        save(session, "saved")
+        assert [name for name in vars(session) if "pillarbox" in name or "attach" in name] == []
+        assert not session.connection().dispatch.after_cursor_execute
