@@ -79,10 +79,11 @@ def test_async_begin_block_commits_once_and_its_caught_exception_fails_the_attem
 
 
 @on_main_drivers
-@pytest.mark.parametrize("cause", ["after a write", "without a write", "in the flush"])
+@pytest.mark.parametrize("cause", ["after a write", "before any statement", "in the flush"])
 def test_caught_exception_of_a_begin_block_fails_the_attempt(service: Service, cause: str) -> None:
     def work(session: Session, event: Received[Thing]) -> None:
-        save(session, "saved")
+        if cause != "before any statement":
+            save(session, "saved")
         with suppress(LookupError, IntegrityError), session.begin():
             if cause == "in the flush":
                 session.add(Note(event_id=None, note="invalid"))
