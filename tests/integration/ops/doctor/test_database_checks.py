@@ -1,6 +1,7 @@
 """Doctor checks detect problems in a real database, and the SQL that they suggest fixes those problems."""
 
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -332,6 +333,15 @@ def test_the_connections_that_a_deployment_needs_are_compared_with_the_limit(doc
             for name in ("billing", "search", "stock"):
                 heartbeats.write(connection, name, f"web-{worker}-{name}", heartbeats.Report())
     assert "need about 76 of" in evidence_text(
+        examine(Config(**doctor.settings), Options(only=["connections"])).results[0]
+    )
+
+    in_django = partial(heartbeats.Report, all_atomic=False, any_atomic=False, borrows_without_transaction=True)
+    with doctor.engine.begin() as connection:
+        heartbeats.write(connection, "billing", "web-1-billing", in_django())
+        heartbeats.write(connection, "search", "web-1-search", in_django())
+        heartbeats.write(connection, "search", "web-2-search", in_django(workers=2))
+    assert f"need about {76 + 15 + 2} of" in evidence_text(
         examine(Config(**doctor.settings), Options(only=["connections"])).results[0]
     )
 
