@@ -60,14 +60,22 @@ assert reports == [{"id": refused, "type": "order.created", "error": "Permission
     run_after_page("guides/failures.md", script, tmp_path)
 
 
-def test_the_tenant_middleware_sets_its_variable_for_the_handler(tmp_path: Path) -> None:
+def test_the_request_id_and_the_tenant_follow_an_event_and_its_follow_up_event(tmp_path: Path) -> None:
     script = """
-tenants = []
-stock.on("tenant.checked")(lambda event: tenants.append(tenant.get()))
-add(Event({}, type="tenant.checked", headers={"tenant": "acme"}))
+seen, sent = {}, {1: {"request_id": "r1", "tenant": "acme"}, 2: {}, 3: {"request_id": "r3"}}
+
+@stock.on("first")
+def add_follow_up(event: Received, session: Session):
+    add_event(session, Event(event.payload, type="second"), to="orders")
+
+stock.on("second")(lambda event: seen.update({event.payload["n"]: context.get()}))
+for n, values in sent.items():
+    context.set(values)
+    with SessionLocal.begin() as session:
+        add_event(session, Event({"n": n}, type="first", headers={"other": "x"}), to="orders")
 with pillarbox.running():
-    wait_until(lambda: tenants)
-assert tenants == ["acme"]
+    wait_until(lambda: len(seen) == 3)
+assert seen == sent
 """
     run_after_page("guides/consumers.md", script, tmp_path)
 

@@ -1,0 +1,205 @@
+"""The payment guide's own code, with a real relay and consumer. The provider's ledger must agree with the database."""
+
+import itertools
+import multiprocessing
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+from sqlalchemy import select, text
+
+from pillarbox import FailurePolicy, RetryPolicy, relay_for
+from pillarbox.brokers.database.source import DatabaseSource
+from pillarbox.core.consumer.consumer import runtime_of
+from pillarbox.db import clock
+from pillarbox.support import faultpoints, test_mode
+from services.access import fresh_database
+from services.waiting import wait_until
+from tests.docs.guides import write_files
+from tests.payment_server import Bank, payment_server
+from tests.services_fixtures import require_server
+
+pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case")]
+
+WAIT = 60.0
+_order_ids = itertools.count(1)
+
+
+class Checkout:
+    """One order in the guide's application."""
+
+    def __init__(self, modules: dict[str, ModuleType], bank: Bank) -> None:
+        self.shop, self.guide, self.bank = modules["shop"], modules["checkout"], bank
+        self.id = next(_order_ids)
+        with self.shop.SessionLocal.begin() as session:
+            session.add(self.shop.Order(id=self.id))
+        self._call(self.guide.schedule_timeout)
+
+    def _call(self, function: Callable[[Any, Any], None]) -> None:
+        with self.shop.SessionLocal.begin() as session:
+            function(session, session.get(self.shop.Order, self.id))
+
+    def request_payment(self) -> None:
+        self._call(self.guide.request_payment)
+
+    def cancel(self) -> None:
+        self._call(lambda _, order: setattr(order, "status", "canceled"))
+
+    def let_15_minutes_pass(self) -> None:
+        with self.shop.engine.begin() as connection:
+            own_events = f"SELECT id FROM pillarbox_event WHERE event_key = '{self.id}'"
+            past = clock.after(connection, "-1")
+            connection.execute(text(f"UPDATE pillarbox_parked SET due_at = {past} WHERE id IN ({own_events})"))
+
+    def query(self, sql: str) -> list[Any]:
+        with self.shop.engine.connect() as connection:
+            return list(connection.scalars(text(sql), {"id": self.id, "key": str(self.id)}))
+
+    def list_parked(self) -> list[str]:
+        return self.query("SELECT event_type FROM pillarbox_inbox_parked ORDER BY key_position")
+
+    def is_handled(self, event_type: str) -> bool:
+        events = f"SELECT event_id FROM pillarbox_event WHERE event_key = :key AND event_type = '{event_type}'"
+        handled = self.query("SELECT event_id FROM pillarbox_inbox_event WHERE consumer = 'billing'")
+        return any(str(event_id) in handled for event_id in self.query(events))
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        with relay_for(self.shop.engine, "database").started(), self.guide.billing.start():
+            yield
+
+    def wait_for(self, event_type: str) -> None:
+        wait_until(lambda: self.is_handled(event_type) and not self.list_parked(), WAIT, event_type)
+
+    def run_until_killed(self, point: str) -> None:
+        def run() -> None:
+            self.shop.engine.dispose(close=False)
+            self.shop.network.faults = ("kill" if point == "during the call" else "",)
+            faultpoints.attach(lambda reached: os.kill(os.getpid(), signal.SIGKILL) if reached == point else None)
+            self.guide.billing.run()
+
+        relay_for(self.shop.engine, "database").run(until_empty=True)
+        process = multiprocessing.get_context("fork").Process(target=run)
+        process.start()
+        process.join(WAIT)
+        exit_code = process.exitcode
+        process.kill()
+        assert exit_code == -signal.SIGKILL
+
+    def assert_result(self, status: str, payments: list[str]) -> None:
+        payment = self.shop.Payment
+        with self.shop.SessionLocal() as session:
+            rows = session.scalars(select(payment).filter_by(order_id=self.id).order_by(payment.id)).all()
+        assert self.query("SELECT status FROM orders WHERE id = :id") == [status]
+        assert [row.status for row in rows] == payments
+        ledger = [(charge["id"], len(self.bank.refunds(charge["id"]))) for charge in self.bank.charges(str(self.id))]
+        assert ledger == [(row.receipt, row.status == "refunded") for row in rows if row.receipt]
+        types = self.query("SELECT event_type FROM pillarbox_event WHERE event_key = :key ORDER BY id")
+        follow_ups = [name for name in types if name not in ("order.expired", "payment.requested")]
+        assert follow_ups == [f"payment.{name}".replace("refunded", "unwanted") for name in payments]
+
+
+@pytest.fixture(scope="module")
+def bank() -> Iterator[Bank]:
+    with payment_server(idempotent=True) as server:
+        yield server
+
+
+@pytest.fixture(scope="module", params=["postgres", "mysql"])
+def database(request: pytest.FixtureRequest) -> Iterator[str]:
+    with fresh_database(require_server(request, request.param).url) as url:
+        yield url
+
+
+@pytest.fixture(params=["with a session", "slow form"])
+def checkout(
+    request: pytest.FixtureRequest, database: str, bank: Bank, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Checkout]:
+    """Import the guide's files. Only the leases and the delays between retries are shorter than by default."""
+    write_files("payments", tmp_path)
+    (tmp_path / "shop.py").write_text(Path(__file__).with_name("payment_shop.py").read_text())
+    if request.param == "slow form":
+        before, _, rest = (tmp_path / "billing.py").read_text().partition('@billing.on("payment.requested")')
+        after = rest.partition("\n\n")[2]
+        (tmp_path / "billing.py").write_text(f"{before}{(tmp_path / 'slow_pay.py').read_text()}\n{after}")
+    monkeypatch.setenv("SHOP_DATABASE", database)
+    monkeypatch.setenv("SHOP_PROVIDER", bank.url)
+    monkeypatch.setenv("PILLARBOX_CONSUMER__LEASE", "2")
+    monkeypatch.setitem(DatabaseSource.__init__.__kwdefaults__ or {}, "lease", 1.0)
+    monkeypatch.setattr("pillarbox.brokers.database.source._LEASE_MARGIN", 0.2)
+    monkeypatch.setattr(test_mode, "enabled", False)
+    modules = {name: ModuleType(name) for name in ("shop", "billing", "checkout")}
+    for name, module in modules.items():
+        monkeypatch.setitem(sys.modules, name, module)
+        exec((tmp_path / f"{name}.py").read_text(), vars(module))
+    shop, retry = modules["shop"], RetryPolicy(base=0.05, cap=0.1, max_attempts=10_000)
+    runtime_of(modules["billing"].billing).failures = FailurePolicy(retry=retry)
+    shop.pillarbox.install()
+    shop.Base.metadata.create_all(shop.engine)
+    yield Checkout(modules, bank)
+    shop.provider.close()
+    shop.engine.dispose()
+
+
+@pytest.mark.parametrize(
+    "point",
+    [
+        "effect.started",
+        "during the call",
+        pytest.param("effect.done", marks=pytest.mark.long),
+        "consumer.after-handler",
+    ],
+)
+def test_a_killed_handler_charges_saves_and_announces_once(checkout: Checkout, point: str) -> None:
+    checkout.request_payment()
+    checkout.run_until_killed(point)
+    with checkout.running():
+        checkout.wait_for("payment.requested")
+    checkout.assert_result("paid", ["accepted"])
+
+
+def test_a_decline_is_saved_and_a_second_successful_payment_is_refunded(checkout: Checkout) -> None:
+    checkout.shop.network.faults = ("decline", "")
+    for _ in range(3):
+        checkout.request_payment()
+    with checkout.running():
+        checkout.wait_for("payment.unwanted")
+    checkout.assert_result("paid", ["declined", "accepted", "refunded"])
+
+
+def test_a_retry_refunds_an_order_that_was_canceled_after_the_charge(checkout: Checkout) -> None:
+    checkout.shop.network.faults = ("timeout", "down")
+    checkout.request_payment()
+    with checkout.running():
+        wait_until(checkout.list_parked, WAIT)
+        checkout.cancel()
+        checkout.shop.network.faults = ("", "timeout", "down", "")  # The refund fails twice too.
+        checkout.wait_for("payment.unwanted")
+    checkout.assert_result("canceled", ["refunded"])
+
+
+def test_the_timeout_waits_for_a_failing_payment(checkout: Checkout) -> None:
+    checkout.shop.network.faults = ("timeout", "down")
+    checkout.request_payment()
+    with checkout.running():
+        wait_until(checkout.list_parked, WAIT)
+        checkout.let_15_minutes_pass()
+        wait_until(lambda: "order.expired" in checkout.list_parked() or checkout.is_handled("order.expired"), WAIT)
+        checkout.shop.network.faults = ("",)
+        checkout.wait_for("order.expired")
+    checkout.assert_result("paid", ["accepted"])
+
+
+def test_a_payment_after_the_timeout_is_refunded(checkout: Checkout) -> None:
+    checkout.let_15_minutes_pass()
+    with checkout.running():
+        checkout.wait_for("order.expired")
+        checkout.request_payment()
+        checkout.wait_for("payment.unwanted")
+    checkout.assert_result("canceled", ["refunded"])
