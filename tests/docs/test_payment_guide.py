@@ -25,7 +25,11 @@ from tests.docs.guides import write_files
 from tests.payment_server import Bank, payment_server
 from tests.services_fixtures import require_server
 
-pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case")]
+pytestmark = [
+    pytest.mark.services,
+    pytest.mark.matrix("each_case"),
+    pytest.mark.filterwarnings("error::pillarbox.errors.PillarboxWarning"),
+]
 
 WAIT = 60.0
 _order_ids = itertools.count(1)

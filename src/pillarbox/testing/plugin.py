@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -33,13 +34,15 @@ def pytest_configure(config: pytest.Config) -> None:
     test_mode.enable_test_mode()
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_call(item: pytest.Item) -> None:
-    """Make ``after_commit`` callbacks run even if a fixture wraps the test in a transaction that never commits."""
-    if "pillarbox.core.outbox.after_commit" in sys.modules:
-        from pillarbox.testing.recorder import treat_commits_as_final
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
+    """Support ``after_commit`` and ``Effects`` if a fixture wraps the test in a transaction that never commits."""
+    with ExitStack() as stack:
+        if "pillarbox.core.outbox.after_commit" in sys.modules or "pillarbox.effects" in sys.modules:
+            from pillarbox.testing.recorder import adapt_to_outer_transactions
 
-        treat_commits_as_final(getattr(item, "funcargs", {}).values())
+            stack.enter_context(adapt_to_outer_transactions(getattr(item, "funcargs", {}).values()))
+        yield
 
 
 @pytest.fixture

@@ -85,15 +85,13 @@ class Provider:
 
 
 @on_all_databases
-def test_stored_result_is_returned_without_calling_the_provider_again(effects: Effects) -> None:
+def test_stored_result_is_returned_without_calling_the_provider_again(effects: Effects, engine: Engine) -> None:
     event, provider = unique_order_name(), Provider({"id": 7, "lines": ["ä", None]})
     first = effects.call(event, "charge", provider)
     assert effects.call(event, "charge", provider) == first == {"id": 7, "lines": ["ä", None]}
     assert provider.keys == [idempotency_key("billing", event, "charge")]
     assert effects.call(event, "notify", Provider(None)) is None
-    assert Effects("mail", effects._caller._transactions._engine).call(
-        event, "charge", Provider("another consumer")
-    ) == ("another consumer")
+    assert Effects("mail", engine).call(event, "charge", Provider("another consumer")) == "another consumer"
 
 
 @on_all_databases
@@ -402,7 +400,7 @@ def test_expired_effects_are_deleted_unless_they_are_in_doubt(engine: Engine) ->
 
 
 def test_sqlite_database_locked_by_the_handler_is_rejected_with_advice(shops: Any) -> None:
-    engine = sqlite_engine(shops.url("sqlite"), busy_timeout=0.05)
+    engine = sqlite_engine(shops.url("sqlite") + "?timeout=0.05")
     with Session(engine) as session, session.begin():
         assert Inbox("billing").once(session, unique_order_name())
         with pytest.raises(ConfigError, match="one writer"):

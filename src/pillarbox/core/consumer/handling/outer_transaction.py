@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from sqlalchemy import URL, Connection, Transaction, make_url
+from sqlalchemy import Connection, Transaction
 
 from pillarbox.core.consumer.handling.connection_pool import OpenConnection
 from pillarbox.core.consumer.handling.inbox_connection import AsyncInboxConnection, InboxConnection, T
 from pillarbox.core.consumer.handling.own_schema import pin_inbox_schema
 from pillarbox.core.consumer.handling.transaction_guard import TransactionGuard
-from pillarbox.db.application.sessions import same_engine, sync_engine
-from pillarbox.db.connections.credentials import Database, url_of
-from pillarbox.db.connections.engines import is_in_memory
+from pillarbox.db.application.outer_transactions import is_same_database
+from pillarbox.db.connections.credentials import Database
 from pillarbox.db.inspection import check_schema
 
 
@@ -26,12 +25,7 @@ class SavepointInboxConnection(InboxConnection):
 
     def is_connected_to(self, database: Database) -> bool:
         """Return whether a consumer of ``database`` would connect to the test's database."""
-        if not isinstance(database, str | URL):
-            engine = sync_engine(database)
-            if engine is not None and same_engine(engine, self.engine):
-                return True
-        url = self.engine.url
-        return not is_in_memory(url) and _without_driver(make_url(url_of(database))) == _without_driver(url)
+        return is_same_database(self.engine, database)
 
     def check(self) -> None:
         self.read(lambda connection: check_schema(connection, part="inbox"))
@@ -79,7 +73,3 @@ def use_outer_transaction(connection: Connection) -> SavepointInboxConnection:
     if connection.dialect.is_async:
         return AsyncSavepointInboxConnection(connection)
     return SavepointInboxConnection(connection)
-
-
-def _without_driver(url: URL) -> URL:
-    return url.set(drivername=url.get_backend_name())

@@ -1,0 +1,65 @@
+"""External effects, recorded in a database from ``DATABASES``."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from django.db import connections
+from sqlalchemy import Engine
+
+from pillarbox.frameworks.django import conf, engines
+from pillarbox.frameworks.django.private_django import is_test_case_block
+from pillarbox.frameworks.django.transactions import atomic_engine
+from pillarbox.support import test_mode
+
+if TYPE_CHECKING:
+    from pillarbox.effects import Effects
+
+
+def effects_for(consumer: str, using: conf.Using = None) -> Effects:
+    """Record a consumer's external effects, such as payments, in one of the project's databases.
+
+    This does not connect yet, so you can call it at import time. In a test, the records go to the test database.
+    A ``TestCase`` rolls them back, and so does a handler that fails in it. To test retries, use a
+    ``TransactionTestCase``.
+
+    Args:
+        consumer: The consumer's name, which becomes part of each idempotency key.
+        using: A database alias, or a model whose database to use. Defaults to the database of Pillarbox's app.
+            On SQLite, an atomic handler needs the alias of a separate file.
+
+    Returns:
+        A `pillarbox.effects.Effects`. It has its own connections, so its records survive a rollback of the handler.
+
+    Raises:
+        EventError: The name is empty or longer than 100 characters (PB-010).
+
+    Example:
+        effects = effects_for("billing")
+
+        @billing.on(PaymentRequested)
+        def pay(event: Received[PaymentRequested]) -> None:
+            receipt = effects.call(event, "charge", partial(charge, event.payload), in_doubt=SAME_KEY)
+            Payment.objects.create(receipt=receipt["id"])
+    """
+    from pillarbox.effects import Effects  # Every Django process imports this module, but few need effects.
+
+    return Effects(consumer, lambda: _choose_engine(conf.resolve_alias(using)))
+
+
+def _choose_engine(alias: str) -> Engine:
+    if test_mode.is_enabled():
+        db: Any = connections[alias]
+        # A test that may not use the database has no test database. Django refuses this call in such a test.
+        db.cursor().close()
+        is_in_test_case = db.atomic_blocks and is_test_case_block(db.atomic_blocks[0])
+        if is_in_test_case or (db.vendor == "sqlite" and db.is_in_memory_db()):
+            return atomic_engine(alias)
+    return _get_or_create_engine(alias, connections.settings[alias]["NAME"])
+
+
+@cache
+def _get_or_create_engine(alias: str, _name: object) -> Engine:
+    """The database's name is part of the cache key, because the test runner changes it."""
+    return engines.standalone_engine(alias)
