@@ -9,26 +9,25 @@ have no secondary index. You can move, export, partition or truncate them at any
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, select, text
 
 from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.inspection import has_table
 from pillarbox.db.migrations.scripts import read_script
 from pillarbox.db.migrations.search_path import choose_schema, use_schema
-from pillarbox.db.queries.event_rows import DEAD_STATES, IDS_PER_STATEMENT, quote_states
+from pillarbox.db.queries.event_rows import DEAD_STATES, IDS_PER_STATEMENT, PARKED_BY_STATE, as_keys
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import archive_metadata, outbox_archive, outbox_event, outbox_parked, outbox_receipt
 from pillarbox.events.message import Message
 
 _EVENT_COLUMNS: Final = [column.name for column in outbox_event.c if column.name in outbox_archive.c]
-_DELIVERY_COLUMNS: Final = (
-    "event_id, destination_no, state, ended_at, relay, token, broker_partition, broker_offset, error"
-)
+_DELIVERY_COLUMNS: Final = "event_id, destination_no, state, ended_at"
+_RECEIPT_COLUMNS: Final = "relay, token, broker_partition, broker_offset"
 
 
 class ArchivedDelivery(NamedTuple):
@@ -103,20 +102,26 @@ def copy_to_archive(connection: Connection, ids: Sequence[int]) -> None:
             f" SELECT {source_columns}, {dialect.now} FROM pillarbox_event e WHERE {condition}"
             + dialect.on_conflict_ignore("pillarbox_archive.event_id")
         )
-        published = (
-            "SELECT e.event_id, r.destination_no, 'SENT', r.sent_at, r.relay, r.token, r.broker_partition,"
-            " r.broker_offset, NULL FROM pillarbox_event e JOIN pillarbox_receipt r ON r.id = e.id"
+        insert = "INSERT INTO pillarbox_archive_delivery"
+        skip_archived = dialect.on_conflict_ignore("pillarbox_archive_delivery.event_id")
+        connection.exec_driver_sql(
+            f"{insert} ({_DELIVERY_COLUMNS}, {_RECEIPT_COLUMNS})"
+            " SELECT e.event_id, r.destination_no, 'SENT', r.sent_at, r.relay, r.token, r.broker_partition,"
+            " r.broker_offset FROM pillarbox_event e JOIN pillarbox_receipt r ON r.id = e.id"
+            f" WHERE {condition}{skip_archived}"
         )
-        failed = (
-            "SELECT e.event_id, p.destination_no, p.state, p.error_at, NULL, NULL, NULL, NULL, p.error"
-            " FROM pillarbox_event e JOIN pillarbox_parked p ON p.id = e.id"
-            f" AND p.state IN ({quote_states(DEAD_STATES)})"
-        )
-        for query in (published, failed):
-            connection.exec_driver_sql(
-                f"INSERT INTO pillarbox_archive_delivery ({_DELIVERY_COLUMNS}) {query} WHERE {condition}"
-                + dialect.on_conflict_ignore("pillarbox_archive_delivery.event_id")
-            )
+        event_id = "(SELECT e.event_id FROM pillarbox_event e WHERE e.id = t.id)"
+        for query in _select_failed(connection, chunk, f"{event_id}, t.destination_no, t.state, t.error_at, t.error"):
+            connection.exec_driver_sql(f"{insert} ({_DELIVERY_COLUMNS}, error) {query}{skip_archived}")
+
+
+def _select_failed(connection: Connection, ids: Sequence[int], columns: str) -> Iterator[str]:
+    """Yield queries for these events' dead, discarded and canceled rows. The alias of ``pillarbox_parked`` is ``t``.
+
+    Each query has one state. With a list of states, PostgreSQL can read all dead letters for each event.
+    """
+    for state in DEAD_STATES:
+        yield dialect_of(connection).select_by_keys(PARKED_BY_STATE, columns, as_keys(ids), where=f"state = '{state}'")
 
 
 def load_for_archive(connection: Connection, ids: Sequence[int]) -> list[ArchivedEvent]:
@@ -138,12 +143,12 @@ def _load_deliveries(connection: Connection, ids: Sequence[int]) -> dict[int, li
         deliveries[row.id].append(
             ArchivedDelivery(row.destination_no, "SENT", sent_at, row.relay, partition, offset, None)
         )
-    parked = outbox_parked.c
-    query = select(parked.id, parked.destination_no, parked.state, parked.error_at, parked.error)
-    for row in connection.execute(query.where(parked.state.in_(DEAD_STATES), parked.id.in_(ids))):
-        deliveries[row.id].append(
-            ArchivedDelivery(row.destination_no, row.state, clock.aware(row.error_at), None, None, None, row.error)
-        )
+    names = ("id", "destination_no", "state", "error_at", "error")
+    for query in _select_failed(connection, ids, ", ".join(names)):
+        for row in connection.execute(text(query).columns(*outbox_parked.c[names])):
+            deliveries[row.id].append(
+                ArchivedDelivery(row.destination_no, row.state, clock.aware(row.error_at), None, None, None, row.error)
+            )
     return deliveries
 
 

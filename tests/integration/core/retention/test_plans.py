@@ -2,11 +2,13 @@
 
 import re
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
 from sqlalchemy import Connection, event
 
+from pillarbox.core.retention.archive import copy_to_archive, create_archive, load_for_archive
 from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.core.retention.selection import (
     PruneScope,
@@ -39,6 +41,7 @@ def large_outbox(request: pytest.FixtureRequest) -> Iterator[SqlOutbox]:
     with fresh_database(require_server(request, request.param).url) as url:
         outbox = SqlOutbox(url)
         with outbox.engine.begin() as connection:
+            create_archive(connection)
             fill_tables(connection)
         yield outbox
         outbox.close()
@@ -95,6 +98,9 @@ def actions(connection: Connection) -> Iterator[tuple[str, Action, int]]:
     yield "scan dead letters", lambda c: scan_dead_letters(c, "DEAD", 0, scope, BATCH), BATCH
     dead = [number for number, _ in scan_dead_letters(connection, "DEAD", 0, scope, BATCH)]
     yield "lock dead letters", lambda c: find_prunable_dead(c, dead, scope, lock=True), 12 * BATCH + FIXED_LOOKUPS
+    for name, batch in (("sent events", ids), ("dead letters", dead)):
+        yield f"copy {name} to the archive", partial(copy_to_archive, ids=batch), 16 * BATCH
+        yield f"load {name} for an archive function", partial(load_for_archive, ids=batch), 12 * BATCH
 
 
 @pytest.mark.long
