@@ -213,25 +213,23 @@ def test_conflict_at_the_commit_is_retried(
 ) -> None:
     """A request and the handler each read both accounts, and change one. The request commits first."""
     strict, read_total = at_level(service, "SERIALIZABLE"), text("SELECT sum(balance) FROM account")
-    requests, attempts = list[Connection](), list[int]()
+    request, attempts = database.connect().execution_options(isolation_level="SERIALIZABLE"), list[int]()
+    set_balance = text("UPDATE account SET balance = :total + 1 WHERE id = :id")
 
     def work(session: Session, received: Received[Thing]) -> None:
         attempts.append(received.attempt)
         total = session.scalar(read_total)
         if len(attempts) == 1:
-            requests.append(request := database.connect().execution_options(isolation_level="SERIALIZABLE"))
-            request.execute(
-                text("UPDATE account SET balance = :new WHERE id = 0"), {"new": request.scalar(read_total) + 1}
-            )
-        session.execute(text("UPDATE account SET balance = :new WHERE id = 1"), {"new": total + 1})
+            request.execute(set_balance, {"id": 0, "total": request.scalar(read_total)})
+        session.execute(set_balance, {"id": 1, "total": total})
 
     @event.listens_for(getattr(strict.engine, "sync_engine", strict.engine), "commit")
     def commit_request(connection: Connection) -> None:
-        if requests and connection.get_isolation_level() == "SERIALIZABLE":
-            with requests.pop() as request:
-                request.commit()
+        if request.in_transaction() and connection.get_isolation_level() == "SERIALIZABLE":
+            request.commit()
 
-    consumer = strict.consume(strict.consumer(work, **DROP_AT_ONCE))
+    with request:
+        consumer = strict.consume(strict.consumer(work, **DROP_AT_ONCE))
     assert (attempts, account()) == ([1, 1], [1, 2])
     assert_no_failures(consumer)
 

@@ -154,6 +154,21 @@ class Consuming(TransactionTestCase):
 
         assert "keeps conflicting" in self.consume(*[conflict, replace_conflict] * 3, orders=1, attempts=1)
 
+    @on_a_server
+    def test_serializable_handlers_that_conflict_use_no_attempt(self):
+        together = threading.Barrier(2)
+
+        def read_both_reservations():
+            together.wait(30)
+            try:
+                Reservation.objects.count()
+            finally:
+                together.wait(30)
+
+        level = 4 if connection.vendor == "postgresql" else "serializable"  # 4 is psycopg's SERIALIZABLE.
+        with mock.patch.dict(connection.settings_dict["OPTIONS"], isolation_level=level):
+            assert "conflicted" in self.consume(*[read_both_reservations] * 2, workers=2, attempts=1)
+
     def test_a_handler_cannot_record_its_event_under_the_name_of_a_consumer(self):
         def record_event(name):
             (event_id,) = column("SELECT event_id FROM pillarbox_inbox_event")
