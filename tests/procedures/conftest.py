@@ -1,10 +1,12 @@
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
+from services.access import unique
 from tests.acceptance.conftest import inline as inline
 from tests.acceptance.processes import Inline
+from tests.nats_server import Streams
 from tests.procedures.brokers import PARTITIONS
 from tests.procedures.workload import Workload
 from tests.rabbitmq_management import with_api
@@ -21,6 +23,18 @@ def runs_on(*setups: str, in_ci: str | None = None) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("workload", parameters, indirect=True)
 
 
+def _create_topic(request: pytest.FixtureRequest, stack: ExitStack, broker: str, url: str) -> str:
+    """Return the destination's name, which is unique on the brokers that tests share."""
+    match broker:
+        case "kafka":
+            return str(request.getfixturevalue("make_topic")(PARTITIONS))
+        case "nats":
+            return stack.enter_context(closing(Streams(url))).make()
+        case "redis":
+            return unique("orders")
+    return "orders"
+
+
 @pytest.fixture
 def workload(request: pytest.FixtureRequest, inline: Inline) -> Iterator[Workload]:
     """Return an application without events. The test calls `start`, after any changes to the deployment."""
@@ -29,8 +43,8 @@ def workload(request: pytest.FixtureRequest, inline: Inline) -> Iterator[Workloa
     broker_url = "database" if broker == "database" else request.getfixturevalue(f"{broker}_url")
     if broker == "rabbitmq":  # RabbitMQ 3 needs seconds to report the policy of a new quorum queue.
         broker_url = f"{with_api(broker_url)}&declare=classic"
-    topic = request.getfixturevalue("make_topic")(PARTITIONS) if broker == "kafka" else "orders"
     with ExitStack() as stack:
+        topic = _create_topic(request, stack, broker, broker_url)
         workload = Workload(inline, stack, database_url, broker_url, topic)
         if broker == "rabbitmq":
             assert workload.run("init").code == 0

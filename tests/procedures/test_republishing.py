@@ -6,20 +6,20 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from confluent_kafka import OFFSET_END, TopicPartition
 
-from tests.procedures.brokers import PARTITIONS, connect_to_kafka, open_channel
+from pillarbox import install
+from tests.broker_retention import delete_stored_messages
+from tests.procedures.brokers import open_channel
 from tests.procedures.conftest import runs_on
 from tests.procedures.pages import Page
-from tests.procedures.workload import COMMON, RARE, Workload
+from tests.procedures.workload import COMMON, RARE, Workload, ledger
 
 
 def expire_messages(workload: Workload) -> None:
-    """Delete the messages in Kafka, as its retention does."""
-    admin = connect_to_kafka(workload.broker)
-    ends = [TopicPartition(workload.topic, number, OFFSET_END) for number in range(PARTITIONS)]
-    for deleted in admin.delete_records(ends).values():
-        deleted.result(60)
+    if workload.broker == "database":
+        workload.outbox.execute("DELETE FROM pillarbox_broker_message")
+    else:
+        delete_stored_messages(workload.broker, workload.topic)
 
 
 @runs_on("database", "kafka", in_ci="database")
@@ -111,6 +111,37 @@ def test_a_consumer_gets_the_events_that_were_deleted_while_it_was_down(workload
     workload.finish()
     workload.assert_applied_once(workload.mail)
     workload.assert_applied_once_in_order(workload.stock)
+
+
+@runs_on("kafka", "nats", "redis", "database", in_ci="kafka")
+def test_a_service_without_an_outbox_reports_deleted_events_until_they_are_recovered(workload: Workload) -> None:
+    mail, inbox = workload.mail, workload.create_database()
+    install(inbox.engine, ["inbox"])
+    ledger.create(inbox.engine)
+    workload.inbox, own_database = inbox, ["--database", inbox.url]
+
+    def list_gaps(*options: str) -> list[str]:
+        findings = workload.run("status", "--json", *options).json["findings"]
+        return [finding["title"] for finding in findings if "may have missed" in finding["title"]]
+
+    workload.add_round()
+    workload.work(mail)
+    workload.add_round()
+    workload.publish()
+    expire_messages(workload)
+    workload.add_round()
+    workload.work(mail)
+    assert workload.read_ledger(mail)["b"] == [0, 2]
+    expected = [f"Consumer {mail.name!r} may have missed events of {workload.topic!r}"]
+    assert list_gaps(*own_database) == list_gaps(*workload.inbox_option) == expected
+
+    page = Page("consumer-missed-events", workload, NAME=mail.name)
+    page.reconcile_and_requeue()
+    workload.work(mail)
+    assert list_gaps(*own_database) == expected
+    page.run("ack", *own_database)
+    assert list_gaps(*own_database) == list_gaps(*workload.inbox_option) == []
+    workload.assert_applied_once(mail)
 
 
 @runs_on("database", "kafka")

@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar
 
 from pillarbox.brokers.consuming import FetchLeases, IncomingMessage
+from pillarbox.brokers.gaps import GapLog
 from pillarbox.brokers.publishing import BrokerIdentity, Publisher, check_not_forked
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import BrokerUnavailableError, PillarboxError
@@ -222,6 +223,7 @@ class ThreadedSource(ABC):
     def __init__(self, broker: str, consumer: str, timeout: float) -> None:
         self.consumer = consumer
         self.timeout = timeout
+        self.gaps = GapLog(consumer)
         self.leases: FetchLeases | None = None  # None for competing consumers
         self.traits: dict[str, QueueTraits] = {}
         self.blocked: dict[str, str] = {}  # why a leased queue cannot be read yet

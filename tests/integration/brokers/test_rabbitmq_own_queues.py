@@ -88,7 +88,7 @@ def test_an_unbound_queue_is_bound_and_the_missing_events_are_mentioned_once(
 def test_a_deleted_queue_is_created_again(url: str, channel: BlockingChannel, caplog: pytest.LogCaptureFixture) -> None:
     with reading(with_api(url)) as source:
         channel.queue_delete("stock.orders")
-        wait_until(lambda: "has no earlier events" in caplog.text)
+        wait_until(lambda: "was deleted, and has been created again" in caplog.text)
         assert_receives(source, channel)
 
 

@@ -14,20 +14,12 @@ from typing import Any, Final
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka.cimpl import Consumer
 
-from pillarbox.brokers.consuming import warn_about_deleted_history
 from pillarbox.brokers.kafka.offsets import REBALANCING
 from pillarbox.brokers.kafka.reader import fetch_offset_ranges
 
 _NOT_A_MEMBER: Final = REBALANCING | {KafkaError.UNKNOWN_MEMBER_ID}
 _JOIN_SECONDS: Final = 60.0
 _POLL_SECONDS: Final = 0.1
-
-
-def report_deleted_history(client: Consumer, consumer: str, topic: str, timeout: float) -> None:
-    """Warn if the group is new to the topic, and retention has deleted records. Raise KafkaException."""
-    if not _has_offsets(client, topic, client.list_topics(topic, timeout=timeout).topics[topic].partitions, timeout):
-        ranges = fetch_offset_ranges(client, topic, timeout).values()
-        warn_about_deleted_history(consumer, topic, sum(offsets.start for offsets in ranges))
 
 
 def commit_end_offsets(create_client: Callable[[Mapping[str, Any]], Consumer], topic: str, timeout: float) -> None:
@@ -42,7 +34,7 @@ def commit_end_offsets(create_client: Callable[[Mapping[str, Any]], Consumer], t
         ranges = fetch_offset_ranges(client, topic, timeout)
         if not ranges:
             raise KafkaException(KafkaError(KafkaError.LEADER_NOT_AVAILABLE))
-        if _has_offsets(client, topic, ranges, timeout):
+        if max(fetch_committed(client, topic, ranges, timeout).values()) >= 0:
             return
         ends = [TopicPartition(topic, number, offsets.stop) for number, offsets in ranges.items()]
         deadline, has_subscribed = time.monotonic() + _JOIN_SECONDS, False
@@ -62,9 +54,10 @@ def commit_end_offsets(create_client: Callable[[Mapping[str, Any]], Consumer], t
         raise KafkaException(KafkaError(KafkaError._TIMED_OUT, "the group did not accept the offsets in time"))
 
 
-def _has_offsets(client: Consumer, topic: str, numbers: Iterable[int], timeout: float) -> bool:
+def fetch_committed(client: Consumer, topic: str, numbers: Iterable[int], timeout: float) -> dict[int, int]:
+    """Return the group's offset in each partition, which is negative if there is none. Raise KafkaException."""
     partitions = [TopicPartition(topic, number) for number in numbers]
     committed = client.committed(partitions, timeout=timeout) if partitions else []
     if error := next((partition.error for partition in committed if partition.error), None):
         raise KafkaException(error)
-    return any(partition.offset >= 0 for partition in committed)
+    return {partition.partition: partition.offset for partition in committed}

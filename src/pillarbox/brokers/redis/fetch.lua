@@ -15,6 +15,8 @@
 --   partition-<digit>  the member that owns the partition
 --   started            when the consumer first started, in Unix milliseconds
 --   last               the ID of the last entry that was assigned to a partition
+--   passed             how many entries the stream has had up to that ID, including deleted ones
+--   gap:<description>  entries that were deleted before they were handled, until a member has recorded this in its inbox
 --
 -- An idle member calls this script only to renew its lease, or when another lease expires. To wake it when the group
 -- changes, the script adds an entry to a second stream, which idle members also wait for.
@@ -25,7 +27,8 @@ local stream, state_key, changes_key = KEYS[1], KEYS[2], KEYS[3]
 local group, member = ARGV[1], 'member:' .. ARGV[2]
 local old_partitions, cursor = ARGV[3], ARGV[4] -- as the previous call returned them
 local limit, lease, keep = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7]) -- a negative `keep` means forever
--- Where a missing group starts: at the 'latest' entry, the 'oldest' remaining one, or the 'first' one that was ever added.
+-- Where a missing group starts: at the 'latest' entry, or the 'first' one that was ever added. A consumer that has lost
+-- its group starts at the 'oldest' remaining entry.
 local start_at = ARGV[8]
 
 -- The server runs nothing else during a script, so one call reads only about this many bytes.
@@ -40,6 +43,8 @@ local function to_table(list)
   for index = 1, #list, 2 do result[list[index]] = list[index + 1] end
   return result
 end
+
+local state = to_table(redis.call('HGETALL', state_key))
 
 -- The absolute value ends a dead member's lease even if the server's clock was set back.
 local function remaining_lease(value)
@@ -64,7 +69,7 @@ local function read_groups()
   return groups
 end
 
--- Reads entries as `consumer`, and moves each to its partition. Returns the last ID, or nil if there was no entry.
+-- Reads entries as `consumer`, and moves each to its partition. Returns the last ID, if any, and the number of entries.
 local function assign_entries(consumer, start)
   local reply = redis.call('XREADGROUP', 'GROUP', group, consumer, 'COUNT', PAGE, 'STREAMS', stream, start)
   local id
@@ -75,7 +80,7 @@ local function assign_entries(consumer, start)
     redis.call('XCLAIM', stream, group, 'partition-' .. digit, 0, id, 'JUSTID')
     spend_budget(fields)
   end
-  return id
+  return id, reply and #reply[1][2] or 0
 end
 
 local function is_before(id, other)
@@ -98,8 +103,13 @@ local function trim(groups)
   redis.call('XTRIM', stream, 'MINID', first_needed)
 end
 
+local function add_gap(description)
+  redis.call('HSET', state_key, 'gap:' .. description, 1)
+  state['gap:' .. description] = 1
+end
+
 -- 1. Create the group if it is new or was deleted. If a new consumer would miss entries, only return their number.
-local groups, state = read_groups(), to_table(redis.call('HGETALL', state_key))
+local groups = read_groups()
 local created, must_wake = not groups[group], not state[member]
 if created then
   if start_at == 'first' and redis.call('EXISTS', stream) == 1 then
@@ -108,6 +118,7 @@ if created then
   end
   redis.call('XGROUP', 'CREATE', stream, group, start_at == 'latest' and '$' or '0', 'MKSTREAM')
   groups = read_groups()
+  if start_at == 'oldest' then add_gap('the stream or its group was deleted, and has been created again') end
 end
 if created or not state.started then
   state.started = now
@@ -116,8 +127,9 @@ end
 
 -- 2. If anything else has moved the group, such as XGROUP SETID or another program's XREADGROUP, take over that
 --    program's pending entries, and make every member start at the beginning.
-local last = groups[group]
+local last, passed = groups[group], not created and tonumber(state.passed)
 if state.last ~= last then
+  passed = nil
   for _, consumer in ipairs(redis.call('XPENDING', stream, group)[4] or {}) do
     if not consumer[1]:match('^partition%-[0-9a-f]$') then
       local id = '0'
@@ -171,8 +183,29 @@ end
 changed = changed or partitions ~= old_partitions
 if changed then cursor = '0-0' end
 
--- 5. Collect this member's pending entries after the cursor. At the end of the list, assign new entries.
-local entries, deleted = {}, 0
+-- 5. Look for deleted entries that the group has not read. Redis does not record what it has trimmed, so this compares
+--    counts. That is possible while all remaining entries are unread, as after trimming, and when none of them is.
+local info = to_table(redis.call('XINFO', 'STREAM', stream))
+local function count_passed()
+  local unread
+  if info.length == 0 or not is_before(last, info['last-entry'][1]) then
+    unread = 0
+  elseif is_before(last, info['first-entry'][1]) then
+    unread = info.length
+  else
+    return
+  end
+  local expected = info['entries-added'] - unread
+  if passed and passed < expected then
+    local before = unread > 0 and 'before the ID ' .. info['first-entry'][1] or 'up to the ID ' .. info['last-generated-id']
+    add_gap(string.format('Redis has deleted %.0f unread entries %s', expected - passed, before))
+  end
+  passed = expected
+end
+count_passed()
+
+-- 6. Collect this member's pending entries after the cursor. At the end of the list, assign new entries.
+local entries, deleted = {}, {}
 while #entries < limit and budget > 0 do
   local page = redis.call('XPENDING', stream, group, '(' .. cursor, '+', math.min(PAGE, limit - #entries))
   for _, pending in ipairs(page) do
@@ -183,23 +216,33 @@ while #entries < limit and budget > 0 do
         entries[#entries + 1] = entry
         spend_budget(entry[2])
       else -- Another program has deleted the entry.
-        deleted = deleted + redis.call('XACK', stream, group, cursor)
+        redis.call('XACK', stream, group, cursor)
+        deleted[#deleted + 1] = cursor
       end
     end
     if budget <= 0 then break end
   end
   if #page == 0 then
     cursor = last
-    last = assign_entries('unassigned', '>') or last
+    local id, count = assign_entries('unassigned', '>')
+    last, passed = id or last, passed and passed + count
     if cursor == last then break end
   end
 end
-if state.last ~= last then redis.call('HSET', state_key, 'last', last) end
+if #deleted > 0 then
+  add_gap(string.format('Redis has deleted %d unacknowledged entries from %s to %s', #deleted, deleted[1], deleted[#deleted]))
+end
+count_passed()
+if state.last ~= last or tonumber(state.passed) ~= (passed or nil) then
+  redis.call('HSET', state_key, 'last', last, 'passed', passed and string.format('%.0f', passed) or '')
+end
+local gaps = {}
+for name in pairs(state) do gaps[#gaps + 1] = name:match('^gap:(.*)') end
 
 if must_wake then redis.call('XADD', changes_key, 'MAXLEN', 1, '*', 'by', member) end
 local last_change = redis.call('XREVRANGE', changes_key, '+', '-', 'COUNT', 1)[1]
 
 return {
-  partitions, cursor, changed and 1 or 0, remaining_lease(state[member]), created and 1 or 0, deleted, entries,
+  partitions, cursor, changed and 1 or 0, remaining_lease(state[member]), gaps, entries,
   last_change and last_change[1] or '0-0', math.floor(call_again_in) + 1,
 }

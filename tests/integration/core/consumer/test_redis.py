@@ -318,7 +318,7 @@ def test_pending_entry_that_another_program_deletes_is_reported(
     with harness.member(**STEADY) as member:
         member.acknowledge(received := fetch(member, 2))
     assert (ids(received), subscription(harness).waiting) == (sent[::2], 0)
-    assert "deleted 1 entries" in caplog.text
+    assert "deleted 1 unacknowledged entries" in caplog.text
 
 
 def test_entries_whose_acknowledgment_failed_are_redelivered_after_a_restart(

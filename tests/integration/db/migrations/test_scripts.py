@@ -21,7 +21,7 @@ from tests.integration.db.migrations.revisions import add_revisions, run_script
 from tests.integration.db.migrations.test_install import on_databases
 from tests.integration.shop import open_engine
 
-CHECKSUMS = {1: "1daf926ea0e0ee7d"}
+CHECKSUMS = {1: "5f81be7d31f2d478"}
 """Add an entry for each new revision. Never change the entry of a released one."""
 
 

@@ -1,0 +1,123 @@
+"""Finds the messages that a stream deleted before a consumer acknowledged them.
+
+The server moves a durable past deleted messages, so the durable's own position cannot show them. The stored position
+(``brokers/gaps.py``) follows the durable only after a check has shown that no such message was deleted.
+
+A sequence number does not tell which subject a deleted message had, so other subjects can look like a gap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from nats.js.api import RetentionPolicy
+
+from pillarbox.brokers.gaps import GapLog
+from pillarbox.brokers.nats.durables import Durable
+from pillarbox.brokers.nats.jetstream import JetStreamApi
+from pillarbox.errors import DatabaseError
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.brokers.nats")
+
+_PREFIX: Final = "nats "
+_MAX_REMEMBERED: Final = 100_000
+
+
+class Progress(NamedTuple):
+    """The sequence numbers of a stream's oldest message, and of the first one that a durable may still need.
+
+    ``log`` changes if the stream is created again.
+    """
+
+    log: str
+    first_stored: int
+    first_needed: int
+
+
+async def read_progress(api: JetStreamApi, durable: Durable) -> Progress | None:
+    """Return None if the stream or durable is missing, or if the stream deletes messages when they are acknowledged."""
+    before = await api.stream_info(durable.stream)
+    info = await api.consumer_info(durable.stream, durable.name)
+    # This request comes last, so that it shows every deletion that has moved the durable.
+    stream = await api.stream_info(durable.stream)
+    if not (before and stream and info and info.ack_floor and info.delivered) or before.created != stream.created:
+        return None
+    if stream.config.retention != RetentionPolicy.LIMITS:
+        return None
+    if info.num_ack_pending:
+        finished = info.ack_floor.stream_seq
+    else:
+        finished = info.delivered.stream_seq if info.num_pending else before.state.last_seq
+    identity = sha256(f"{durable.stream} {stream.created}".encode()).hexdigest()[:32]
+    return Progress(_PREFIX + identity, stream.state.first_seq, finished + 1)
+
+
+class GapDetector:
+    """Reports the gaps of one source. It is used by the polling thread.
+
+    Attributes:
+        has_jumped: Whether a message has skipped a sequence number since the last check.
+    """
+
+    def __init__(self, gaps: GapLog, source: str) -> None:
+        self.has_jumped = False
+        self._gaps = gaps
+        self._source = source
+        self._log = ""
+        self._position = self._stored_position = 0
+        self._last_delivered = 0
+        self._acknowledged = set[int]()  # by this process, after the position
+
+    def record_delivery(self, sequence: int) -> None:
+        self.has_jumped |= sequence > max(self._last_delivered + 1, self._position)
+        self._last_delivered = sequence
+
+    def record_acknowledgment(self, sequence: int) -> None:
+        if self._position <= sequence < self._position + _MAX_REMEMBERED:
+            self._acknowledged.add(sequence)
+
+    def is_unchecked(self, first_stored: int) -> bool:
+        """Return whether the stream has deleted messages that no check has covered."""
+        return bool(self._log) and first_stored > self._position
+
+    def check(self, progress: Progress, unacknowledged: Collection[int]) -> None:
+        """Report a gap, and advance the position. ``unacknowledged`` are the messages that this process has."""
+        if progress.log != self._log:
+            self._start_log(progress)
+        if self._find_first_unknown(unacknowledged) < progress.first_stored:  # Another process may have handled it.
+            self._position = max(self._position, self._gaps.read_positions(self._source).get(self._log, 0))
+        if (first := self._find_first_unknown(unacknowledged)) < progress.first_stored:
+            self._gaps.report(self._source, f"NATS has deleted the messages {first} to {progress.first_stored - 1}")
+            self._position = progress.first_stored
+        # If this process crashes, nobody else gets its deleted messages. The position must stay before them.
+        self._position = max(self._find_first_unknown(()), min([progress.first_needed, *unacknowledged]))
+        self._acknowledged = {sequence for sequence in self._acknowledged if sequence >= self._position}
+        self._store_position()
+
+    def _store_position(self) -> None:
+        """A failure can wait until the next check, because an old position hides no gap."""
+        if self._position > self._stored_position:
+            try:
+                self._gaps.advance(self._source, {self._log: self._position})
+                self._stored_position = self._position
+            except DatabaseError as error:
+                _log.info("consumer %s could not store its position yet: %s", self._gaps.consumer, error.message)
+
+    def _find_first_unknown(self, unacknowledged: Collection[int]) -> int:
+        sequence = self._position
+        while sequence in self._acknowledged or sequence in unacknowledged:
+            sequence += 1
+        return sequence
+
+    def _start_log(self, progress: Progress) -> None:
+        stored = self._gaps.read_positions(self._source)
+        if progress.log not in stored:
+            if any(log.startswith(_PREFIX) for log in stored):
+                self._gaps.report(self._source, "the stream was replaced by a new one")
+            stored[progress.log] = max(progress.first_stored, progress.first_needed)
+            self._gaps.advance(self._source, {progress.log: stored[progress.log]})
+        self._log, self._acknowledged = progress.log, set()
+        self._position = self._stored_position = stored[progress.log]
