@@ -37,7 +37,6 @@ from bench import machine
 from bench.network_delay import delayed
 from bench.servers import DATABASES, find_server, fresh_database, install_tables
 from pillarbox.core.outbox import Outbox
-from pillarbox.core.outbox.sql.insert import COLUMNS, PLACEHOLDERS
 from pillarbox.db.connections.engines import sqlite_engine
 from pillarbox.db.raw_sql import with_paramstyle
 from pillarbox.events.event import Event
@@ -126,7 +125,9 @@ def measure(plain_engine: Engine, outbox_engine: Engine, options: argparse.Names
     """Return the elapsed time and the CPU time of each transaction. The first tenth is dropped as warm-up."""
     outbox, payload = Outbox(bind=outbox_engine), {"text": "x" * max(0, options.payload - 11)}
     plain_insert = with_paramstyle(
-        f"INSERT INTO pillarbox_event ({COLUMNS}, recorded_at) VALUES ({PLACEHOLDERS}, ?)",
+        "INSERT INTO pillarbox_event (event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key,"
+        " occurred_at, headers, content_type, payload, destination, routing_key, more_destinations, recorded_at)"
+        " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
         plain_engine.dialect.paramstyle,
     )
     at, body = "2026-01-01 00:00:00", b"x" * options.payload
