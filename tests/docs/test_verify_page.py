@@ -24,7 +24,15 @@ URLS = {"KAFKA_URL": "kafka://host:9092", "AMQP_URL": "amqp://host"}
 def test_both_languages_have_the_same_commands_and_name_existing_files() -> None:
     assert {line.split()[0] for line in COMMANDS} == {"pillarbox", "make"}
     assert LAST_COLUMN.findall(CHINESE) == COMMANDS
-    assert all((ROOT / path).exists() for path in re.findall(r"`(examples/.+?)`", ENGLISH + CHINESE))
+    assert all((ROOT / path).exists() for path in re.findall(r"`(examples/[^`]*)`", ENGLISH + CHINESE))
+
+
+def test_both_languages_give_each_row_the_same_existing_source_folder() -> None:
+    english, chinese = (re.findall(r"\| `([\w/]+/)` \| `[^`]+` \|$", page, re.MULTILINE) for page in (ENGLISH, CHINESE))
+    assert english == chinese
+    assert len(english) == len(COMMANDS)
+    for folder in english:
+        assert (ROOT / ("" if folder.startswith(("lab/", "examples/")) else "src/pillarbox") / folder).is_dir(), folder
 
 
 def test_each_pillarbox_command_accepts_its_arguments() -> None:
