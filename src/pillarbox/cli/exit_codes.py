@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from enum import IntEnum
 from typing import Final
 
 from pillarbox import errors
-from pillarbox.cli.output import print_json
+from pillarbox.cli.output import print_json, print_lines, wrap
 from pillarbox.support.text.logs import get_logger
-from pillarbox.support.text.masking import printable
 from pillarbox.support.text.wording import adapt_commands
 
 
@@ -69,13 +67,16 @@ def error_to_json(error: errors.PillarboxError) -> dict[str, str]:
     return {"code": error.code, "message": error.message, "fix": error.fix}
 
 
+def render_error(error: errors.PillarboxError, *, stderr: bool = False) -> list[str]:
+    lines = wrap(f"[{error.code}] {error.message}", "error ", stderr=stderr)
+    return lines + wrap(adapt_commands(error.fix), "  fix: ", stderr=stderr) if error.fix else lines
+
+
 def report_error(error: errors.PillarboxError, *, as_json: bool) -> ExitCode:
     """Print the error's PB code, message and fix on stderr, log the traceback at DEBUG, and return the exit code."""
     get_logger("pillarbox.cli").debug("%s", error, exc_info=error)
     if as_json:
         print_json(error_to_json(error), stderr=True)
     else:
-        print(f"error [{error.code}] {printable(error.message)}", file=sys.stderr)
-        if error.fix:
-            print(f"  fix: {printable(adapt_commands(error.fix))}", file=sys.stderr)
+        print_lines(render_error(error, stderr=True), stderr=True)
     return exit_code(error)

@@ -10,11 +10,10 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from pillarbox.cli.command import CommandContext, Result, confirm
-from pillarbox.cli.exit_codes import ExitCode, error_to_json, exit_code
+from pillarbox.cli.exit_codes import ExitCode, error_to_json, exit_code, render_error
 from pillarbox.cli.output import print_lines
 from pillarbox.errors import FailureNotFoundError, PillarboxError
 from pillarbox.support.process.concurrency import map_concurrently
-from pillarbox.support.text.wording import adapt_commands
 
 if TYPE_CHECKING:
     from pillarbox.ops.repair.wiring import FailureDatabases
@@ -127,18 +126,14 @@ def combine(outcomes: Mapping[str, Result | PillarboxError]) -> Result:
 def _to_result(outcome: Result | PillarboxError) -> Result:
     if not isinstance(outcome, PillarboxError):
         return outcome
-    lines = [
-        f"error [{outcome.code}] {outcome.message}",
-        *([f"  fix: {adapt_commands(outcome.fix)}"] if outcome.fix else []),
-    ]
-    return Result(error_to_json(outcome), lambda: lines, exit_code(outcome))
+    return Result(error_to_json(outcome), lambda: render_error(outcome), exit_code(outcome))
 
 
 def _render_sections(results: Mapping[str, Result]) -> list[object]:
     """Render one section for each outbox. Outboxes with identical text share a section."""
     sections: dict[tuple[object, ...], list[str]] = {}
     for name, result in results.items():
-        sections.setdefault(tuple(_as_list(result.render() if result.render else [])), []).append(name)
+        sections.setdefault(tuple(_as_list(result.render_text())), []).append(name)
     return [part for output, names in sections.items() for part in ("", f"== {', '.join(names)} ==", *output)][1:]
 
 

@@ -10,19 +10,23 @@ import errno
 import io
 import json
 import os
+import re
+import shutil
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, Final, TextIO
 
 from pillarbox.support.text.masking import MAX_TEXT, printable, printable_json
 
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
+
+_WORD: Final = re.compile(r"(?:`[^`]*`|\S)+")  # The spaces between two backticks do not end a word.
 
 
 class Styled(str):
@@ -32,7 +36,8 @@ class Styled(str):
 def print_lines(output: object, *, stderr: bool = False) -> None:
     """Print a string, a Rich renderable, or a list or Rich `Group` of them.
 
-    A string is always printed as one line. Its control characters are escaped, because it may contain event data.
+    A string is always printed as one line, so that a command or a payload can be copied. Pass prose through `wrap`
+    first. Control characters are escaped, because a string may contain event data.
     """
     if isinstance(output, str):
         print(output if isinstance(output, Styled) else printable(output), file=sys.stderr if stderr else sys.stdout)
@@ -41,6 +46,31 @@ def print_lines(output: object, *, stderr: bool = False) -> None:
             print_lines(part, stderr=stderr)
     else:
         console(stderr=stderr).print(output)
+
+
+def wrap(prose: str, label: str = "", *, stderr: bool = False) -> list[str]:
+    """Split prose at spaces into lines that fit the terminal. A pipe or a file gets one line, for `grep`.
+
+    A command in backticks is never split, even if it is longer than a line.
+
+    Args:
+        prose: One paragraph.
+        label: The start of the first line. The other lines are indented by its width.
+        stderr: Whether the lines will be printed on stderr.
+    """
+    if not (sys.stderr if stderr else sys.stdout).isatty():
+        return [label + prose]
+    from rich.cells import cell_len  # A Chinese character takes two columns.
+
+    width = shutil.get_terminal_size().columns - len(label)
+    lines: list[str] = []
+    for word in _WORD.findall(printable(prose)):
+        if lines and cell_len(longer := f"{lines[-1]} {word}") <= width:
+            lines[-1] = longer
+        else:
+            lines.append(word)
+    first, *others = lines or [""]
+    return [label + first, *(" " * len(label) + line for line in others)]
 
 
 def print_json(value: object, *, stderr: bool = False) -> None:

@@ -13,7 +13,7 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.exit_codes import ExitCode, error_to_json, exit_code
 from pillarbox.cli.options import option, positive_seconds
 from pillarbox.cli.outboxes import combine, map_outboxes, without_errors
-from pillarbox.cli.output import console
+from pillarbox.cli.output import console, wrap
 from pillarbox.errors import PillarboxError
 from pillarbox.support.text.masking import printable
 from pillarbox.support.text.wording import adapt_commands
@@ -36,6 +36,7 @@ _VERDICT_STYLES: Final = {
 }
 _PROBLEM_VERDICTS: Final = ("fail", "warn")
 _SUCCESS_VERDICTS: Final = ("pass", "built_in")
+_LABEL_WIDTH: Final = len("not checked  ")
 
 
 @command(*OUTBOX_OPTIONS, "broker")
@@ -101,7 +102,7 @@ def doctor(
         return combine(results)
     (report,) = without_errors(reports).values()
     if not context.json:
-        # Disable wrapping, so that the suggested commands can be copied.
+        # The prose is already wrapped. Rich must not wrap the suggested commands, so that they can be copied.
         console().print(*_render_report(report, show_all), sep="\n", soft_wrap=True)
     return combine(results)._replace(render=None)
 
@@ -154,9 +155,9 @@ def _render_report(report: Report, show_all: bool) -> Iterator[Text]:
                 yield from [] if verdict in _SUCCESS_VERDICTS else [Text()]
     for text, error in errors.items():
         affected = [result.name for result in report.results if any(item.text == text for item in result.evidence)]
-        yield _labeled_line("ERROR", text, "bold red")
-        yield _labeled_line("not checked", ", ".join(affected))
-        yield _labeled_line("fix", adapt_commands(error.fix))
+        yield from _labeled_prose("ERROR", text, "bold red")
+        yield from _labeled_prose("not checked", ", ".join(affected))
+        yield from _labeled_prose("fix", adapt_commands(error.fix))
         yield Text()
     counts = {verdict: len(report.with_verdict(verdict)) for verdict in Verdict}
     totals = [
@@ -171,32 +172,38 @@ def _render_report(report: Report, show_all: bool) -> Iterator[Text]:
 def _render_scope(report: Report) -> Iterator[Text]:
     from rich.text import Text
 
-    yield _labeled_line("database", report.database)
-    yield _labeled_line("broker", report.broker or "-")
+    yield from _labeled_prose("database", report.database)
+    yield from _labeled_prose("broker", report.broker or "-")
     for reason in dict.fromkeys(skipped.reason for skipped in report.skipped):
         names = ", ".join(skipped.name for skipped in report.skipped if skipped.reason == reason)
-        yield _labeled_line("skipped", f"{names}: {reason}")
+        yield from _labeled_prose("skipped", f"{names}: {reason}")
     yield Text()
 
 
 def _render_result(result: CheckResult, evidence: list[Evidence]) -> Iterator[Text]:
+    from rich.text import Text
+
     verdict = result.verdict
-    heading = _labeled_line(
-        verdict.upper() if verdict in _PROBLEM_VERDICTS else _label(verdict), "", _VERDICT_STYLES[verdict]
-    )
-    yield heading.append(f"{result.name}: ", "dim").append(result.title, "bold")
+    label = verdict.upper() if verdict in _PROBLEM_VERDICTS else _label(verdict)
+    for line in _labeled_prose(label, f"{result.name}: {result.title}", _VERDICT_STYLES[verdict]):
+        line.stylize("bold", _LABEL_WIDTH)
+        yield line
     for item in evidence:
         is_problem = item.verdict in _PROBLEM_VERDICTS
         if verdict in _SUCCESS_VERDICTS:
-            yield _labeled_line("", f"  {item.text}")
+            yield from map(Text, wrap(printable(item.text), " " * (_LABEL_WIDTH + 2)))
         else:
-            yield _labeled_line(
+            yield from _labeled_prose(
                 "found" if is_problem else "ok" if item.verdict in _SUCCESS_VERDICTS else "not checked", item.text
             )
         for index, fix in enumerate(item.fix.splitlines()):
-            yield _labeled_line("" if index else "fix" if is_problem else "to check", adapt_commands(fix))
+            label = "" if index else "fix" if is_problem else "to check"
+            if fix[:1].isupper() and fix.endswith("."):  # A sentence. Other fixes are commands or SQL.
+                yield from _labeled_prose(label, adapt_commands(fix))
+            else:
+                yield _labeled_line(label, adapt_commands(fix))
     if verdict in _PROBLEM_VERDICTS:
-        yield _labeled_line("why", result.why)
+        yield from _labeled_prose("why", result.why)
 
 
 def _label(verdict: str) -> str:
@@ -206,4 +213,9 @@ def _label(verdict: str) -> str:
 def _labeled_line(label: str, text: str, style: str = "dim") -> Text:
     from rich.text import Text
 
-    return Text.assemble((f"{label:>11}", style), "  ", printable(text))
+    return Text.assemble((f"{label}  ".rjust(_LABEL_WIDTH), style), printable(text))
+
+
+def _labeled_prose(label: str, prose: str, style: str = "dim") -> Iterator[Text]:
+    for index, line in enumerate(wrap(prose, " " * _LABEL_WIDTH)):
+        yield _labeled_line("" if index else label, line[_LABEL_WIDTH:], style)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from pillarbox.cli.commands.trace import (
     render_gaps,
 )
+from pillarbox.cli.output import wrap
 from pillarbox.support.text.wording import adapt_commands, counted
 
 if TYPE_CHECKING:
@@ -60,15 +61,17 @@ _BENIGN_REASONS: Final = {
 def render_report(report: Report, out: Path | None) -> list[str]:
     rows_read = ", ".join(f"{system} {rows:,}" for system, rows in report.read.items()) or "none"
     lines = [
-        _summarize(report),
-        f"{report.since:%Y-%m-%d %H:%M:%S} to {report.until:%Y-%m-%d %H:%M:%S} UTC; rows: {rows_read}",
+        *wrap(_summarize(report)),
+        *wrap(f"{report.since:%Y-%m-%d %H:%M:%S} to {report.until:%Y-%m-%d %H:%M:%S} UTC; rows: {rows_read}"),
     ]
-    lines += [f"{count:,} {_BENIGN_REASONS[reason]}" for reason, count in report.benign.items()]
+    for reason, count in report.benign.items():
+        lines += wrap(_BENIGN_REASONS[reason], f"{count:,} ")
     for kind, count in report.found.items():
         meaning, next_step = _DISCREPANCIES[kind]
         examples = [example for example in report.examples if example.kind is kind]
-        lines += ["", f"{count:,} {kind}: {meaning}"]
-        lines += [f"  {example.event_id}  {example.where}  {example.evidence}" for example in examples]
+        lines += ["", *wrap(f"{kind}: {meaning}", f"{count:,} ")]
+        for example in examples:
+            lines += wrap(f"{example.where}  {example.evidence}", f"  {example.event_id}  ")
         lines.append(
             "  next: "
             + adapt_commands(next_step.format(file=shlex.quote(str(out or "FILE")), event=examples[0].event_id))
