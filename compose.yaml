@@ -16,7 +16,10 @@ x-app: &app
   restart: unless-stopped
   # Longer than the shutdown timeouts, so that events in flight are finished.
   stop_grace_period: 40s
+  # Without this, the command is PID 1, which ignores a SIGTERM that arrives while it is still importing.
+  init: true
   read_only: true
+  tmpfs: [/tmp]  # for `pillarbox reconcile`
   cap_drop: [ALL]
 
 x-job: &job

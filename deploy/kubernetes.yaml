@@ -35,6 +35,11 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {app: pillarbox-relay}
+      # Without this, the command is PID 1, which ignores a SIGTERM that arrives while it is still importing.
+      shareProcessNamespace: true
+      # The only writable folder. `pillarbox reconcile` needs it for temporary files and for `--out /tmp/FILE`.
+      volumes:
+        - {name: tmp, emptyDir: {}}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -60,6 +65,8 @@ spec:
           command: [pillarbox, relay, --http, "0.0.0.0:9464", --log-json]
           envFrom:
             - secretRef: {name: pillarbox}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
           ports:
             - {name: http, containerPort: 9464}
           # An outage of the broker or the database fails only /ready, because restarting the relay would not help.
@@ -115,6 +122,9 @@ spec:
     spec:
       # Must be longer than consumer.shutdown_timeout (10 s) plus 5 s, so that running handlers can finish.
       terminationGracePeriodSeconds: 40
+      shareProcessNamespace: true
+      volumes:
+        - {name: tmp, emptyDir: {}}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -139,6 +149,8 @@ spec:
           command: [pillarbox, consume, "shop:consumer", --http, "0.0.0.0:9464", --log-json]
           envFrom:
             - secretRef: {name: pillarbox}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
           ports:
             - {name: http, containerPort: 9464}
           livenessProbe:
@@ -181,6 +193,9 @@ spec:
         prometheus.io/port: "9464"
         prometheus.io/path: /metrics
     spec:
+      shareProcessNamespace: true
+      volumes:
+        - {name: tmp, emptyDir: {}}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -205,6 +220,8 @@ spec:
           command: [pillarbox, metrics, --http, "0.0.0.0:9464", --log-json]
           envFrom:
             - secretRef: {name: pillarbox}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
           ports:
             - {name: http, containerPort: 9464}
           livenessProbe:

@@ -57,3 +57,12 @@ def test_the_probes_and_prometheus_use_the_port_of_the_command(name: str) -> Non
 
 def test_the_grace_period_exceeds_the_shutdown_timeout() -> None:
     assert TEMPLATES["pillarbox-relay"]["spec"]["terminationGracePeriodSeconds"] > RelaySettings().shutdown_timeout
+
+
+@pytest.mark.parametrize("name", TEMPLATES)
+def test_the_command_is_not_pid_1_and_can_write_temporary_files(name: str) -> None:
+    pod = TEMPLATES[name]["spec"]
+    (container,) = pod["containers"]
+    writable = {volume["name"] for volume in pod["volumes"] if "emptyDir" in volume}
+    assert pod["shareProcessNamespace"] is True
+    assert [mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] in writable] == ["/tmp"]
