@@ -13,7 +13,13 @@ from services.access import unique
 from tests.conformance.test_consumer_in_memory import InMemory
 
 
-def test_event_too_large_to_park_stays_in_the_broker_and_blocks_only_its_key(mariadb_url: str) -> None:
+def levels_of_parking_problems(caplog: pytest.LogCaptureFixture) -> set[str]:
+    return {record.levelname for record in caplog.records if "cannot be parked" in record.getMessage()}
+
+
+def test_event_too_large_to_park_stays_in_the_broker_and_blocks_only_its_key(
+    mariadb_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
     engine = consumer_engine(mariadb_url)
     install(engine, ["inbox"])
     with engine.connect() as connection:
@@ -33,6 +39,7 @@ def test_event_too_large_to_park_stays_in_the_broker_and_blocks_only_its_key(mar
         harness.send(harness.message(3, key="other"))
         running.wait_until(lambda: consumer.stats.acknowledged, WAIT)
         assert consumer.health()[:2] == (True, False)
+        running.wait_until(lambda: "ERROR" in levels_of_parking_problems(caplog), WAIT)
     assert (harness.notes(), consumer.stats.acknowledged, harness.parked(consumer)) == (["3"], 1, [])
 
     with harness.recording_consumer(consumer.name).start() as running:
@@ -58,7 +65,9 @@ def latin1(request: pytest.FixtureRequest, postgres_url: str) -> Iterator[Engine
     admin.dispose()
 
 
-def test_error_that_the_database_cannot_encode_is_stored_with_escapes(latin1: Engine) -> None:
+def test_error_that_the_database_cannot_encode_is_stored_with_escapes(
+    latin1: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
     harness, keys = ConsumerHarness(InMemory(), latin1), list[str | None]()
     consumer = harness.consumer()
 
@@ -73,3 +82,4 @@ def test_error_that_the_database_cannot_encode_is_stored_with_escapes(latin1: En
         running.wait_until(lambda: consumer.health().ready, WAIT)
     (dead,) = harness.dead_letters(consumer)
     assert (dead.error, dead.attempts, keys) == ("ValueError: more than 5 \\u20ac", 3, ["订单"] * 3)
+    assert levels_of_parking_problems(caplog) == {"WARNING"}
