@@ -1,5 +1,6 @@
 """The instructions for Alembic, several modules, AWS Lambda, Sentry and the migration bridge work as written."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -70,10 +71,13 @@ def create_project(folder: Path, url: str, monkeypatch: pytest.MonkeyPatch) -> P
         (folder / name).write_text(code)
     run_python(folder, "-m", "alembic", "init", "migrations")
     (snippet,) = [code for _, code in blocks(GUIDES / "database-migrations.md") if "target_metadata" in code]
+    metadata, configure = re.split(r"# Further down.*\ncontext.configure\(", snippet)
     for name, old, new in (
-        ("migrations/env.py", "target_metadata = None", snippet),
+        ("migrations/env.py", "connection=connection, target_metadata=target_metadata", configure.rstrip(")\n")),
+        ("migrations/env.py", "target_metadata = None", metadata),
         ("alembic.ini", "driver://user:pass@localhost/dbname", url.replace("%", "%%")),
     ):
+        assert old in (folder / name).read_text()
         (folder / name).write_text((folder / name).read_text().replace(old, new))
     run_python(folder, "-m", "alembic", "revision", "--autogenerate", "-m", "Add Pillarbox")
     run_python(folder, "-m", "alembic", "upgrade", "head")
