@@ -137,6 +137,23 @@ def test_axe_finds_nothing_on_any_screen(new_page: Any, dashboard_url: str, lang
     ]
 
 
+def test_counters_add_no_line_to_the_header(new_page: Any, dashboard_url: str) -> None:
+    page = new_page()
+    page.goto(dashboard_url)
+    page.locator("nav b").nth(3).wait_for()
+    page.evaluate("document.querySelector('.who bdi').textContent = 'anna.schmidt@example.com'")
+    count_lines = """items => new Set(items.map(item => {
+        const box = item.getBoundingClientRect();
+        return Math.round((box.top + box.height / 2) / 10);
+    })).size"""
+    page.set_viewport_size({"width": 1366, "height": 768})
+    assert page.locator("nav a, .who").evaluate_all(count_lines) == 1
+    page.set_viewport_size({"width": 390, "height": 800})
+    assert page.locator("nav a").evaluate_all(count_lines) == 1
+    page.goto(dashboard_url + "log")
+    assert page.locator("nav [aria-current]").evaluate("tab => tab.getBoundingClientRect().right <= innerWidth")
+
+
 @pytest.mark.parametrize(("dashboard", "scripts"), [("postgres", True), ("mysql", False)], indirect=["dashboard"])
 def test_each_action_is_done_with_and_without_javascript(
     new_page: Any, dashboard: DashboardHarness, dashboard_url: str, scripts: bool

@@ -14,7 +14,7 @@ from sqlalchemy import Engine, event
 from pillarbox.core.inbox import parking
 from pillarbox.db.queries.backlog import MinuteStats
 from pillarbox.ops.dashboard import Dashboard, User, overview
-from pillarbox.ops.dashboard.cache import QueryCache
+from pillarbox.ops.dashboard.cache import CachedQuery, QueryCache
 from pillarbox.ops.dashboard.translation import Translator
 from pillarbox.ops.queries.snapshot import Backlog, Facts, Finding
 from pillarbox.ops.status.monitor import Status
@@ -73,6 +73,13 @@ def test_hanging_query_runs_once_and_does_not_block_requests() -> None:
     assert all(query.result(0.01).pending for query in waiting)
     answered.set()
     assert (waiting[1].result(60).value, queries) == (True, [1])
+
+
+def test_overview_does_not_blame_the_database_while_the_status_is_loading(
+    dashboard: DashboardHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.ops.dashboard.sources.Sources.status", lambda _: CachedQuery())  # no result yet
+    assert "the database" not in dashboard.open().assert_text("Loading…").response.text.lower()
 
 
 def test_unavailable_systems_are_reported_and_the_rest_is_still_shown(dashboard: DashboardHarness) -> None:

@@ -103,3 +103,7 @@ document.addEventListener("keydown", (event) => {
   else if (step && /Up|Down/.test(event.key)) move(event, rows, step, -1);
   else if (step) move(event, tabs, step, tabs.findIndex((tab) => tab.ariaCurrent));
 });
+
+// On a phone, the menu is one line that scrolls sideways. Show the current tab.
+const currentTab = select("#tabs [aria-current]");
+if (currentTab) currentTab.parentElement.scrollLeft = currentTab.offsetLeft - (innerWidth - currentTab.offsetWidth) / 2;
