@@ -86,7 +86,7 @@ def translate_connect_error(error: BaseException, redacted_url: str) -> Pillarbo
         return AccessDeniedError(
             f"RabbitMQ at {redacted_url} refused access to the virtual host, or the virtual host does not exist: "
             f"{describe_error(error)}.",
-            fix="Check the path of the URL and the user's permissions (rabbitmqctl list_permissions -p VHOST).",
+            fix="Check the path of the URL and the user's permissions (`rabbitmqctl list_permissions -p VHOST`).",
         )
     cause = _root_cause(error)
     if isinstance(cause, ssl.SSLError):

@@ -170,7 +170,7 @@ class Postgres(DatabaseKind):
         if not _wait_until(have_ended, timeout):
             raise MigrationLockedError(
                 f"A transaction is still open after {timeout:g} s: {_describe_transactions(connection, transactions)}.",
-                fix="Let the transaction finish, or end it with SELECT pg_terminate_backend(PID), COMMIT PREPARED or"
+                fix="Let the transaction finish, or end it with `SELECT pg_terminate_backend(PID)`, COMMIT PREPARED or"
                 " ROLLBACK PREPARED. Then run the command again.",
             )
 
