@@ -62,6 +62,7 @@ def test_one_consumer_gets_an_event_that_another_must_still_skip(
     with workload.running(stock):
         page.run("reconcile", code=1)
         Page(runbook, workload).says("return immediately if `event.id` is the `event_id` of such a line")
+        Page(runbook, workload).says("it must skip only that event")
         for line in map(json.loads, (tmp_path / "missed.jsonl").read_text().splitlines()):
             if line["sent_at"] and datetime.fromisoformat(line["sent_at"]) < deployed_at:
                 mail.skipped_ids.add(line["event_id"])
