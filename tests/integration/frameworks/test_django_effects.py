@@ -31,11 +31,14 @@ def pay(event):
 """
 
 TESTS = """
+from concurrent.futures import ThreadPoolExecutor
 from billing import billing, charges, effects
 from django.db import connection
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
 from pillarbox.frameworks.django import captured_events, clear_tables
 from shop.orders import place_order
+
+threads = ThreadPoolExecutor(1)  # Its thread still runs when Django drops the test database.
 
 class Payment:
     def test_first(self):
@@ -55,6 +58,9 @@ class RollingBack(Payment, TestCase):
 class Committing(Payment, TransactionTestCase):
     def setUp(self):
         self.addCleanup(clear_tables)
+
+    def test_in_another_thread(self):
+        threads.submit(effects.call, "e-2", "charge", charges.append).result()
 
 class WithoutDatabase(SimpleTestCase):
     def test_is_refused(self):
@@ -113,7 +119,7 @@ def test_effects_of_a_test_stay_in_the_test_database_which_can_be_dropped(databa
     (tmp_path / "billing.py").write_text(BILLING)
     (tmp_path / "test_billing.py").write_text(TESTS)
     install(database_url, ["inbox"])
-    assert "Ran 5 tests" in manage(tmp_path, "test", "test_billing")
+    assert "Ran 6 tests" in manage(tmp_path, "test", "test_billing")
     with create_engine(database_url, poolclass=NullPool).connect() as development:
         assert development.scalar(text("SELECT COUNT(*) FROM pillarbox_inbox_effect")) == 0
 

@@ -21,8 +21,8 @@ def effects_for(consumer: str, using: conf.Using = None) -> Effects:
     """Record a consumer's external effects, such as payments, in one of the project's databases.
 
     This does not connect yet, so you can call it at import time. In a test, the records go to the test database.
-    A ``TestCase`` rolls them back, and so does a handler that fails in it. To test retries, use a
-    ``TransactionTestCase``.
+    A ``TestCase`` rolls them back, and so does a handler that fails in it. To test retries, or calls from
+    other threads, use a ``TransactionTestCase``.
 
     Args:
         consumer: The consumer's name, which becomes part of each idempotency key.
@@ -51,12 +51,19 @@ def effects_for(consumer: str, using: conf.Using = None) -> Effects:
 def _choose_engine(alias: str) -> Engine:
     if test_mode.is_enabled():
         db: Any = connections[alias]
-        # A test that may not use the database has no test database. Django refuses this call in such a test.
-        db.cursor().close()
+        _require_test_database(db)
         is_in_test_case = db.atomic_blocks and is_test_case_block(db.atomic_blocks[0])
         if is_in_test_case or (db.vendor == "sqlite" and db.is_in_memory_db()):
             return atomic_engine(alias)
     return _get_or_create_engine(alias, connections.settings[alias]["NAME"])
+
+
+def _require_test_database(db: Any) -> None:
+    """A test that may not use the database has no test database. Django refuses to open a cursor in such a test."""
+    was_closed = db.connection is None
+    db.cursor().close()
+    if was_closed:  # Django does not close the connections of other threads before it drops the test database.
+        db.close()
 
 
 @cache
