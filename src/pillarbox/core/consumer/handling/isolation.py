@@ -14,7 +14,7 @@ from sqlalchemy.exc import OperationalError
 
 from pillarbox.db.dialects import POSTGRES, Dialect
 from pillarbox.db.drivers.private_sqlalchemy import listen_while_in_use
-from pillarbox.db.errors import is_deadlock
+from pillarbox.db.errors import is_conflict
 
 READ_COMMITTED: Final = "READ COMMITTED"
 
@@ -66,7 +66,7 @@ class Isolation:
         self._level = level
 
     def record_error(self, error: BaseException) -> None:
-        if isinstance(error, Exception) and is_deadlock(error):
+        if isinstance(error, Exception) and is_conflict(error):
             self.conflict = self.conflict or error
 
 
