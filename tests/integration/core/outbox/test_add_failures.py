@@ -240,6 +240,25 @@ def test_a_connection_only_opened_before_a_fork_is_refused_in_the_child(engine: 
     check_fork(engine, "only opened")
 
 
+FORK_IN_MEMORY = """
+import os
+from pillarbox import Event, Outbox, install
+from sqlalchemy import StaticPool, create_engine
+
+engine = create_engine("sqlite://", poolclass=StaticPool)
+install(engine)
+if os.fork() == 0:
+    with engine.begin() as connection:
+        Outbox().add(connection, Event({}, type="order.created"), to="orders")
+    os._exit(0)
+assert os.waitstatus_to_exitcode(os.wait()[1]) == 0
+"""
+
+
+def test_a_child_can_use_its_copy_of_an_in_memory_database() -> None:
+    subprocess.run([sys.executable, "-c", FORK_IN_MEMORY], timeout=60, check=True)
+
+
 def check_fork(engine: Engine, usage_before_fork: str) -> None:
     name = unique_order_name()
     url = engine.url.render_as_string(False)
