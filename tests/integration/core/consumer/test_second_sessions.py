@@ -168,6 +168,27 @@ def test_write_is_noticed_in_a_transaction_that_a_listener_has_begun_between_cal
 
 
 @on_sync_servers
+def test_change_is_noticed_after_expunge_all(service: Service, scoped: Any) -> None:
+    def work(event: Received[Thing]) -> None:
+        scoped.execute(text("SELECT 1"))
+        scoped.expunge_all()
+        scoped.scalars(select(Note)).one().note = "lost"
+
+    with service.sessions() as session:
+        save(session, "saved")
+    assert list_codes(service, service.consume(create_consumer(service, work))) == ["PB-061"]
+
+
+@on_sync_servers
+def test_change_is_noticed_in_an_object_that_was_loaded_at_start_up(service: Service) -> None:
+    with service.sessions() as session:
+        row = save(session, "saved")
+        session.commit()
+        consumer = service.consume(create_consumer(service, lambda _: setattr(row, "note", "lost")))
+    assert list_codes(service, consumer) == ["PB-061"]
+
+
+@on_sync_servers
 def test_failed_handler_keeps_its_error_and_leaves_no_write_for_the_next_commit(service: Service, scoped: Any) -> None:
     def work(event: Received[Thing]) -> None:
         write_effect(scoped, event.id, f"{event.payload.n} {event.attempt}")
