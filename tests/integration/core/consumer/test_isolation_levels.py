@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from typing import Any
 
 import pytest
@@ -32,6 +32,7 @@ def on_drivers(*names: str) -> pytest.MarkDecorator:
 
 on_servers = on_drivers(*(name for name in any_driver.DRIVERS if "sqlite" not in name))
 on_main_servers = on_drivers("postgres+psycopg", "postgres+asyncpg", "mysql+pymysql", "mysql+asyncmy")
+on_mariadb = on_drivers("mariadb+pymysql")
 on_postgres = on_drivers("postgres+psycopg", "postgres+asyncpg")
 
 DROP_AT_ONCE: dict[str, Any] = {"on_error": {Exception: "drop"}, "retry": RetryPolicy(max_attempts=1)}
@@ -46,6 +47,12 @@ RAISE_CONFLICT = {
 def at_level(service: Service, level: str) -> Service:
     create = create_async_engine if isinstance(service.engine, AsyncEngine) else create_engine
     return Service(service.harness, create(service.engine.url, poolclass=NullPool, isolation_level=level))
+
+
+def with_snapshot_isolation(service: Service, value: str) -> Service:
+    engine, sql = create_engine(service.engine.url, poolclass=NullPool), f"SET innodb_snapshot_isolation = {value}"
+    event.listen(engine, "connect", lambda connection, _record: connection.cursor().execute(sql))
+    return Service(service.harness, engine)
 
 
 def read_level(session: Session) -> str:
@@ -123,6 +130,28 @@ def test_level_that_allows_lost_updates_becomes_read_committed(service: Service,
     assert find_handler_level(at_level(service, level)) == (level if is_kept else "READ COMMITTED")
 
 
+@on_mariadb
+def test_mariadb_without_snapshot_isolation_uses_read_committed(service: Service) -> None:
+    assert find_handler_level(with_snapshot_isolation(service, "OFF")) == "READ COMMITTED"
+
+
+@on_mariadb
+def test_mariadb_with_snapshot_isolation_loses_no_update_and_skips_a_locked_record(
+    service: Service, database: Engine, account: Callable[[], list[int]]
+) -> None:
+    harness = service.harness
+    consumer = with_snapshot_isolation(service, "ON").consumer(create_deposit(), workers=2, **DROP_AT_ONCE)
+    locked, *others = harness.message(0), harness.message(1), harness.message(2, key="a"), harness.message(3, key="b")
+    with database.connect() as frozen, consumer.start() as running:
+        insert_record(frozen, consumer.name, locked.event_id)
+        harness.send(locked, *others)
+        running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
+        frozen.rollback()
+        harness.wait_until_finished(running, consumer, 4)
+    assert (account()[0], harness.notes()[2:]) == (4, ["0", "1"])
+    assert_no_failures(consumer)
+
+
 @on_main_servers
 def test_handlers_use_the_level_in_the_engines_execution_options(service: Service) -> None:
     strict = Service(service.harness, service.engine.execution_options(isolation_level="SERIALIZABLE"))
@@ -165,6 +194,13 @@ def test_own_transactions_stay_at_read_committed(service: Service) -> None:
             assert run(Connection.get_isolation_level) == "READ COMMITTED"
 
 
+@on_drivers("postgres+psycopg")
+def test_own_single_statement_does_not_use_the_servers_default_level(service: Service, database: Engine) -> None:
+    assert isinstance(service.engine, Engine)
+    with server_default(database, "SERIALIZABLE"), closing(InboxConnection(service.engine)) as inbox:
+        assert inbox.write_in_one_round_trip(Connection.get_isolation_level) == "READ COMMITTED"
+
+
 # Conflicts
 
 
@@ -187,14 +223,14 @@ def test_concurrent_deposits_add_up_and_keep_their_order(
 
 
 @on_main_servers
-@pytest.mark.parametrize("reaction", ["ignores it", "raises another error", "rolls back"])
+@pytest.mark.parametrize("reaction", ["ignores it", "raises another error", "rolls back", "leaves begin()"])
 def test_conflict_that_the_handler_catches_is_retried(
     service: Service, account: Callable[[], list[int]], reaction: str
 ) -> None:
     deposit = create_deposit()
 
     def work(session: Session, received: Received[Thing]) -> None:
-        with suppress(DBAPIError):
+        with suppress(DBAPIError), session.begin() if reaction == "leaves begin()" else nullcontext():
             return deposit(session, received)
         if reaction == "raises another error":
             raise ValueError("This error has no link to the conflict.")
@@ -205,6 +241,25 @@ def test_conflict_that_the_handler_catches_is_retried(
     consumer = service.consume(at_level(service, "SERIALIZABLE").consumer(work, workers=2, **DROP_AT_ONCE), 2)
     assert (account()[0], sorted(service.harness.notes())) == (2, ["0", "1"])
     assert_no_failures(consumer)
+
+
+@on_drivers("postgres+psycopg", "postgres+asyncpg", "mysql+pymysql")
+@pytest.mark.parametrize("reaction", ["returns", "continues"])
+def test_conflict_that_the_handler_catches_on_the_drivers_cursor_is_not_dropped(
+    service: Service, database: Engine, reaction: str
+) -> None:
+    def work(session: Session, received: Received[Thing]) -> None:
+        write_effect(session, received.id, str(received.attempt))
+        if received.attempt == 1:
+            # MySQL cannot be told to raise a real deadlock, whose only other effect is this rollback.
+            sql = "ROLLBACK" if database.name == "mysql" else RAISE_CONFLICT[database.name]
+            with suppress(Exception):
+                session.connection().connection.cursor().execute(sql)
+            if reaction == "continues":
+                write_effect(session, received.id, "after the conflict")
+
+    consumer = service.consume(service.consumer(work, on_error={Exception: "drop"}))
+    assert (consumer.stats.dropped, service.harness.notes()) == (0, ["2"])
 
 
 @on_postgres

@@ -12,22 +12,14 @@ from sqlalchemy import Connection
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import OperationalError
 
-from pillarbox.db.dialects import POSTGRES, Dialect
+from pillarbox.db.dialects import POSTGRES, dialect_of, is_mariadb
 from pillarbox.db.drivers.private_sqlalchemy import listen_while_in_use
 from pillarbox.db.errors import is_conflict
 
 READ_COMMITTED: Final = "READ COMMITTED"
+REPEATABLE_READ: Final = "REPEATABLE READ"
 
 _ISOLATION_KEY: Final = "pillarbox.isolation"  # in Connection.info
-
-
-def prevents_lost_updates(dialect: Dialect, level: str) -> bool:
-    """Return whether an application can rely on this level to read a value and write it back.
-
-    MySQL's default, REPEATABLE READ, does not allow that. It would only add gap locks, on which handlers block each
-    other (https://dev.mysql.com/doc/refman/8.4/en/innodb-transaction-isolation-levels.html).
-    """
-    return level == "SERIALIZABLE" or (level == "REPEATABLE READ" and dialect is POSTGRES)
 
 
 class Isolation:
@@ -42,12 +34,22 @@ class Isolation:
         self.application_level = READ_COMMITTED
         self.conflict: Exception | None = None
         self._level = READ_COMMITTED
+        self._has_snapshot_isolation = False
 
     def observe(self, connection: Connection) -> None:
         """Ask the server for the level of a new connection, and record its conflicts from now on."""
         self.application_level = connection.get_isolation_level()
+        self._has_snapshot_isolation = _has_snapshot_isolation(connection)
         connection.info[_ISOLATION_KEY] = self
         listen_while_in_use(connection.engine, "handle_error", _on_error)
+
+    def prevents_lost_updates(self, level: str) -> bool:
+        """Return whether an application can rely on this level to read a value and write it back.
+
+        MySQL's default, REPEATABLE READ, does not allow that. It would only add gap locks, on which handlers block each
+        other (https://dev.mysql.com/doc/refman/8.4/en/innodb-transaction-isolation-levels.html).
+        """
+        return level == "SERIALIZABLE" or (level == REPEATABLE_READ and self._has_snapshot_isolation)
 
     def set_level(self, connection: Connection, level: str) -> None:
         """Set the level of the next transactions. On PostgreSQL, or if the level is unchanged, this sends nothing."""
@@ -73,6 +75,15 @@ class Isolation:
 def level_error(driver_error: BaseException) -> OperationalError:
     """Wrap the error of a broken connection, which SQLAlchemy does not do when it sets the isolation level."""
     return OperationalError("(setting the isolation level)", None, driver_error, connection_invalidated=True)
+
+
+def _has_snapshot_isolation(connection: Connection) -> bool:
+    """Return whether REPEATABLE READ refuses to change a row that is newer than the transaction's snapshot."""
+    if not is_mariadb(connection):
+        return dialect_of(connection) is POSTGRES
+    # The variable is on by default from MariaDB 11.6.2. Releases before 10.6.18 and 10.11.8 do not have it.
+    row = connection.exec_driver_sql("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'").first()
+    return row is not None and row[1] == "ON"
 
 
 def _on_error(context: ExceptionContext) -> None:
