@@ -79,7 +79,7 @@ def test_handlers_without_a_transaction_are_repeated_only_after_a_fault(postgres
 @pytest.mark.long
 @pytest.mark.timeout(240)
 def test_soak_finds_events_out_of_order_if_failed_events_do_not_hold_their_keys(postgres_url: str) -> None:
-    options = SoakOptions(10, 5.0, postgres_url, "database", keys=5, consumer_options={"lease": 3}, on_failure="skip")
+    options = SoakOptions(10, 5.0, postgres_url, "database", keys=5, consumer_options={"lease": 3}, keep_order=False)
     result = run_soak(options)
     assert {finding.kind for finding in result.verification.findings} == {"order"}, failure_report(result)
 

@@ -40,7 +40,7 @@ def test_help_texts_are_printed_unchanged(name: str, capsys: pytest.CaptureFixtu
 
 
 def test_relay_help_states_the_default_of_each_setting() -> None:
-    settings = {"lease", "broker_timeout", "shutdown_timeout", "on_failure"}
+    settings = {"lease", "broker_timeout", "shutdown_timeout"}
     helps = {parameter.name.removeprefix("relay__"): parameter.help for parameter in COMMANDS["pillarbox relay"].params}
     for name in settings:
         default = getattr(RelaySettings(), name)

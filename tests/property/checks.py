@@ -27,9 +27,9 @@ def find_unfinished(rows: Rows) -> list[str]:
     return remaining
 
 
-def find_violations(rows: Rows, broker: Broker, rolled_back: Collection[str], *, skips: bool) -> Iterator[str]:
+def find_violations(rows: Rows, broker: Broker, rolled_back: Collection[str], *, keep_order: bool) -> Iterator[str]:
     """Yield a description of each ordering error, lost event, wrong receipt and ghost message."""
-    yield from _check_order(rows, broker, skips=skips)
+    yield from _check_order(rows, broker, keep_order=keep_order)
     yield from _check_losses(rows, broker)
     yield from _check_receipts(rows, broker)
     for arrival in broker.arrivals:
@@ -37,7 +37,7 @@ def find_violations(rows: Rows, broker: Broker, rolled_back: Collection[str], *,
             yield f"ghost message: {arrival} was rolled back"
 
 
-def _check_order(rows: Rows, broker: Broker, *, skips: bool) -> Iterator[str]:
+def _check_order(rows: Rows, broker: Broker, *, keep_order: bool) -> Iterator[str]:
     row_ids = {messages[0].event_id: row_id for row_id, messages in rows.events.items()}
     unordered = {messages[0].event_id for messages in rows.events.values() if messages[0].event_type == UNORDERED}
     first: dict[tuple[str, str], dict[int, int]] = defaultdict(dict)
@@ -46,14 +46,14 @@ def _check_order(rows: Rows, broker: Broker, *, skips: bool) -> Iterator[str]:
         if (
             message.key is None
             or message.event_id in unordered
-            or (skips and (message.event_id, message.destination) in broker.failed)
+            or (not keep_order and (message.event_id, message.destination) in broker.failed)
         ):
             continue
         first[message.destination, message.key].setdefault(row_ids.get(message.event_id, -1), index)
     for ordering_key, first_arrivals in first.items():
         if list(first_arrivals) != sorted(first_arrivals):
             yield f"out of order in {ordering_key}: first occurrences of {list(first_arrivals)}"
-    if not skips:
+    if keep_order:
         yield from _check_gaps(rows, first)
 
 

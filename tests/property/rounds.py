@@ -96,7 +96,7 @@ class Round:
         self._faults: Counter[str] = Counter()
         self._history: list[str] = []
         self._started_at = time.monotonic()
-        self._skips = self._random.random() < 0.2
+        self._keep_order = self._random.random() >= 0.2
         slow_retries = self._random.random() < 0.3  # retries wait long enough for a paused relay to resume
         self._settings = RelaySettings(
             lease=harness.lease,
@@ -108,7 +108,7 @@ class Round:
             poll_max=0.05,
             due_interval=0.02,
             probe_interval=0.05,
-            on_failure="skip" if self._skips else "hold",
+            keep_order=self._keep_order,
         )
 
     def run(self) -> RoundResult:
@@ -203,7 +203,7 @@ class Round:
 
     def _check_invariants(self, violations: list[str], rolled_back: set[str]) -> RoundResult:
         rows, arrivals = self._harness.rows(), self._broker.arrivals
-        violations += find_violations(rows, self._broker, rolled_back, skips=self._skips)
+        violations += find_violations(rows, self._broker, rolled_back, keep_order=self._keep_order)
         if isinstance(self._harness, SqlHarness):
             violations += check_inbox_effects(self._harness.engine, arrivals, self._random)
         row_ids = {messages[0].event_id: number for number, messages in rows.events.items()}

@@ -115,7 +115,7 @@ class ParallelConformance(ParallelDeliveryConformance):
         assert sorted(map(int, harness.notes())) == list(range(60))
 
     def test_failing_events_are_dead_lettered_while_others_are_applied(self, harness: ConsumerHarness) -> None:
-        consumer = harness.consumer(workers=3, on_failure="skip")
+        consumer = harness.consumer(workers=3, keep_order=False)
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:

@@ -53,7 +53,7 @@ class SoakOptions:
         consumer_options: The consumers' `broker_options`.
         unordered: Whether consumers may apply the events of one key in any order.
         atomic: Whether the handler runs in the consumer's transaction. Otherwise it may be repeated after a fault.
-        on_failure: The consumers' `FailurePolicy.on_failure`. With `"skip"`, the test must find events out of order.
+        keep_order: The consumers' `FailurePolicy.keep_order`. If False, the test must find events out of order.
 
     >>> SoakOptions(seconds=600, kill_every=0.5).kills
     1200
@@ -80,7 +80,7 @@ class SoakOptions:
     consumer_options: Mapping[str, Any] = field(default_factory=dict)
     unordered: bool = False
     atomic: bool = True
-    on_failure: Literal["hold", "skip"] = "hold"
+    keep_order: bool = True
 
     def __post_init__(self) -> None:
         if not 1 <= self.seconds <= 24 * 3600 or not 0.1 <= self.kill_every <= 3600:

@@ -151,7 +151,7 @@ class RelayStats:
         restarts: Restarts of the loop after an error.
         renewed: Lease renewals.
         held: Deliveries that had to wait for a failed event with the same key, or for an unavailable destination.
-        skipped: Failed deliveries that did not block later events because ``on_failure`` is ``"skip"``.
+        not_held: Failed deliveries that did not block later events because ``keep_order`` is False.
         vanished: Deliveries whose row another program deleted while the relay held the lease, before the relay could
             record the outcome.
         stragglers: How often an unsent row was found below the low watermark, the row ID where reads normally start.
@@ -180,7 +180,7 @@ class RelayStats:
     restarts: int = 0
     renewed: int = 0
     held: int = 0
-    skipped: int = 0
+    not_held: int = 0
     vanished: int = 0
     stragglers: int = 0
     partitions: int = 0

@@ -23,7 +23,7 @@ RELAY_COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "sent": ("sent", "Deliveries that the broker confirmed and the relay recorded"),
     "retried": ("retried", "Failed attempts that will be retried"),
     "held": ("held", "Deliveries held behind an earlier event with the same key"),
-    "skipped": ("skipped", "Failed deliveries that did not hold later events, because on_failure is skip"),
+    "not_held": ("not_held", "Failed deliveries that did not hold later events, because keep_order is false"),
     "dead": ("dead_letters", "Deliveries that became dead letters"),
     "unknown": ("unconfirmed", "Deliveries that the broker neither confirmed nor rejected"),
     "lost": ("fenced", "Outcomes that were not recorded, because another relay had taken over the partition"),

@@ -233,7 +233,7 @@ def test_a_replay_after_a_late_fix_keeps_the_order_of_the_key(
 
 
 def test_a_dead_letter_holds_no_key_if_the_consumer_skips_failures(harness: ConsumerHarness, paid: str) -> None:
-    consumer = harness.recording_consumer(unknown_type_wait=0, on_failure="skip")
+    consumer = harness.recording_consumer(unknown_type_wait=0, keep_order=False)
     harness.send(add_to_outbox(harness, 1, paid), harness.message(2))
     with consumer.start() as running:
         harness.wait_until_finished(running, consumer, 2)

@@ -1,7 +1,6 @@
 """The relay's periodic tasks also run for a partition that has a batch in flight whenever they become due."""
 
 from collections.abc import Callable, Collection, Sequence
-from typing import Literal
 from unittest.mock import Mock
 
 import pytest
@@ -74,13 +73,13 @@ def test_a_scheduled_event_is_published_while_its_partition_is_busy() -> None:
     assert event in traffic.arrived
 
 
-@pytest.mark.parametrize("on_failure", ["hold", "skip"])
-def test_a_retry_is_published_while_its_partition_is_busy(on_failure: Literal["hold", "skip"]) -> None:
+@pytest.mark.parametrize("keep_order", [True, False])
+def test_a_retry_is_published_while_its_partition_is_busy(keep_order: bool) -> None:
     traffic, event = SteadyTraffic(), message(NEIGHBOR, 1)
     traffic.reject_once(event)
     traffic.outbox.add([event])
     retry = RetryPolicy(base=DUE_AT - BATCH_SECONDS, jitter=False)
-    traffic.run_until_deadline(RelaySettings(retry=retry, on_failure=on_failure))
+    traffic.run_until_deadline(RelaySettings(retry=retry, keep_order=keep_order))
     assert event in traffic.arrived
 
 

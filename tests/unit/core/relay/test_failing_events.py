@@ -89,7 +89,7 @@ class Simulation:
         settings = RelaySettings(
             lease=LEASE,
             batch=self.random.choice([7, 100, 2_000]),
-            on_failure=self.random.choice(["hold", "skip"]),
+            keep_order=self.random.choice([True, False]),
             retry=RetryPolicy(max_attempts=max_attempts),
         )
         relay = self.relay = RelayRunner(

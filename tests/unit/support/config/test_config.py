@@ -143,7 +143,7 @@ def test_every_setting_can_be_given_in_the_environment(tmp_path: Path) -> None:
         "relay.retry.cap": "9",
         "relay.retry.base": "2",
     }
-    values |= {"relay.on_failure": "skip"}
+    values |= {"relay.keep_order": "false"}
     values |= {
         "retention.by_relay": "false",
         "retention.archive": "table",

@@ -121,7 +121,7 @@ class PoisonDetector:
         job = jobs[0]
         crashes = job.claim.crashes if job.claim else 0
         if crashes >= CRASHES_BEFORE_DEAD_LETTER:
-            holds_key = self._context.failures.on_failure == "hold"
+            holds_key = self._context.failures.keep_order
             failure = Failure(_DEAD_LETTER_REASON, job.attempts, None, holds_key=holds_key, cause="crash-loop")
             return [(job, Park(failure))]
         if not self._enter(job, is_suspect=crashes >= CRASHES_BEFORE_ISOLATION):
