@@ -27,7 +27,7 @@ DRIVER_SQL = "INSERT INTO effect VALUES (%s)"
 
 async def open_writer(database: str, queue: str) -> Write:
     engine = create_engine(database)
-    outbox = Outbox(bind=engine, max_events=100_000, max_bytes=2**28)
+    outbox = Outbox(bind=engine, max_events=100_000, max_transaction_bytes=2**28)
 
     async def write(numbers: range) -> None:
         events = [_create_event(number) for number in numbers]

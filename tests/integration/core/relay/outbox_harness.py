@@ -33,7 +33,9 @@ class OutboxHarness:
         self.prefix = prefix
         self.app = create_engine(url, pool_pre_ping=True)
         self.engine = relay_engine(url, timeouts=Timeouts(statement=100, lock=1), table_prefix=prefix)
-        self.outbox = Outbox(table_prefix=prefix, max_payload_bytes=20 << 20, max_bytes=40 << 20, max_events=10_000)
+        self.outbox = Outbox(
+            table_prefix=prefix, max_payload_bytes=20 << 20, max_transaction_bytes=40 << 20, max_events=10_000
+        )
         self.broker = MemoryPublisher()
         self.added = 0
 

@@ -68,7 +68,8 @@ def test_invalid_file_is_rejected_with_the_setting_and_its_source(tmp_path: Path
 
 
 @pytest.mark.parametrize(
-    "values", [{"batch": 10_001}, {"lease": float("inf")}, {"max_bytes": 0}, {"retry": {"max_attempts": 40_000}}]
+    "values",
+    [{"batch": 10_001}, {"lease": float("inf")}, {"max_in_flight_bytes": 0}, {"retry": {"max_attempts": 40_000}}],
 )
 def test_code_and_configuration_have_the_same_limits(tmp_path: Path, values: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"Invalid setting `(RelaySettings|RetryPolicy)\."):
@@ -148,7 +149,7 @@ def test_every_setting_can_be_given_in_the_environment(tmp_path: Path) -> None:
         "retention.by_relay": "false",
         "retention.archive": "table",
         "retention.minimal_row_image": "true",
-        "relay.max_bytes": "1048576",
+        "relay.max_in_flight_bytes": "1048576",
     }
     rest = dict.fromkeys(set(setting_keys()) - set(values), "7")
     loaded = read(tmp_path, **{environment_variable(key): text for key, text in (values | rest).items()})
