@@ -14,12 +14,13 @@ from collections.abc import Collection, Sequence
 
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.publishing import Outcome, Rejected, Withheld
-from pillarbox.core.relay import RelaySettings, crash_recovery
+from pillarbox.core.relay import crash_recovery
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
+from tests.support.relay_intervals import settings_with_intervals
 
 
 class CrashingPublisher(DatabasePublisher):
@@ -48,7 +49,7 @@ def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool
     crash_recovery.BLAME_WINDOW_FRACTION = 1.0  # type: ignore[misc]
     crashing_publisher = CrashingPublisher(broker, timeout=lease / 3)
     crashing_publisher.harmless = harmless
-    settings = RelaySettings(
+    settings = settings_with_intervals(
         lease=lease,
         broker_timeout=lease / 3,
         retry=RetryPolicy(base=0.05, cap=0.1, max_attempts=1_000),

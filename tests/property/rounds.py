@@ -16,6 +16,7 @@ from tests.property.broker import Broker
 from tests.property.checks import check_inbox_effects, find_unfinished, find_violations
 from tests.property.harnesses import Harness, SqlHarness
 from tests.property.writers import Writer
+from tests.support.relay_intervals import settings_with_intervals
 
 TIMEOUT = 40.0
 
@@ -98,7 +99,7 @@ class Round:
         self._started_at = time.monotonic()
         self._keep_order = self._random.random() >= 0.2
         slow_retries = self._random.random() < 0.3  # retries wait long enough for a paused relay to resume
-        self._settings = RelaySettings(
+        self._settings = settings_with_intervals(
             lease=harness.lease,
             broker_timeout=harness.lease / 2.5,
             batch=self._random.choice((1, 3, 10, 50)),

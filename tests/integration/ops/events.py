@@ -9,6 +9,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.events.message import Message
 from tests.sql_outbox import SqlOutbox
 from tests.state_query import DELIVERIES
+from tests.support.relay_intervals import with_intervals
 
 TOMORROW = datetime.now(UTC) + timedelta(days=1)
 
@@ -31,7 +32,7 @@ def reject_misspelled(message: Message) -> Rejected | None:
 
 
 def relay(outbox: SqlOutbox, broker: MemoryPublisher) -> Relay:
-    return relay_for(outbox.url, broker, RelaySettings(poll_max=0.05, due_interval=0.05))
+    return with_intervals(relay_for(outbox.url, broker, RelaySettings(poll_max=0.05)), due_interval=0.05)
 
 
 def arrived(broker: MemoryPublisher, destination: str = "orders") -> list[str]:

@@ -19,6 +19,7 @@ from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
 from tests.crash.relay_harness import RelayHarness
+from tests.support.relay_intervals import settings_with_intervals
 
 RETRY = RetryPolicy(base=0.05, cap=0.2, max_attempts=50)
 
@@ -28,7 +29,7 @@ def settings(lease: float = 3.0, **overrides: Any) -> RelaySettings:
     defaults: dict[str, Any] = {
         "broker_timeout": lease / 3, "retry": RETRY, "poll_max": 0.1, "due_interval": 0.05, "probe_interval": 0.2
     }  # fmt: skip
-    return RelaySettings(lease=lease, **{**defaults, **overrides})
+    return settings_with_intervals(lease=lease, **{**defaults, **overrides})
 
 
 @contextmanager

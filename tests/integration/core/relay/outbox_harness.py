@@ -16,11 +16,10 @@ from pillarbox.db.naming import Naming
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox.support.config.retry import RetryPolicy
 from tests.state_query import DELIVERIES
+from tests.support.relay_intervals import with_intervals
 
 FAST_SETTINGS: dict[str, Any] = {
     "poll_max": 0.05,
-    "due_interval": 0.05,
-    "probe_interval": 0.05,
     "retry": RetryPolicy(base=0.01, cap=0.05),
 }
 
@@ -54,7 +53,8 @@ class OutboxHarness:
 
     def relay(self, **settings: Any) -> Relay:
         relay_settings = RelaySettings(**FAST_SETTINGS | settings)
-        return relay_for(self.url, self.broker, relay_settings, retention=None, table_prefix=self.prefix)
+        relay = relay_for(self.url, self.broker, relay_settings, retention=None, table_prefix=self.prefix)
+        return with_intervals(relay, due_interval=0.05, probe_interval=0.05)
 
     def drain(self, **settings: Any) -> list[int]:
         """Run a relay until the outbox is empty, and return the numbers of all events published so far."""

@@ -14,7 +14,6 @@ from sqlalchemy import Engine, create_engine
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.outbox.sql import insert
-from pillarbox.core.relay import RelaySettings
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.retention.policy import RetentionPeriods
@@ -24,6 +23,7 @@ from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.store_harness import event
 from tests.integration.core.retention.event_specs import event_ids, receipt_ids
 from tests.sql_outbox import SqlOutbox
+from tests.support.relay_intervals import settings_with_intervals
 
 RELAYS = PRUNERS = 10
 WRITERS = 6
@@ -160,7 +160,7 @@ class Workload:
             self._stop.wait(0.01)
 
     def relay(self, name: str) -> RelayRunner:
-        settings = RelaySettings(batch=50, lease=30.0, broker_timeout=10.0, due_interval=0.1)
+        settings = settings_with_intervals(batch=50, lease=30.0, broker_timeout=10.0, due_interval=0.1)
         return RelayRunner(SqlStore(self._engine(), relay_id=name, lease=30.0), self.publisher, settings)
 
     def _relay(self, number: int) -> None:

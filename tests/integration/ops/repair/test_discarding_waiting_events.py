@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, create_engine
 
-from pillarbox import Event, Outbox, RelaySettings, install, relay_for
+from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.brokers import Unavailable
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.ops.repair import actions
@@ -15,6 +15,7 @@ from services.waiting import wait_until
 from tests.acceptance.conftest import inline as inline
 from tests.acceptance.processes import Inline
 from tests.state_query import DELIVERIES
+from tests.support.relay_intervals import with_intervals
 
 
 @pytest.fixture
@@ -47,7 +48,7 @@ def broker() -> MemoryPublisher:
 def test_retried_held_and_pending_events_can_be_discarded(
     engine: Engine, database_url: str, broker: MemoryPublisher, inline: Inline
 ) -> None:
-    with relay_for(database_url, broker, RelaySettings(probe_interval=0.05)).started() as relay:
+    with with_intervals(relay_for(database_url, broker), probe_interval=0.05).started() as relay:
         add(engine, "orders", 0, 10, 20)
         wait_for(engine, RETRY=1, HELD=2)
         broker.down = True
@@ -73,7 +74,7 @@ def test_event_is_not_published_while_it_is_discarded_together_with_the_failure_
         wait_until(lambda: broker.arrived)
 
     monkeypatch.setattr(actions, "apply", apply_and_wait_for_the_relay)
-    with relay_for(database_url, broker, RelaySettings(probe_interval=0.05)).started():
+    with with_intervals(relay_for(database_url, broker), probe_interval=0.05).started():
         add(engine, "orders", 0, 10, 20)
         wait_for(engine, RETRY=1, HELD=2)
         retried, held, _ = column(engine, "SELECT event_id FROM pillarbox_event ORDER BY id")

@@ -3,9 +3,10 @@
 import pytest
 
 from pillarbox.brokers import Unavailable
-from pillarbox.core.relay import RelaySettings, RelayStats
+from pillarbox.core.relay import RelayStats
 from pillarbox.core.relay.batch import Decision
 from pillarbox.core.relay.outages import BrokerOutage
+from tests.support.relay_intervals import settings_with_intervals
 
 FAILED, CONFIRMED = Decision(broker_outage=Unavailable("connection refused")), Decision(broker_answered=True)
 
@@ -18,7 +19,7 @@ def stats() -> RelayStats:
 @pytest.fixture
 def outage(stats: RelayStats) -> BrokerOutage:
     """An outage that started at the time 10."""
-    outage = BrokerOutage(RelaySettings(probe_interval=2), stats, lambda: 0.0)
+    outage = BrokerOutage(settings_with_intervals(probe_interval=2), stats, lambda: 0.0)
     assert (outage.allows_batch(0, 1), outage.limit_batch_size(500), outage.duration(5)) == (True, 500, 0)
     outage.record_batch(FAILED, 10)
     return outage

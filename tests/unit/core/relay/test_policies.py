@@ -45,8 +45,8 @@ def test_missing_response_from_a_healthy_destination_counts_as_an_attempt() -> N
     assert next_state("unknown", 0, RetryPolicy(), 0.5)[:2] == ("RETRY", 1)
 
 
-def test_unknown_outcomes_have_their_own_attempt_limit() -> None:
-    policy = RetryPolicy(max_attempts=2, max_unknown=4)
-    assert next_state("unknown", 1, policy, 0.5).state == "RETRY"
-    assert next_state("unknown", 3, policy, 0.5).state == "DEAD"
+def test_unknown_outcomes_have_the_same_attempt_limit_as_rejections() -> None:
+    policy = RetryPolicy(max_attempts=2)
+    assert next_state("unknown", 0, policy, 0.5).state == "RETRY"
+    assert next_state("unknown", 1, policy, 0.5).state == "DEAD"
     assert next_state("retryable", 1, policy, 0.5).state == "DEAD"
