@@ -1,7 +1,6 @@
 """Procedures that publish or process events again."""
 
 import json
-from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -239,7 +238,7 @@ def test_held_events_follow_a_replayed_dead_letter(workload: Workload, runbook: 
 @runs_on("database", "kafka")
 def test_dead_letters_without_a_handler_are_replayed_in_order(workload: Workload, remedy: str) -> None:
     stock = workload.stock
-    stock.handles, stock.failures = (COMMON,), replace(stock.failures, unknown_type_wait=0)
+    stock.handles, stock.failures = (COMMON,), stock.failures.model_copy(update={"unknown_type_wait": 0})
     workload.start()
     workload.add_round()
     workload.work(stock)
