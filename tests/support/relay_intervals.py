@@ -16,5 +16,5 @@ def settings_with_intervals(**values: Any) -> RelaySettings:
 
 def with_intervals(relay: Relay, **intervals: float) -> Relay:
     """Change the internal intervals of a relay from `relay_for` before it starts."""
-    vars(cast(RelayRunner, relay).settings).update(intervals)
+    vars(cast("RelayRunner", relay).settings).update(intervals)
     return relay

@@ -232,7 +232,7 @@ def test_a_replay_after_a_late_fix_keeps_the_order_of_the_key(
     assert "replay the dead letters" in error
 
 
-def test_a_dead_letter_holds_no_key_if_the_consumer_skips_failures(harness: ConsumerHarness, paid: str) -> None:
+def test_a_dead_letter_holds_no_key_without_keep_order(harness: ConsumerHarness, paid: str) -> None:
     consumer = harness.recording_consumer(unknown_type_wait=0, keep_order=False)
     harness.send(add_to_outbox(harness, 1, paid), harness.message(2))
     with consumer.start() as running:
