@@ -20,7 +20,7 @@ from pillarbox.core.consumer.handling.inbox_transaction import (
     Failed,
     PartlyCommitted,
 )
-from pillarbox.core.consumer.jobs import Succeeded
+from pillarbox.core.consumer.jobs import NeedsRecord
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import OCCURRED_AT
 from pillarbox.support.process.background_work import application_work
@@ -53,7 +53,7 @@ class Instruments:
         if self.observe_duration is not None:
             self.observe_duration(seconds)
         if _log.isEnabledFor(logging.DEBUG) and isinstance(results, dict):
-            handled = [events[index] for index, result in results.items() if isinstance(result, Applied | Succeeded)]
+            handled = [events[index] for index, result in results.items() if isinstance(result, Applied | NeedsRecord)]
             self._log_handled(handled, seconds)
         return results
 

@@ -27,7 +27,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.core.consumer.handling.connection_pool import Borrower, ConnectionPool
-from pillarbox.core.consumer.handling.handler_calls import run_isolated
+from pillarbox.core.consumer.handling.handler_calls import run_in_context_copy
 from pillarbox.core.consumer.handling.handler_timeout import HandlerWatchdog
 from pillarbox.core.consumer.handling.inbox_connection import AsyncInboxConnection, InboxConnection
 from pillarbox.core.consumer.scheduling.worker_limits import DEFAULT_WORKERS
@@ -91,7 +91,7 @@ class SharedConnections:
     def with_callback_connection(self, watchdog: HandlerWatchdog, work: Callable[[InboxConnection], T]) -> T:
         """Call ``work``, which may run the application's code. It does not wait for handlers that are running."""
         borrower = Borrower(self.handler_pool, has_own_limit=True, must_give_up=lambda: True)
-        return run_isolated(self.with_handler_connection, work, self.create_inbox(borrower, watchdog))
+        return run_in_context_copy(self.with_handler_connection, work, self.create_inbox(borrower, watchdog))
 
     def with_handler_connection(self, work: Callable[[InboxConnection], T], inbox: InboxConnection) -> T:
         """Call ``work`` where it can run the application's code, and close ``inbox`` afterwards."""

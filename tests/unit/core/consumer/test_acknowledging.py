@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.jobs import Finished
+from pillarbox.core.consumer.jobs import Done
 from pillarbox.core.consumer.polling import EMPTY_POLL_ACK_DELAY_SECONDS, MAX_ACK_DELAY_SECONDS, Acknowledger
 from tests.unit.core.consumer.test_work_queue import QueueHarness
 
@@ -25,7 +25,7 @@ class AckHarness(QueueHarness):
 
     def finish_one(self, *, broker_may_wait: bool = False) -> int:
         """Finish the next message, and return how many messages have been acknowledged."""
-        self.settle(Finished())
+        self.settle(Done())
         self.acknowledger.acknowledge_if_due(self, broker_may_wait=broker_may_wait)
         return len(self.acknowledged)
 

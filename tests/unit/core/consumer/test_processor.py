@@ -9,7 +9,7 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.error_reporting import DatabaseOutage
 from pillarbox.core.consumer.handling.handlers import UnknownTaskError, make_handler
 from pillarbox.core.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Failed
-from pillarbox.core.consumer.jobs import Finished, NotAttempted, Park, Postpone, WaitForDatabase
+from pillarbox.core.consumer.jobs import Done, NotAttempted, Park, Postpone, WaitForDatabase
 from pillarbox.core.consumer.parking.poison_detection import PoisonDetector
 from pillarbox.core.consumer.processor import Processor
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
@@ -52,7 +52,7 @@ def test_outage_ends_the_separate_attempts_of_a_failed_batch() -> None:
 
 
 def test_steps_stay_in_order_if_a_later_event_cannot_be_decoded() -> None:
-    assert process({0: Applied()}, bodies=[b"{}", b"not JSON"]) == [Finished, Park]
+    assert process({0: Applied()}, bodies=[b"{}", b"not JSON"]) == [Done, Park]
 
 
 def test_unknown_task_follows_the_rule_for_unknown_types_instead_of_failing() -> None:

@@ -99,11 +99,11 @@ def test_batch_takes_several_events_of_a_key_in_order_and_excludes_other_batches
     assert scheduler.take(0, 4) == [jobs[4]]
 
 
-def test_isolated_event_is_not_batched_with_others_again() -> None:
+def test_event_that_needs_its_own_transaction_is_not_batched_with_others_again() -> None:
     scheduler, jobs = scheduler_of("a", "b", "a", "c")
     batch = scheduler.take(0, 10)
     assert batch == jobs
-    jobs[0].isolated = True
+    jobs[0].needs_own_transaction = True
     for job in batch:
         scheduler.requeue(job)
     assert scheduler.take(0, 10) == [jobs[1], jobs[3]]
@@ -112,9 +112,9 @@ def test_isolated_event_is_not_batched_with_others_again() -> None:
     assert scheduler.take(0, 10) == [jobs[2]]
 
 
-def test_isolated_event_ends_the_batch_for_its_key() -> None:
+def test_event_that_needs_its_own_transaction_ends_the_batch_for_its_key() -> None:
     scheduler, jobs = scheduler_of("a", "a", "a")
-    jobs[1].isolated = True
+    jobs[1].needs_own_transaction = True
     for expected in jobs:
         assert scheduler.take(0, 10) == [expected]
         scheduler.finish(expected)
@@ -172,7 +172,7 @@ class SchedulerStateMachine(RuleBasedStateMachine):
         if not jobs:
             assert not [key for key in self.queued if self._is_ready(key)]
             return
-        assert len(jobs) == 1 or not any(job.isolated for job in jobs)
+        assert len(jobs) == 1 or not any(job.needs_own_transaction for job in jobs)
         for key, jobs_of_key in self._by_key(jobs).items():
             assert self._is_ready(key)
             assert jobs_of_key == self.queued[key][: len(jobs_of_key)]
@@ -193,7 +193,7 @@ class SchedulerStateMachine(RuleBasedStateMachine):
                     self.queued[key].remove(job)
                     self.scheduler.finish(job)
                 case "later":
-                    job.isolated = data.draw(st.booleans())
+                    job.needs_own_transaction = data.draw(st.booleans())
                     self.due[job.sequence] = self.now + data.draw(st.sampled_from([1.0, 5.0]))
                     self.scheduler.requeue(job, until(self.due[job.sequence]))
                     blocked_keys.add(key)

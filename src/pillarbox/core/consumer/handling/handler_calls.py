@@ -125,7 +125,7 @@ async def run_async_in_middleware(
 # Isolation
 
 
-def run_isolated(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+def run_in_context_copy(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a function, and discard its changes to context variables."""
     return copy_context().run(function, *args, **kwargs)
 

@@ -32,7 +32,7 @@ _STANDBY_POLL_SECONDS: Final = 1.0
 _RELEASE_WAIT_SECONDS: Final = 2.0
 
 
-class LeasedSource:
+class SingleFetcher:
     """Wraps a source, and implements `FetchLeases` for it. A thread renews the leases through the shared pool.
 
     Without a ``database``, this process is the only one, and gets every lease.
