@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox import relay_for
+from pillarbox import RelaySettings, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.events.partitions import PARTITIONS
 from services.access import fresh_database, wait_for_removals
@@ -18,7 +18,7 @@ from services.waiting import wait_until
 from tests.acceptance.processes import Started
 from tests.crash.relay_harness import KEYS, RelayHarness
 from tests.deadlines import FOREVER
-from tests.integration.core.relay.helpers import find_delivery_problems, running, settings
+from tests.integration.core.relay.helpers import RETRY, find_delivery_problems, running
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -86,7 +86,8 @@ def test_relay_keeps_its_leases_while_the_broker_needs_longer_than_a_lease(harne
             return super().publish(messages, unordered)
 
     broker = SlowPublisher()
-    first, second = (relay_for(harness.url, broker, settings(lease=3, broker_timeout=20)) for _ in range(2))
+    settings = RelaySettings(lease=3, broker_timeout=20, poll_max=0.1, retry=RETRY)
+    first, second = (relay_for(harness.url, broker, settings) for _ in range(2))
     with running(first, "a"), running(second, "b"):
         wait_until(lambda: first.stats.partitions == second.stats.partitions == HALF, 30)
         before = harness.partitions()

@@ -16,11 +16,11 @@ from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.support import faultpoints
-from pillarbox.support.config.relay import RelaySettings
 from pillarbox_lab.processes.child import LabConnection, Task
 from tests.property.broker import FaultyPublisher, random_fault_rates
 from tests.property.faults import FaultInjector
 from tests.property.file_broker import FileBroker
+from tests.support.relay_intervals import settings_with_intervals
 
 TIMING_CONSTANTS = {
     "REBALANCE_INTERVAL": leases,
@@ -66,7 +66,7 @@ def relay(task: Task, lab: LabConnection) -> None:
     for name, module in TIMING_CONSTANTS.items():
         setattr(module, name, task["timing"][name])
     random, broker = Random(task["seed"]), FileBroker(Path(task["path"]))
-    settings = RelaySettings(**task["settings"])
+    settings = settings_with_intervals(**task["settings"])
     engine = relay_engine(task["url"])
     store = SqlStore(engine, relay_id=task["relay"], lease=settings.lease)
     injector = SelfKillingInjector(task["relay"], broker, random)

@@ -15,6 +15,7 @@ from tests.property.broker import Broker
 from tests.property.file_broker import FileBroker
 from tests.property.harnesses import Harness, SqlHarness
 from tests.property.rounds import FaultKind
+from tests.support.relay_intervals import INTERVALS
 
 SECONDS_PER_BOUNDARY = 0.008  # converts the boundary counts of threaded relays to a delay
 
@@ -37,7 +38,7 @@ class ProcessRelay:
             "url": cast("SqlHarness", harness).url,
             "path": str(cast("FileBroker", broker).path),
             "seed": random.random(),
-            "settings": settings.model_dump(),
+            "settings": settings.model_dump() | {name: getattr(settings, name) for name in INTERVALS},
             "timing": {name: getattr(module, name) for name, module in child.TIMING_CONSTANTS.items()},
         }
         self._log = launcher.log_path_for(name)

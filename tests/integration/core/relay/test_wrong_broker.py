@@ -27,6 +27,7 @@ from services.waiting import wait_until
 from tests.integration.core.relay.helpers import running
 from tests.integration.core.relay.outbox_harness import FAST_SETTINGS, OutboxHarness, findings, open_outbox_harness
 from tests.nats_server import Streams, own_nats
+from tests.support.relay_intervals import with_intervals
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -38,7 +39,8 @@ def harness(sqlite_url: str) -> Iterator[OutboxHarness]:
 
 
 def make_relay(harness: OutboxHarness, broker: str | Publisher) -> Relay:
-    return relay_for(harness.url, broker, RelaySettings(**FAST_SETTINGS), table_prefix=harness.prefix)
+    relay = relay_for(harness.url, broker, RelaySettings(**FAST_SETTINGS), table_prefix=harness.prefix)
+    return with_intervals(relay, due_interval=0.05, probe_interval=0.05)
 
 
 def drain(harness: OutboxHarness, broker: str | Publisher) -> None:
