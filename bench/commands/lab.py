@@ -46,7 +46,7 @@ def run(options: argparse.Namespace) -> Summary:
     arguments = {
         "database": find_server("mysql").url,
         "broker": find_server("kafka").url,
-        "kafka-via": settings.get(f"{PREFIX}KAFKA_VIA"),
+        "kafka-address-map": settings.get(f"{PREFIX}KAFKA_VIA"),
         "rocketmq": settings.get(f"{PREFIX}ROCKETMQ"),
         "debezium": Connect(Layout.of_checkout()).home() if needs_debezium else None,
         "rounds": options.events,

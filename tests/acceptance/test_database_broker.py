@@ -144,7 +144,7 @@ def test_events_that_a_restore_of_the_broker_has_lost_are_reported_and_can_be_pu
 
     consume(shop, "stock", 3)
     inline.run("reconcile", "--since", "1h", "--grace", "0", "--out", lost_file, env=shop.env)
-    inline.run("requeue", "--file", lost_file, "--unapplied", "--reason", "restored", env=shop.env)
+    inline.run("requeue", "--file", lost_file, "--include-unapplied", "--reason", "restored", env=shop.env)
     inline.run("ack", "broker-changed", "--resolved", "--reason", "requeued", env=shop.env)
     assert not relay_reports_a_change()
     consume(shop, "stock", 2)

@@ -33,7 +33,7 @@ def test_only_the_problems_and_a_total_are_printed_by_default(inline: Inline, sq
     assert re.search(r"FAIL .*\n +found  No relay is running\n +fix  Run `pillarbox run`.*\n +why  \w", broken)
     assert not re.search(r"^ *(pass|built in|unknown|skipped|ok)  ", broken, re.MULTILINE)
 
-    inline.run("relay", "--until-empty", "--interval", "3600", env=shop.env)
+    inline.run("relay", "--until-empty", "--scheduled-every", "3600", env=shop.env)
     total, hint = inline.run("doctor", env=shop.env).out.splitlines()
     assert re.match(r"0 fail, 0 warn, \d+ unknown, \d+ pass", total)
     assert "--all" in hint
@@ -50,7 +50,7 @@ def test_all_prints_every_check_and_the_failures_last(inline: Inline, shop: Shop
 
 def test_relay_that_a_scheduler_starts_is_not_reported_as_missing(inline: Inline, sqlite_url: str) -> None:
     shop = Shop.create(sqlite_url, "database")
-    assert inline.run("relay", "--until-empty", "--interval", "3600", env=shop.env).code == 0
+    assert inline.run("relay", "--until-empty", "--scheduled-every", "3600", env=shop.env).code == 0
     result = inline.run("doctor", "--only", "relays", "--only", "leases", "--json", env=shop.env)
     assert verdicts(result.json) == {"relays": "pass", "leases": "pass"}
 

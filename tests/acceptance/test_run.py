@@ -89,7 +89,7 @@ def test_a_service_with_only_an_inbox_runs_without_a_relay(cli: Cli, shop: Shop)
     (cli.folder / "shop.py").write_text(APP.replace("shop.db", "stock.db").replace('"database"', repr(broker)))
     shop.add_events(2)
     relay_for(shop.database, broker).run(until_empty=True)
-    result = cli.run("run", "--until-empty", "--interval", "300", "--json", env=ENV)
+    result = cli.run("run", "--until-empty", "--scheduled-every", "300", "--json", env=ENV)
     assert result.code == 0, result.err
     assert [consumer["applied"] for consumer in result.json["consumers"]] == [2, 2]
     with cli.started("run", "--http", "127.0.0.1:0", env=ENV) as process:

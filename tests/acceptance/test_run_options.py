@@ -119,10 +119,10 @@ def test_a_scheduled_run_gives_up_after_its_timeout(cli: Cli, shop: Shop) -> Non
     assert cli.run("run", "--until-empty", "--timeout", "1", env=ENV).assert_stderr("stopped after 1 s").code == 4
 
 
-@proves("--interval", "--log-json")
+@proves("--scheduled-every", "--log-json")
 def test_the_relay_and_the_consumer_record_the_interval_and_log_json(cli: Cli, shop: Shop) -> None:
     prepare(cli, shop)
-    result = cli.run("run", "--until-empty", "--interval", "300", "--log-json", env=ENV)
+    result = cli.run("run", "--until-empty", "--scheduled-every", "300", "--log-json", env=ENV)
     assert {json.loads(line)["logger"] for line in result.err.splitlines()} >= {"pillarbox.relay", "pillarbox.consumer"}
     assert shop.rows("SELECT run_interval_seconds FROM pillarbox_state") == [(300,)]
     [(report,)] = shop.rows("SELECT report FROM pillarbox_inbox_consumer")

@@ -35,7 +35,7 @@ def test_event_is_traced_to_its_consumer_and_each_suggested_command_advances_it(
         wait_until(lambda: "Dead letter in" in pipeline.run(*trace).out, 60)
         report = pipeline.run("reconcile", "--grace", "0", "--out", "found.jsonl", "--json").json
         assert report["found"] == {"consumer_dead_letter": 1}
-        assert pipeline.run("requeue", "--unapplied", "--file", "found.jsonl", "--json").json["matched"] == 0
+        assert pipeline.run("requeue", "--include-unapplied", "--file", "found.jsonl", "--json").json["matched"] == 0
         pipeline.poison = ""
         command = expect_verdict("consumer_dead_letter")
         assert pipeline.run(*command).code == 0

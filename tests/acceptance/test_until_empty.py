@@ -101,7 +101,7 @@ def test_status_reports_missing_processes_only_when_a_run_is_overdue(cli: Cli, i
         return {finding["cause"]: finding["severity"] for finding in findings}
 
     shop.add_events(1)
-    assert cli.run("run", "--until-empty", "--interval", "300", env=ENV).code == 0
+    assert cli.run("run", "--until-empty", "--scheduled-every", "300", env=ENV).code == 0
     shop.add_events(1)
     assert find_problems_after(minutes=9) == {}
     assert find_problems_after(minutes=11) == {"no-relay": "critical", "consumer-down": "critical"}

@@ -47,8 +47,8 @@ def open_database_link(database: DatabaseSandbox, url: str) -> Iterator[tuple[Li
 def open_broker_link(broker: ProxiedBroker, via: str | None) -> Iterator[tuple[Link, str] | NotVisible]:
     """Yield a proxy for the broker and a URL that connects through it, or the reason why there can be no proxy.
 
-    `via` is the value of `--kafka-via`, or None. It gives two addresses for each Kafka broker: the one that the broker
-    advertises, where the proxy listens, and the one to which the proxy forwards.
+    `via` is the value of `--kafka-address-map`, or None. It gives two addresses for each Kafka broker: the one that
+    the broker advertises, where the proxy listens, and the one to which the proxy forwards.
     """
     if via is not None and broker.name == "kafka":
         with _KAFKA_PROXY_LOCK, open_kafka_proxies(via) as link:

@@ -120,7 +120,7 @@ def shared_cluster_mapping() -> Iterator[str]:
     mapping = read_settings().get("PILLARBOX_TEST_KAFKA_VIA")
     if mapping is None or (reason := proxy_unavailable_reason(mapping)) is not None:
         pytest.skip(f"no listener for the lab's proxies: {'not set' if mapping is None else reason}")
-    with locked(ROOT / ".services" / "kafka-via.lock"):
+    with locked(ROOT / ".services" / "kafka-address-map.lock"):
         yield mapping
 
 
@@ -206,7 +206,7 @@ def test_without_servers_all_experiments_are_skipped_with_instructions() -> None
         experiment.as_expected is None and experiment.summary.startswith("Expected, not run: ")
         for experiment in experiments
     )
-    assert "--kafka-via" in experiments[0].summary
+    assert "--kafka-address-map" in experiments[0].summary
     assert "--kafka-home" in experiments[8].summary
 
 

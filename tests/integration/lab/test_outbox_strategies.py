@@ -13,7 +13,7 @@ from tests.integration.lab.test_real_servers import assert_expected_outcomes
 
 
 def test_events_whose_kafka_acknowledgements_are_lost_are_sent_again(mysql_url: str, kafka_url: str) -> None:
-    """Without ``--kafka-via`` there is no proxy, so the relay's own process has to discard the acknowledgements."""
+    """Without ``--kafka-address-map`` there is no proxy, so the relay itself has to discard the acknowledgements."""
     run = run_lab(LabOptions(mysql_url, kafka_url, windows=("W3",), strategies=("S5",), rounds=2))
 
     assert_expected_outcomes(run)
@@ -32,7 +32,7 @@ def test_cell_is_skipped_with_a_reason_if_logical_replication_is_off(kafka_url: 
 def test_debezium_has_no_ghost_messages_or_losses_on_postgresql(postgres_url: str, kafka_url: str) -> None:
     """The full matrix in ``test_real_servers.py`` covers MySQL."""
     options = {
-        "kafka_via": read_settings()["PILLARBOX_TEST_KAFKA_VIA"],
+        "kafka_address_map": read_settings()["PILLARBOX_TEST_KAFKA_VIA"],
         "debezium": Connect(Layout.of_checkout()).home(),
     }
 

@@ -91,7 +91,7 @@ def test_kafka_responses_are_dropped_on_the_network(mysql_url: str) -> None:
             f"kafka://{broker.direct}",
             windows=("W3",),
             rounds=3,
-            kafka_via=via,
+            kafka_address_map=via,
         )
         run = run_lab(options)
     assert_expected_outcomes(run)
@@ -119,7 +119,9 @@ def test_slow_request_reaches_the_server_although_another_response_is_dropped_fi
     monkeypatch.setattr(FaultProxy, "drop_responses", drop_and_delay)
     monkeypatch.setattr(KafkaProxies, "drop_responses", drop_and_delay)
     via = read_settings()["PILLARBOX_TEST_KAFKA_VIA"]
-    run = run_lab(LabOptions(mysql_url, kafka_url, windows=(window,), strategies=(strategy,), rounds=2, kafka_via=via))
+    run = run_lab(
+        LabOptions(mysql_url, kafka_url, windows=(window,), strategies=(strategy,), rounds=2, kafka_address_map=via)
+    )
     assert_expected_outcomes(run)
     assert [cell.count(outcome) for cell in run.cells] == [2]
 
@@ -129,7 +131,7 @@ def test_full_matrix_on_mysql_and_kafka_with_debezium_and_rocketmq(
     mysql_url: str, kafka_url: str, rocketmq_url: str
 ) -> None:
     via, debezium = read_settings()["PILLARBOX_TEST_KAFKA_VIA"], Connect(Layout.of_checkout()).home()
-    run = run_lab(LabOptions(mysql_url, kafka_url, kafka_via=via, rocketmq=rocketmq_url, debezium=debezium))
+    run = run_lab(LabOptions(mysql_url, kafka_url, kafka_address_map=via, rocketmq=rocketmq_url, debezium=debezium))
     assert_expected_outcomes(run)
     assert {cell.key.strategy for cell in run.cells if cell.ran} == {cell.key.strategy for cell in run.cells}
 

@@ -10,7 +10,7 @@ import typer
 from pillarbox.cli.command import CommandContext, Result, command
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option
-from pillarbox_lab.cli.options import KafkaVia
+from pillarbox_lab.cli.options import KafkaAddressMap
 
 
 @command()
@@ -19,7 +19,7 @@ def kafka(
     broker: Annotated[
         str | None, option("--broker URL", "The cluster for the idempotence experiments: kafka://host:port,….")
     ] = None,
-    kafka_via: KafkaVia = None,
+    kafka_address_map: KafkaAddressMap = None,
     kafka_home: Annotated[
         Path | None, option("--kafka-home DIR", "A Kafka distribution from which to start brokers that can be killed.")
     ] = None,
@@ -41,7 +41,7 @@ def kafka(
 
     if out is not None:
         create_folder(out)
-    experiments = run_experiments(broker, via=kafka_via, home=kafka_home, events=rounds, on_result=print_result)
+    experiments = run_experiments(broker, via=kafka_address_map, home=kafka_home, events=rounds, on_result=print_result)
     if out is not None:
         save_experiments(out, experiments)
     code = ExitCode.FAILED if any(experiment.as_expected is False for experiment in experiments) else ExitCode.OK

@@ -20,7 +20,7 @@ from pillarbox.cli.options import option
 from pillarbox_lab.cli import kafka as lab_kafka
 from pillarbox_lab.cli import mistakes as lab_mistakes
 from pillarbox_lab.cli import soak as lab_soak
-from pillarbox_lab.cli.options import KafkaVia, LabBroker, LabDatabase
+from pillarbox_lab.cli.options import KafkaAddressMap, LabBroker, LabDatabase
 
 if TYPE_CHECKING:
     from pillarbox_lab.matrix.schedule import LabOptions
@@ -55,7 +55,7 @@ def run(
     broker: LabBroker = None,
     rocketmq: RocketMQ = None,
     debezium: Debezium = None,
-    kafka_via: KafkaVia = None,
+    kafka_address_map: KafkaAddressMap = None,
     rounds: Annotated[int, option("--rounds N", "The number of events per cell.", min=1, max=1_000)] = 20,
     seed: Annotated[int, option("--seed N", "The random seed that determines the order of the faults.")] = 7,
     parallel: Annotated[int, option("--parallel N", "The number of cells to run at the same time.", min=1, max=8)] = 2,
@@ -86,7 +86,7 @@ def run(
         rounds,
         seed,
         folder,
-        kafka_via,
+        kafka_address_map,
         parallel,
         rocketmq=rocketmq,
         debezium=debezium,

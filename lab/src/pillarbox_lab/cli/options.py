@@ -13,7 +13,9 @@ LabBroker = Annotated[
     str | None,
     option("--broker URL", "The kafka:// or amqp:// broker on which to create pillarbox_lab_* destinations."),
 ]
-KafkaVia = Annotated[
+KafkaAddressMap = Annotated[
     str | None,
-    option("--kafka-via LIST", "An ADVERTISED=REAL address pair per Kafka broker. Network faults on Kafka need it."),
+    option(
+        "--kafka-address-map LIST", "An ADVERTISED=REAL address pair per Kafka broker. Network faults on Kafka need it."
+    ),
 ]

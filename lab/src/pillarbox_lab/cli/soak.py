@@ -20,7 +20,7 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option
 from pillarbox.cli.output import console
 from pillarbox.support.text.masking import mask_text, mask_whole_url
-from pillarbox_lab.cli.options import KafkaVia, LabDatabase
+from pillarbox_lab.cli.options import KafkaAddressMap, LabDatabase
 from pillarbox_lab.signals import TERMINATION_SIGNALS
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ def soak(
     ] = "2s",
     database: LabDatabase = None,
     broker: Annotated[str | None, option("--broker URL", "The broker. Any installed adapter works.")] = None,
-    kafka_via: KafkaVia = None,
+    kafka_address_map: KafkaAddressMap = None,
     relays: Annotated[int, option("--relays N", "The number of relay processes.", min=1, max=32)] = 3,
     consumers: Annotated[int, option("--consumers N", "The number of consumer processes.", min=1, max=32)] = 2,
     writers: Annotated[int, option("--writers N", "The number of processes that add events.", min=1, max=32)] = 2,
@@ -98,7 +98,7 @@ def soak(
         disturb_timeout=disturb_timeout,
         disturb_times=disturb_times,
         drain=drain,
-        kafka_via=kafka_via,
+        kafka_address_map=kafka_address_map,
         out=out,
         destination=destination,
         consumer_options=_parse_consumer_options(consumer_options),

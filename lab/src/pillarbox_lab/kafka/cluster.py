@@ -41,8 +41,8 @@ class Cluster:
 
     Attributes:
         bootstrap: The addresses of all brokers, separated by commas.
-        via: A `proxy=broker` pair of addresses for each broker, as in `--kafka-via`. The lab can start a proxy on the
-            first address to inject network faults.
+        via: A `proxy=broker` pair of addresses for each broker, as in `--kafka-address-map`. The lab can start a
+            proxy on the first address to inject network faults.
     """
 
     def __init__(self, java: tuple[str, ...], jars: Path, folder: Path) -> None:

@@ -9,7 +9,7 @@ broker an additional listener that advertises this address:
     listener.security.protocol.map=PLAINTEXT:PLAINTEXT,LAB:PLAINTEXT,CONTROLLER:PLAINTEXT
 
 With the mapping ``127.0.0.1:9292=127.0.0.1:9192``, the lab's proxy listens on port 9292 and forwards to port 9192.
-The option ``--kafka-via`` lists one such mapping per broker. The `mapping` parameters below hold its value.
+The option ``--kafka-address-map`` lists one such mapping per broker. The `mapping` parameters below hold its value.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from pillarbox_lab.proxy import FaultProxy
 
 SETUP_HINT: Final = (
     "Give each broker a listener that advertises a port on this machine, and list all of them with "
-    "--kafka-via ADVERTISED=REAL,… (docs/guides/fault-injection.md#kafka-through-the-proxy)."
+    "--kafka-address-map ADVERTISED=REAL,… (docs/guides/fault-injection.md#kafka-through-the-proxy)."
 )
 _LOCAL_HOSTS = ("127.0.0.1", "localhost")
 _METADATA_TIMEOUT = 10.0  # seconds
@@ -49,7 +49,7 @@ def parse_proxy_routes(mapping: str) -> tuple[ProxyRoute, ...]:
     """
     routes = tuple(_parse_route(part.strip()) for part in mapping.split(",") if part.strip())
     if not routes or len({route.advertised.port for route in routes}) < len(routes):
-        raise ConfigError(f"kafka_via lists no broker, or lists a port twice: {mapping!r}.", fix=SETUP_HINT)
+        raise ConfigError(f"kafka_address_map lists no broker, or lists a port twice: {mapping!r}.", fix=SETUP_HINT)
     return routes
 
 
@@ -152,7 +152,7 @@ def _check_advertised_addresses(kafka_proxies: KafkaProxies) -> None:
 def _parse_route(text: str) -> ProxyRoute:
     advertised, equals, real = text.partition("=")
     if not equals:
-        raise ConfigError(f"kafka_via expects ADVERTISED=REAL, got {text!r}.", fix=SETUP_HINT)
+        raise ConfigError(f"kafka_address_map expects ADVERTISED=REAL, got {text!r}.", fix=SETUP_HINT)
     route = ProxyRoute(_parse_address(advertised), _parse_address(real))
     if route.advertised.host not in _LOCAL_HOSTS:
         raise ConfigError(
@@ -164,7 +164,7 @@ def _parse_route(text: str) -> ProxyRoute:
 def _parse_address(text: str) -> Address:
     host, _, port = text.strip().rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
-        raise ConfigError(f"kafka_via expects host:port, got {text!r}.", fix=SETUP_HINT)
+        raise ConfigError(f"kafka_address_map expects host:port, got {text!r}.", fix=SETUP_HINT)
     return Address(host.strip("[]"), int(port))
 
 

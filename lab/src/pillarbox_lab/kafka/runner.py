@@ -19,7 +19,7 @@ from pillarbox_lab.kafka.replicas import EARLY_KILL_EXPERIMENTS, LATE_KILL_EXPER
 NEEDS_HOME: Final = "this experiment kills brokers, so the lab must start its own cluster. Use --kafka-home DIR."
 NEEDS_VIA: Final = (
     "this experiment needs proxies in front of the brokers."
-    " Use --broker with --kafka-via ADVERTISED=REAL,…, or use --kafka-home DIR."
+    " Use --broker with --kafka-address-map ADVERTISED=REAL,…, or use --kafka-home DIR."
 )
 
 ResultCallback = Callable[[Experiment], None]

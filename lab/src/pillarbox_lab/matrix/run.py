@@ -130,8 +130,10 @@ def _plan_for_debezium(plan: Plan, options: LabOptions) -> Plan:
         return plan
     if options.debezium is None or broker_name(options.broker) != "kafka":
         return NotRun(plan.expected, plan.why, gettext("Debezium requires a Kafka broker and the --debezium option."))
-    if isinstance(plan.fault, LoseResponse) and plan.fault.server == "broker" and options.kafka_via is None:
-        return NotRun(plan.expected, plan.why, gettext("Dropping a connector's responses requires --kafka-via."))
+    if isinstance(plan.fault, LoseResponse) and plan.fault.server == "broker" and options.kafka_address_map is None:
+        return NotRun(
+            plan.expected, plan.why, gettext("Dropping a connector's responses requires --kafka-address-map.")
+        )
     return plan
 
 
@@ -147,7 +149,7 @@ def rerun_command(options: LabOptions, key: CellKey | None = None) -> str:
         ("--broker", options.broker),
         ("--rocketmq", options.rocketmq),
         ("--debezium", str(options.debezium) if options.debezium else None),
-        ("--kafka-via", options.kafka_via),
+        ("--kafka-address-map", options.kafka_address_map),
     ):
         if url is not None:
             args += [name, mask_whole_url(url)]  # Mask before quoting, because a password can contain a space.

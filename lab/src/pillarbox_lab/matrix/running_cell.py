@@ -52,7 +52,7 @@ class RunningCell:
     """A cell that is running.
 
     Attributes:
-        kafka_via: The advertised and the real address of each Kafka broker (``--kafka-via``), for setting up proxies.
+        kafka_address_map: The advertised and the real address of each Kafka broker, for setting up proxies.
         consumer_names: The full name of each consumer, by strategy ID.
         affected_events: The events that a fault has affected.
         helper_events: Extra events, such as one that opens a connection before the fault. The results omit them.
@@ -69,7 +69,7 @@ class RunningCell:
     database: DatabaseSandbox
     broker: BrokerSandbox
     cancelled: threading.Event
-    kafka_via: str | None = None
+    kafka_address_map: str | None = None
     timeline: Timeline = field(default_factory=Timeline)
     consumer_names: dict[str, str] = field(default_factory=dict)
     affected_events: set[EventId] = field(default_factory=set)
@@ -207,7 +207,7 @@ class RunningCell:
         opened = (
             open_database_link(self.database, self.database.shop_url)
             if server == "database"
-            else open_broker_link(self.broker, self.kafka_via)
+            else open_broker_link(self.broker, self.kafka_address_map)
         )
         with opened as link_and_url:
             if isinstance(link_and_url, NotVisible):

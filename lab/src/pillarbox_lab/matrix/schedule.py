@@ -40,7 +40,7 @@ class LabOptions:
         rounds: The number of events per cell, from 1 to 1,000.
         seed: The random seed. The same seed produces the same sequence of faults.
         out: The directory to which the results of finished cells are written.
-        kafka_via: The ``advertised=real`` address of each Kafka broker (see `pillarbox_lab.kafka.proxies`). The
+        kafka_address_map: The ``advertised=real`` address of each Kafka broker (see `pillarbox_lab.kafka.proxies`). The
             lab needs these to put proxies in front of Kafka and drop its responses on the network.
         parallel: The number of cells that run at the same time, from 1 to 8.
         rocketmq: The URL of the RocketMQ server for transactional ("half") messages. Other cells use `broker`.
@@ -60,7 +60,7 @@ class LabOptions:
     rounds: int = 20
     seed: int = 7
     out: Path | None = None
-    kafka_via: str | None = None
+    kafka_address_map: str | None = None
     parallel: int = 2
     rocketmq: str | None = None
     debezium: Path | None = None

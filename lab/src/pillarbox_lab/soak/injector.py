@@ -153,14 +153,14 @@ def open_links(
     broker: SoakBroker,
     record: Callable[[TimelineEntry], None],
     *,
-    kafka_via: str | None = None,
+    kafka_address_map: str | None = None,
 ) -> Iterator[NetworkLinks]:
-    """Start a proxy for each server with a network address. ``kafka_via`` is the value of ``--kafka-via``."""
+    """Start a proxy for each server with a network address."""
     links = NetworkLinks({"shop": database.shop_url, "consumers": database.consumers_url, "broker": broker.url}, record)
     with ExitStack() as cleanup:
         links.add("shop", cleanup.enter_context(open_database_link(database, database.shop_url)))
         links.add("consumers", cleanup.enter_context(open_database_link(database, database.consumers_url)))
-        links.add("broker", cleanup.enter_context(open_broker_link(broker, kafka_via)))
+        links.add("broker", cleanup.enter_context(open_broker_link(broker, kafka_address_map)))
         yield links
 
 

@@ -46,8 +46,8 @@ class SoakOptions:
         disturb_timeout: How long each command may run.
         disturb_times: The total number of command runs. Defaults to one per minute, and at least one per command.
         drain: The time allowed after the last fault for publishing and applying all events.
-        kafka_via: An `advertised=real` pair of addresses for each Kafka broker. Network faults on Kafka require it,
-            because the lab runs a proxy on the advertised address.
+        kafka_address_map: An `advertised=real` pair of addresses for each Kafka broker. Network faults on Kafka
+            require it, because the lab runs a proxy on the advertised address.
         out: A folder in which to keep the processes' logs.
         destination: An existing topic or queue to publish to and to consume from. Defaults to a new name.
         consumer_options: The consumers' `broker_options`.
@@ -74,7 +74,7 @@ class SoakOptions:
     disturb_timeout: float = 120.0
     disturb_times: int | None = None
     drain: float = 180.0
-    kafka_via: str | None = None
+    kafka_address_map: str | None = None
     out: Path | None = None
     destination: str | None = None
     consumer_options: Mapping[str, Any] = field(default_factory=dict)

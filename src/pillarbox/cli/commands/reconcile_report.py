@@ -34,11 +34,11 @@ _DISCREPANCIES: Final = {
     "consumer_waiting": ("the event is retrying, held or pending in a consumer", "pillarbox status shows the error"),
     "behind": (
         "a consumer has not reached the event yet",
-        "start the consumer; if it is idle: pillarbox requeue --unapplied --file {file}",
+        "start the consumer; if it is idle: pillarbox requeue --include-unapplied --file {file}",
     ),
     "not_applied": (
         "a consumer has passed the event, but has no inbox record of it",
-        "pillarbox requeue --unapplied --file {file}",
+        "pillarbox requeue --include-unapplied --file {file}",
     ),
     "applied_twice": (
         "a consumer has handled the event more than once",

@@ -39,14 +39,14 @@ def relay(
 
     address = ListenAddress.parse(config.http) if config.http else None
     relays = RelayGroup(plan_relays(outboxes))
-    broker_timeout = OUTAGE_TIMEOUT if until_empty and timeout is None else None
+    outage_timeout = OUTAGE_TIMEOUT if until_empty and timeout is None else None
     http_server = serve(address, monitoring_routes(relays)) if address else nullcontext()
     runs_user_code = context.application is not None or any(map(imports_user_code, outboxes.values()))
     memory_tuning = nullcontext() if runs_user_code else tuned_memory_management()
     with memory_tuning, http_server, stop_after(timeout, relays.stop) as timed_out:
 
         def work() -> None:
-            relays.run(until_empty=until_empty, broker_timeout=broker_timeout)
+            relays.run(until_empty=until_empty, outage_timeout=outage_timeout)
             if until_empty and not timed_out.is_set():
                 relays.prune()
                 timed_out.clear()  # A timeout during pruning is no failure, because the next run continues it.

@@ -34,7 +34,7 @@ class Relay(ABC):
 
     @abstractmethod
     def run(
-        self, *, until_empty: bool = False, broker_timeout: float | None = None, restart_on_any_error: bool = False
+        self, *, until_empty: bool = False, outage_timeout: float | None = None, restart_on_any_error: bool = False
     ) -> None:
         """Publish events on the calling thread until `stop` is called.
 
@@ -51,13 +51,13 @@ class Relay(ABC):
             until_empty: Return as soon as no event is ready to be published. The relay still waits for an outage to
                 end, but raises all other errors, such as denied access and missing tables. It does not prune
                 old events. Defaults to False.
-            broker_timeout: The maximum number of seconds to wait for an unavailable broker. If it is set, the relay
+            outage_timeout: The maximum number of seconds to wait for an unavailable broker. If it is set, the relay
                 also raises unexpected errors instead of restarting. Defaults to waiting indefinitely.
             restart_on_any_error: Also restart after an error that waiting cannot resolve, instead of raising it.
                 ``pillarbox relay`` does this if it serves several outboxes. Defaults to False.
 
         Raises:
-            BrokerUnavailableError: The broker was unavailable for ``broker_timeout`` seconds (PB-005).
+            BrokerUnavailableError: The broker was unavailable for ``outage_timeout`` seconds (PB-005).
             SetupError: ``until_empty`` is set and the outbox is recorded as using another broker (PB-155).
             PillarboxError: An error that waiting cannot resolve, such as an invalid URL, a missing client library or
                 a duplicate relay ID.
@@ -65,7 +65,7 @@ class Relay(ABC):
         Example:
             Publish the backlog from a scheduled job:
 
-                relay_for(engine, "kafka://localhost:9092").run(until_empty=True, broker_timeout=30)
+                relay_for(engine, "kafka://localhost:9092").run(until_empty=True, outage_timeout=30)
         """
 
     @abstractmethod

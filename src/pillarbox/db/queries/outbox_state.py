@@ -13,7 +13,7 @@ from pillarbox.db.schema import outbox_state
 
 
 class ScheduledRun(NamedTuple):
-    """When the latest run with ``--until-empty --interval`` ended, and that interval in seconds."""
+    """When the latest run with ``--until-empty --scheduled-every`` ended, and that interval in seconds."""
 
     ended_at: datetime
     interval: float

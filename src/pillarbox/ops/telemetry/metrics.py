@@ -68,7 +68,7 @@ OUTBOX_GAUGES: Final[Mapping[str, str]] = {
     "finding": "Severity of a finding, by cause: 2 is critical, 1 is a warning and 0.5 is a notice",
     "finding_events": "Events affected by the findings, by cause",
     "relays": "Running relays, according to the database",
-    "between_runs": "1 if the relay (--interval) or debezium confirm runs on a schedule and is not overdue, else 0",
+    "between_runs": "1 if a scheduled relay (--scheduled-every) or debezium confirm is not overdue, else 0",
     "partitions_unowned": "Partitions that no relay owns",
     "refresh_age_seconds": "Time since the outbox metrics were last read from the database",
     "refresh_duration_seconds": "Duration of the last query for the outbox metrics",

@@ -128,7 +128,7 @@ def test_only_one_broker_is_recorded_when_relays_start_at_once(database_url: str
 def test_another_broker_type_is_refused_even_while_it_is_unreachable(harness: OutboxHarness) -> None:
     drain(harness, harness.broker)
     with pytest.raises(BrokerMismatchError, match=r"publishes to memory.*amqp at 127.0.0.1:1") as refusal:
-        make_relay(harness, "amqp://user:s3cret@127.0.0.1:1/").run(until_empty=True, broker_timeout=1)
+        make_relay(harness, "amqp://user:s3cret@127.0.0.1:1/").run(until_empty=True, outage_timeout=1)
     assert "s3cret" not in str(refusal.value)
 
 

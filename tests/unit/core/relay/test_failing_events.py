@@ -97,7 +97,7 @@ class Simulation:
         )
         steps = (1 / self._steps_per_second for seconds in script for _ in range(seconds * self._steps_per_second))
         relay._run_state.sleep = lambda _: self.clock.advance(step) if (step := next(steps, 0)) else relay.stop()
-        relay.run(broker_timeout=LEASE)  # With this argument, the relay raises the script's errors.
+        relay.run(outage_timeout=LEASE)  # With this argument, the relay raises the script's errors.
 
     def _answer(self, published: Message) -> Outcome | None:
         self.tries[published.destination] += 1

@@ -24,12 +24,12 @@ def relay_with_pending_events(publisher: MemoryPublisher) -> RelayRunner:
     return RelayRunner(MemoryStore(outbox, relay_id="a", lease=3.0), publisher, settings())
 
 
-def test_until_empty_run_fails_after_the_broker_timeout() -> None:
+def test_until_empty_run_fails_after_the_outage_timeout() -> None:
     publisher = MemoryPublisher()
     publisher.down = True
     relay = relay_with_pending_events(publisher)
     with pytest.raises(BrokerUnavailableError, match=r"unreachable for 0 s\. The remaining events stay in the outbox"):
-        relay.run(until_empty=True, broker_timeout=0.3)
+        relay.run(until_empty=True, outage_timeout=0.3)
     assert relay.stats.outages == 1
     assert relay.stats.dead == 0
 
@@ -40,7 +40,7 @@ def test_until_empty_run_succeeds_when_the_broker_recovers_in_time() -> None:
     relay = relay_with_pending_events(publisher)
     recovery = threading.Timer(0.2, lambda: setattr(publisher, "down", False))
     recovery.start()
-    relay.run(until_empty=True, broker_timeout=20)
+    relay.run(until_empty=True, outage_timeout=20)
     recovery.join()
     assert len(publisher.arrived) == 3
 
