@@ -84,7 +84,8 @@ def test_may_reach_rules_out_subjects_that_cannot_match() -> None:
     assert not may_reach("nats://h", "eu.orders", ["*.payments.>"])
     assert not may_reach("nats://h", "eu.orders", ["*"])
     assert not may_reach("nats://h", "payments", ["orders.>"])
-    assert may_reach("amqp://h", "anything", ["queue"])
+    assert may_reach("amqp://h", "anything", ["queue:invoices"])
+    assert not may_reach("amqp://h", "anything", ["invoices"])
     assert not may_reach("kafka://h", "orders.created", ["orders.*"])
 
 

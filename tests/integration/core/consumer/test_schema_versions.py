@@ -13,7 +13,6 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Destination, Event, Exchange, Outbox, Received, event_type, install, relay_for, upcaster
 from pillarbox.brokers.memory.source import MemoryBroker
-from pillarbox.core.consumer.settings import MessageAction
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import NewerSchemaVersionError
@@ -106,7 +105,7 @@ def newer_version_message(n: int) -> tuple[bytes, dict[str, str]]:
 
 @pytest.fixture
 def make_consumer(sqlite_url: str) -> Callable[..., tuple[Consumer, MemoryBroker, list[Any]]]:
-    def make(**choices: MessageAction) -> tuple[Consumer, MemoryBroker, list[Any]]:
+    def make(**choices: str) -> tuple[Consumer, MemoryBroker, list[Any]]:
         engine = relay_engine(sqlite_url)
         install(engine, ["inbox"])
         engine.dispose()
