@@ -36,7 +36,9 @@ class GapDetector:
 
     def check_topic(self, topic: str, starts: Mapping[int, int], committed: Mapping[int, int]) -> None:
         """Check all partitions before joining the group. A short run may end before it is assigned any of them."""
-        self._check_topic_id(topic, starts)
+        # A group can be older than its stored positions. Its first positions must not hide what its offsets reveal.
+        behind = {number: offset for number, offset in committed.items() if 0 <= offset < starts[number]}
+        self._check_topic_id(topic, {**starts, **behind})
         self._check_starts(topic, starts, committed)
 
     def check_recreated(self) -> None:
@@ -71,7 +73,7 @@ class GapDetector:
             self._check_starts(topic, {number: start}, {number: expected})
             self._expected[partition_id] = start
 
-    def _check_topic_id(self, topic: str, starts: Mapping[int, int]) -> None:
+    def _check_topic_id(self, topic: str, positions: Mapping[int, int]) -> None:
         """Store the first positions in a topic, and report a gap if it replaces one that the consumer has read."""
         topic_id = self._topic_ids.get(topic)
         if topic_id is None or topic_id == self._checked_ids.get(topic):
@@ -80,7 +82,7 @@ class GapDetector:
         if not any(log.startswith(_name_log(topic_id, "")) for log in logs):
             if logs:
                 self._gaps.report(topic, f"the topic was replaced by a new one with the ID {topic_id}")
-            self._gaps.advance(topic, {_name_log(topic_id, number): start for number, start in starts.items()})
+            self._gaps.advance(topic, {_name_log(topic_id, number): offset for number, offset in positions.items()})
         self._checked_ids[topic] = topic_id
 
     def _check_starts(self, topic: str, starts: Mapping[int, int], expected: Mapping[int, int]) -> None:

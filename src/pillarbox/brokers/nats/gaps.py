@@ -12,7 +12,7 @@ from collections.abc import Collection
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from nats.js.api import RetentionPolicy
+from nats.js.api import RetentionPolicy, StreamInfo
 
 from pillarbox.brokers.gaps import GapLog
 from pillarbox.brokers.nats.durables import Durable
@@ -29,12 +29,14 @@ _MAX_REMEMBERED: Final = 100_000
 class Progress(NamedTuple):
     """The sequence numbers of a stream's oldest message, and of the first one that a durable may still need.
 
-    ``log`` changes if the stream is created again.
+    ``log`` changes if the stream is created again. Older servers, such as 2.9, also change it when a stream is updated
+    between two restarts. The stream then looks younger than its durable, and ``may_be_new`` is False.
     """
 
     log: str
     first_stored: int
     first_needed: int
+    may_be_new: bool
 
 
 async def read_progress(api: JetStreamApi, durable: Durable) -> Progress | None:
@@ -51,8 +53,9 @@ async def read_progress(api: JetStreamApi, durable: Durable) -> Progress | None:
         finished = info.ack_floor.stream_seq
     else:
         finished = info.delivered.stream_seq if info.num_pending else before.state.last_seq
+    may_be_new = stream.created is None or stream.created <= info.created
     identity = sha256(f"{durable.stream} {stream.created}".encode()).hexdigest()[:32]
-    return Progress(_PREFIX + identity, stream.state.first_seq, finished + 1)
+    return Progress(_PREFIX + identity, stream.state.first_seq, finished + 1, may_be_new)
 
 
 class GapDetector:
@@ -79,9 +82,9 @@ class GapDetector:
         if self._position <= sequence < self._position + _MAX_REMEMBERED:
             self._acknowledged.add(sequence)
 
-    def is_unchecked(self, first_stored: int) -> bool:
+    def is_unchecked(self, stream: StreamInfo) -> bool:
         """Return whether the stream has deleted messages that no check has covered."""
-        return bool(self._log) and first_stored > self._position
+        return stream.config.retention == RetentionPolicy.LIMITS and stream.state.first_seq > self._position
 
     def check(self, progress: Progress, unacknowledged: Collection[int]) -> None:
         """Report a gap, and advance the position. ``unacknowledged`` are the messages that this process has."""
@@ -115,9 +118,11 @@ class GapDetector:
     def _start_log(self, progress: Progress) -> None:
         stored = self._gaps.read_positions(self._source)
         if progress.log not in stored:
-            if any(log.startswith(_PREFIX) for log in stored):
+            earlier = max((position for log, position in stored.items() if log.startswith(_PREFIX)), default=0)
+            is_same_stream = not progress.may_be_new and 0 < earlier <= progress.first_needed
+            if earlier and not is_same_stream:
                 self._gaps.report(self._source, "the stream was replaced by a new one")
-            stored[progress.log] = max(progress.first_stored, progress.first_needed)
+            stored[progress.log] = earlier if is_same_stream else max(progress.first_stored, progress.first_needed)
             self._gaps.advance(self._source, {progress.log: stored[progress.log]})
         self._log, self._acknowledged = progress.log, set()
         self._position = self._stored_position = stored[progress.log]

@@ -16,6 +16,7 @@
 --   started            when the consumer first started, in Unix milliseconds
 --   last               the ID of the last entry that was assigned to a partition
 --   passed             how many entries the stream has had up to that ID, including deleted ones
+--   next               the ID of the first unread entry, while `passed` is unknown because the group was moved
 --   gap:<description>  entries that were deleted before they were handled, until a member has recorded this in its inbox
 --
 -- An idle member calls this script only to renew its lease, or when another lease expires. To wake it when the group
@@ -203,6 +204,9 @@ local function count_passed()
   passed = expected
 end
 count_passed()
+if state.last == last and (state.next or '') ~= '' and #redis.call('XRANGE', stream, state.next, state.next) == 0 then
+  add_gap('Redis has deleted unread entries from the ID ' .. state.next)
+end
 
 -- 6. Collect this member's pending entries after the cursor. At the end of the list, assign new entries.
 local entries, deleted = {}, {}
@@ -233,8 +237,11 @@ if #deleted > 0 then
   add_gap(string.format('Redis has deleted %d unacknowledged entries from %s to %s', #deleted, deleted[1], deleted[#deleted]))
 end
 count_passed()
-if state.last ~= last or tonumber(state.passed) ~= (passed or nil) then
-  redis.call('HSET', state_key, 'last', last, 'passed', passed and string.format('%.0f', passed) or '')
+if not passed then
+  local entry = redis.call('XRANGE', stream, '(' .. last, '+', 'COUNT', 1)[1]
+  redis.call('HSET', state_key, 'last', last, 'passed', '', 'next', entry[1])
+elseif state.last ~= last or tonumber(state.passed) ~= passed then
+  redis.call('HSET', state_key, 'last', last, 'passed', string.format('%.0f', passed), 'next', '')
 end
 local gaps = {}
 for name in pairs(state) do gaps[#gaps + 1] = name:match('^gap:(.*)') end

@@ -13,6 +13,7 @@ from sqlalchemy import Engine, text
 from pillarbox import install
 from pillarbox.brokers import HistorySource, Source
 from pillarbox.brokers.gaps import GapDetectingSource, GapLog
+from pillarbox.brokers.nats.gaps import GapDetector, Progress
 from pillarbox.brokers.nats.source import NatsSource
 from pillarbox.brokers.registry import make_source
 from pillarbox.core.inbox import gaps
@@ -245,6 +246,22 @@ def test_an_unread_redis_entry_that_is_deleted_between_others_is_a_gap(topic: To
     assert "1 unread entries" in description
 
 
+@pytest.mark.parametrize(("kept", "gap_count"), [(3, 0), (2, 1), (0, 1)])
+@on("redis")
+def test_a_redis_group_that_starts_between_entries_reports_only_unread_ones(
+    topic: Topic, broker: Any, kept: int, gap_count: int
+) -> None:
+    """The runbook for renaming a consumer creates such a group. Redis cannot count the entries before it."""
+    client = broker.streams.client
+    topic.send(5)
+    client.xgroup_create(topic.name, topic.harness.consumer, client.xrange(topic.name)[1][0])
+    with topic.member():
+        client.xtrim(topic.name, kept, approximate=False)
+    topic.send(1)
+    topic.consume(kept + 1)
+    assert len(topic.gaps.descriptions) == gap_count
+
+
 @on(long=("kafka",))
 def test_expired_kafka_offsets_do_not_make_a_consumer_new(topic: Topic, broker: Any) -> None:
     topic.send(1)
@@ -256,6 +273,19 @@ def test_expired_kafka_offsets_do_not_make_a_consumer_new(topic: Topic, broker: 
     with topic.member():
         (description,) = topic.gaps.descriptions
     assert "no committed offset" in description
+
+
+@on("kafka")
+def test_a_committed_kafka_offset_reveals_a_gap_if_the_inbox_has_no_position(topic: Topic) -> None:
+    topic.send(1)
+    topic.consume(1)
+    topic.gaps = RecordedGaps()  # For example, another library has read through this group so far.
+    topic.send(2)
+    topic.delete_messages()
+    for _ in range(2):
+        with topic.member():
+            (description,) = topic.gaps.descriptions
+    assert "offsets 1 to 2 " in description
 
 
 @on(long=("kafka",))
@@ -342,6 +372,39 @@ def test_two_processes_of_a_new_consumer_have_no_gap_in_an_old_topic(topic: Topi
     topic.delete_messages()
     with topic.member():
         assert topic.gaps.descriptions == []
+
+
+@pytest.mark.matrix("once")
+@on("nats")
+def test_a_nats_process_on_standby_reports_no_handled_message_before_or_after_its_takeover(
+    broker: Any, inbox: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.brokers.nats.source.GAP_CHECK_SECONDS", 3600)
+    harness, name = ConsumerHarness(broker, inbox), unique("stock")
+    with ExitStack() as first_process:
+        first = first_process.enter_context(harness.recording_consumer(name).start())
+        harness.send(harness.message(1))
+        first.wait_until(lambda: first.stats.acknowledged, WAIT)
+        delete_stored_messages(broker.broker, harness.source)
+        with harness.recording_consumer(name).start() as second:
+            assert list_evidence(inbox) == {}
+            first_process.close()
+            harness.send(harness.message(2))
+            second.wait_until(lambda: second.stats.acknowledged, WAIT)
+            delete_stored_messages(broker.broker, harness.source)
+    assert list_evidence(inbox) == {}
+
+
+def test_a_nats_stream_that_is_younger_than_its_durable_is_new_only_if_it_went_back() -> None:
+    """NATS 2.9 changes a stream's creation time when it is updated between two restarts."""
+    detector = GapDetector(found := RecordedGaps(), "orders")
+    detector.check(Progress("nats a", first_stored=1, first_needed=5, may_be_new=True), ())
+    detector.check(Progress("nats b", first_stored=3, first_needed=7, may_be_new=False), ())
+    assert found.descriptions == []
+    detector.check(Progress("nats c", first_stored=9, first_needed=9, may_be_new=False), ())
+    assert found.descriptions == ["NATS has deleted the messages 7 to 8"]
+    detector.check(Progress("nats restored", first_stored=1, first_needed=5, may_be_new=False), ())
+    assert found.descriptions[1:] == ["the stream was replaced by a new one"]
 
 
 @on("nats")
