@@ -15,6 +15,7 @@ from sqlalchemy import make_url
 from pillarbox import Consumer, ConsumerSettings, Pillarbox, PillarboxError, install
 from pillarbox.brokers.rabbitmq.inspection import ManagementApi
 from pillarbox.brokers.rabbitmq.source import RabbitSource
+from pillarbox.brokers.rabbitmq.subscriptions import read_subscriptions
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from services.waiting import wait_until
 from tests.rabbitmq_broker import bind_queue
@@ -89,6 +90,37 @@ def test_a_deleted_queue_is_created_again(url: str, channel: BlockingChannel, ca
     with reading(with_api(url)) as source:
         channel.queue_delete("stock.orders")
         wait_until(lambda: "was deleted, and has been created again" in caplog.text)
+        assert_receives(source, channel)
+
+
+@pytest.mark.parametrize("deleted", ["binding", "exchange"])
+def test_status_learns_that_a_connected_consumer_has_lost_its_binding(
+    url: str, channel: BlockingChannel, deleted: str
+) -> None:
+    def list_problems() -> list[str]:
+        (subscription,) = read_subscriptions(with_api(url), [], [("stock", "orders")], timeout=30).subscriptions
+        assert subscription.discards is not None
+        return [*subscription.discards]
+
+    with reading(with_api(url)):
+        assert list_problems() == []
+        if deleted == "binding":
+            channel.queue_unbind("stock.orders", "orders", "#")
+        else:
+            channel.exchange_delete("orders")
+        assert "not bound to all events of the exchange 'orders'" in "".join(list_problems())
+
+
+def test_a_consumer_that_reconnects_reports_a_lost_binding_as_a_gap(
+    url: str, channel: BlockingChannel, caplog: pytest.LogCaptureFixture
+) -> None:
+    with closing(RabbitSource(f"{with_api(url)}&declare=classic", "stock", ["orders", "refunds", "returns"])) as source:
+        source.open()
+        channel.queue_unbind("stock.orders", "orders", "#")
+        channel.queue_delete("stock.returns")  # This makes the consumer reconnect.
+        wait_until(lambda: "may have missed events of 'returns'" in caplog.text)
+        assert "may have missed events of 'orders': the queue 'stock.orders' lost its binding" in caplog.text
+        assert "may have missed events of 'refunds'" not in caplog.text
         assert_receives(source, channel)
 
 
