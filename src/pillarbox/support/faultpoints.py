@@ -17,7 +17,7 @@ FAULT_POINTS: Final = (
     "outbox.after-commit",  # The caller's transaction has committed.
     "relay.after-claim",  # The batch is recorded as in flight, and is not published yet.
     "relay.after-confirm",  # The broker has confirmed the batch, but the confirmation is not stored yet.
-    "relay.after-settle",  # The results of one or more batches are recorded in the database and committed.
+    "relay.after-settle",  # The batch's results are recorded in the database and committed.
     "prune.after-archive",  # The archive function has returned, and nothing is deleted yet.
     "prune.before-commit",  # The events are deleted, their rows in pillarbox_receipt are not, and nothing is committed.
     "prune.after-batch",  # The deletion of a batch is committed.

@@ -138,7 +138,7 @@ class RelayStats:
 
     Attributes:
         claimed: Deliveries passed to the publisher.
-        sent: Deliveries that the broker confirmed and the relay recorded as sent, which it does up to 0.1 s later.
+        sent: Deliveries that the broker confirmed and the relay recorded as sent.
         retried: Deliveries scheduled for a retry.
         dead: Deliveries that became dead letters.
         unknown: Deliveries that were published, but that the broker neither confirmed nor rejected.

@@ -29,8 +29,8 @@ def revoke_leases(connection: Connection, partition_nos: Iterable[int]) -> None:
     """End the leases of these partitions, and keep relays out of them until the transaction ends.
 
     A relay keeps its batch in flight and its holds in memory. Without the lease, it cannot record outcomes that are
-    based on them. It acquires the partition again, and reads the changed rows. Like after a crash, the events that
-    it has not settled may be published twice.
+    based on them. It acquires the partition again, and reads the changed rows. Like after a crash, the batch in flight
+    may be published twice.
     """
     for partition_no in sorted(set(partition_nos)):
         connection.exec_driver_sql(

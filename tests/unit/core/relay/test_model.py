@@ -1,9 +1,9 @@
 """A model check of the relay's algorithm, which explores every interleaving and shows why each rule is needed.
 
 The model has two relays, one partition, two keys and three events. It includes late commits, relays that crash, pause
-beyond their lease or have their lease revoked at any step, rejections, lost responses, and an operator. A relay may
-postpone settling a confirmed batch. The check proves that the events of a key first reach the broker in ID order, that
-no event is lost, and that every state can reach a valid final state.
+beyond their lease or have their lease revoked at any step, rejections, lost responses, and an operator. The check
+proves that the events of a key first reach the broker in ID order, that no event is lost, and that every state can
+reach a valid final state.
 """
 
 import pytest
@@ -53,11 +53,6 @@ SCENARIOS = {
     "a disconnect and a failure": (Algorithm(batch=2, kinds="RU"), written("AAB", disconnects=1, failures=1)),
     "a disconnect and a crash": (BATCHES_OF_TWO, written("AA", "B", disconnects=1, kills=1)),
     "releases": (Algorithm(kinds="RV"), written("AA", "B", releases=2, failures=1)),
-    "postponing and late commits": (BATCHES_OF_TWO, to_be_written("AAB", postponements=3)),
-    "postponing and a crash": (BATCHES_OF_TWO, to_be_written("AAB", postponements=2, kills=1)),
-    "postponing and a stall": (Algorithm(kinds="RV"), written("A", "AB", postponements=2, stalls=1, failures=1)),
-    "postponing and a disconnect": (BATCHES_OF_TWO, written("A", "AB", postponements=2, disconnects=1, releases=1)),
-    "postponing and an operator": (Algorithm(kinds="P"), written("A", "AA", postponements=2, operators=1, failures=1)),
 }
 
 
@@ -100,8 +95,6 @@ MUTANTS = {
     "fence_settle": (BATCHES_OF_TWO, written("AAB", stalls=1, failures=1), ""),
     "fence_read": (BATCHES_OF_ONE, written("BA", "A", stalls=1, failures=1), "2 arrives before"),
     "fence_after_revoking": (BATCHES_OF_TWO, written("AA", disconnects=1, failures=1), ""),
-    "read_between_confirmed": (BATCHES_OF_TWO, to_be_written("AAB", postponements=1), "2 arrives before"),
-    "watermark_below_confirmed": (BATCHES_OF_TWO, written("A", "A", postponements=2, kills=1), "invalid final state"),
     "revoke_keeps_owner": (Algorithm(poison=1), written("ABA"), "the poison event crashed"),
     "record_in_flight": (Algorithm(poison=1), written("ABA"), "the poison event crashed"),
     "count_crashes": (Algorithm(poison=1), written("ABA"), "the poison event crashed"),

@@ -7,7 +7,7 @@ A relay is in one of these phases:
 - ``2``: It is between two statements of one read. This happens only if the ``one_snapshot`` rule is disabled.
 - ``h``: It is about to record that events are in flight.
 - ``p``: It is publishing, one message per step.
-- ``s``: It is about to settle the batch. If the batch is fully confirmed, the relay may postpone that.
+- ``s``: It is about to settle the batch.
 
 An idle relay may read at any step, or not for any number of steps. That covers lost, late and needless wake-ups.
 """
@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tests.unit.core.relay.model.explore import InvariantError
-from tests.unit.core.relay.model.settle import postponed, settled
+from tests.unit.core.relay.model.settle import settled
 from tests.unit.core.relay.model.state import KEYS, Relay, State, bits, mask_of, mode_of, with_mode
 
 Step = tuple[str, State]
@@ -46,8 +46,6 @@ class Rules:
     recover_parked: bool = True  # crash recovery also applies to parked events
     revoke_keeps_owner: bool = True  # revoking a lease does not release it, so the next owner counts a crash
     fence_after_revoking: bool = True  # taking over a revoked lease changes the fencing token, like any takeover
-    read_between_confirmed: bool = True  # a read skips only the confirmed events, not the IDs between them
-    watermark_below_confirmed: bool = True  # the low watermark does not pass a confirmed event that is not settled
 
 
 @dataclass(frozen=True)
@@ -120,11 +118,6 @@ class Algorithm:
             yield f"relay {index} crashes", _with_relay(state, index, Relay(), kills=state.kills - 1)
         if relay.current:
             yield from self._connection(state, index, relay)
-        if relay.phase == "s" and state.postponements and _may_postpone(relay):
-            yield (
-                f"relay {index} postpones settling {relay.batch}",
-                _with_relay(state, index, postponed(relay, self.rules), postponements=state.postponements - 1),
-            )
         if relay.phase == "o":
             yield from self._idle(state, index, relay)
         elif relay.phase == "2":
@@ -192,10 +185,6 @@ class Algorithm:
             if self.rules.fence_read:
                 return
         yield from self._read(state, index, relay)
-        if relay.confirmed and relay.current:
-            yield f"relay {index} settles {bits(relay.confirmed)}", settled(state, index, relay, self.rules)
-            if relay.watermark > state.watermark:
-                yield f"relay {index} stores its watermark", state._replace(watermark=relay.watermark)
         for key in KEYS:
             if mode_of(relay.holds, key) in "br" or mode_of(state.holds, key) == "r":
                 yield from self._drain(state, index, relay, key)
@@ -205,13 +194,13 @@ class Algorithm:
                 f"relay {index} proposes the watermark {relay.read_to}",
                 _with_relay(state, index, relay._replace(proposed=relay.read_to, watched=watched)),
             )
-        if state.releases and relay.current and not relay.confirmed:
+        if state.releases and relay.current:
             yield (
                 f"relay {index} releases",
                 _with_relay(state, index, Relay(), releases=state.releases - 1, released=True, in_flight=False),
             )
         unheld_retries = state.retry & sum(mask_of(state, key) for key in KEYS if mode_of(state.holds, key) == "-")
-        if unheld_retries and relay.current and not relay.confirmed:
+        if unheld_retries and relay.current:
             watermark = min(relay.watermark, bits(unheld_retries)[0])
             yield (
                 f"relay {index} moves what is due",
@@ -235,8 +224,7 @@ class Algorithm:
         next_watermark = relay.proposed if has_passed else 0
         if has_passed and not self.rules.read_again:
             relay = relay._replace(watermark=max(relay.watermark, relay.proposed))
-        start = relay.watermark if self.rules.read_between_confirmed else relay.confirmed.bit_length()
-        rows = [event_id for event_id in bits(state.ready & ~relay.confirmed) if event_id >= start]
+        rows = [event_id for event_id in bits(state.ready) if event_id >= relay.watermark]
         if not rows and not next_watermark:
             return
         size = self._size(relay) if self.rules.one_snapshot else 1
@@ -357,10 +345,6 @@ class Algorithm:
                 break
             results += "w"
         return relay._replace(results=results, phase="s" if len(results) == len(relay.batch) else "p")
-
-
-def _may_postpone(relay: Relay) -> bool:
-    return set(relay.results) == {"C"} and not (relay.park or relay.draining_key or relay.more or relay.crashes)
 
 
 def _arrived(state: State, event_id: int) -> State:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 def settled(state: State, index: int, relay: Relay, rules: Rules) -> State:
     """Return the state after ``relay``, which is at position ``index``, has settled its batch."""
-    state = _update_rows(state._replace(ready=state.ready & ~relay.confirmed), relay, rules)
+    state = _update_rows(state, relay, rules)
     unpublished = [event_id for event_id, result in zip(relay.batch, relay.results, strict=True) if result in "Vw"]
     watermark, read_to = relay.watermark, relay.read_to
     if not relay.draining_key:
@@ -30,7 +30,9 @@ def settled(state: State, index: int, relay: Relay, rules: Rules) -> State:
         _needs_recovery(state, relay, watermark) if rules.recover_parked else watermark < relay.recovery_end
     ):
         relay = relay._replace(crashes=0, recovery_end=0)
-    relay = _without_batch(relay)._replace(confirmed=0)
+    relay = relay._replace(
+        phase="o", draining_key="", batch=(), results="", park=0, last=0, more=False, next_watermark=0
+    )
     relays = (relay, state.relays[1 - index])
     return state._replace(
         relays=(min(relays), max(relays)),
@@ -38,21 +40,6 @@ def settled(state: State, index: int, relay: Relay, rules: Rules) -> State:
         in_flight=in_flight,
         recovery_end=relay.recovery_end,
         crashes=relay.crashes,
-    )
-
-
-def postponed(relay: Relay, rules: Rules) -> Relay:
-    """Return the relay after it has kept its confirmed batch in memory. The database is unchanged."""
-    confirmed = relay.confirmed | sum(1 << event_id for event_id in relay.batch)
-    limits = bits(confirmed) if rules.watermark_below_confirmed else []
-    watermark = max(relay.watermark, min([relay.next_watermark, *limits]))
-    read_to = max(relay.last, relay.read_to)
-    return _without_batch(relay)._replace(confirmed=confirmed, watermark=watermark, read_to=read_to)
-
-
-def _without_batch(relay: Relay) -> Relay:
-    return relay._replace(
-        phase="o", draining_key="", batch=(), results="", park=0, last=0, more=False, next_watermark=0
     )
 
 

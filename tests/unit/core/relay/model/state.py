@@ -30,7 +30,6 @@ class Relay(NamedTuple):
     counted: int = 0  # the suspects whose crash count it has incremented
     recovery_end: int = 0  # crash recovery applies to events below this ID
     crashes: int = 0
-    confirmed: int = 0  # the published events that wait for a later settlement
 
 
 class State(NamedTuple):
@@ -67,7 +66,6 @@ class State(NamedTuple):
     rollbacks: int = 0
     operators: int = 0
     releases: int = 0
-    postponements: int = 0  # how many more confirmed batches may wait for a later settlement
     poison_crashes: int = 0  # how often the poison event has crashed a relay
 
 
