@@ -2,6 +2,7 @@
 
 import re
 import sys
+from dataclasses import replace
 
 import pytest
 
@@ -10,14 +11,17 @@ from tests.acceptance.processes import Finished, Inline
 from tests.acceptance.shop import Shop
 
 ERROR = "DeserializationError: the upcaster name_the_provider from version 1 to version 2 raised KeyError: 'provider'"
+STYLE = re.compile(r"\x1b\[[\d;]*m")
 
 
 def run_on_terminal(inline: Inline, *arguments: str, env: dict[str, str] | None = None) -> Finished:
-    """Run a command as on a terminal that has 80 columns and no colors."""
+    """Run a command as on a terminal that has 80 columns, and remove the colors from its output."""
     with inline.monkeypatch.context() as patch:
         patch.setattr(sys.stdout, "isatty", lambda: True)
         patch.setattr(sys.stderr, "isatty", lambda: True)
-        return inline.run(*arguments, env={"COLUMNS": "80", "TERM": "dumb", **(env or {})})
+        result = inline.run(*arguments, env={"COLUMNS": "80", **(env or {})})
+    # Rich keeps the environment of its import, so no variable can turn the colors off here.
+    return replace(result, out=STYLE.sub("", result.out), err=STYLE.sub("", result.err))
 
 
 def find_long_lines(text: str) -> list[str]:

@@ -85,7 +85,7 @@ def console(*, stderr: bool = False) -> Console:
     from rich.console import Console
 
     # If the output is piped, use wide lines, so that `grep` and `cut` receive table rows that are not wrapped.
-    width = None if (sys.stderr if stderr else sys.stdout).isatty() else 250
+    width = shutil.get_terminal_size().columns if (sys.stderr if stderr else sys.stdout).isatty() else 250
     return Console(stderr=stderr, width=width, markup=False, highlight=False, emoji=False)
 
 
