@@ -84,6 +84,7 @@ def test_an_unbound_queue_is_bound_and_the_missing_events_are_mentioned_once(
         with reading(with_api(url)) as source:
             assert_receives(source, channel)
     assert caplog.text.count("has no earlier events") == 1
+    assert "runbook rename-consumer" in caplog.text
 
 
 def test_a_deleted_queue_is_created_again(url: str, channel: BlockingChannel, caplog: pytest.LogCaptureFixture) -> None:
