@@ -1,10 +1,12 @@
 """Doctor checks for topics and queues that can lose events, and for messages that bypassed the outbox."""
 
+from pathlib import Path
+
 import pika
 import pytest
 from confluent_kafka import Producer
 
-from pillarbox import relay_for
+from pillarbox import Consumer, install, relay_for
 from pillarbox.ops.doctor import Options, examine
 from pillarbox.support.config import Config
 from services.access import bootstrap_of, unique
@@ -89,6 +91,35 @@ def test_durable_queue_that_discards_events_is_a_failure(doctor: DoctorHarness, 
         channel.queue_bind("stock", "orders", "#")
     result = doctor.assert_verdict("quorum-queues", "fail", "queue stock", destinations=["orders"], within=30)
     assert "runbook queue-discards" in result.evidence[0].fix
+
+
+@pytest.mark.parametrize("service", ["publishes", "has an empty outbox", "has only an inbox"])
+def test_a_consumers_own_queue_and_its_binding_are_checked(
+    doctor: DoctorHarness, rabbitmq4_url: str, tmp_path: Path, service: str
+) -> None:
+    doctor.settings["broker"] = with_api(rabbitmq4_url)
+    if service == "publishes":
+        doctor.order(1)
+    elif service == "has only an inbox":
+        doctor.settings["database"] = f"sqlite:///{tmp_path / 'inbox.db'}"
+        install(doctor.settings["database"], ["inbox"])
+    broker = f"{doctor.settings['broker']}&declare=classic"
+    consumer = Consumer("stock", sources=["orders"], database=doctor.settings["database"], broker=broker)
+    consumer.on("placed")(lambda event: None)
+    consumer.start().stop()
+    with pika.BlockingConnection(pika.URLParameters(rabbitmq4_url)) as connection:
+        channel = connection.channel()
+        channel.queue_declare("billing", durable=True)  # It accepts the events that `stock` misses.
+        channel.queue_bind("billing", "orders", "#")
+        result = doctor.assert_verdict("quorum-queues", "warn")
+        assert evidence_text(result).count("queue stock.orders: it is a classic queue") == 1
+
+        channel.queue_unbind("stock.orders", "orders", "#")
+        result = doctor.assert_verdict("quorum-queues", "fail", "queue stock.orders: it is not bound")
+        assert "runbook queue-discards" in result.evidence[0].fix
+
+        channel.queue_delete("stock.orders")
+        assert "queue stock.orders was deleted" in evidence_text(doctor.run_check("quorum-queues"))
 
 
 def test_database_topic_that_never_had_a_consumer_is_reported(doctor: DoctorHarness) -> None:
