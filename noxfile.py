@@ -131,7 +131,7 @@ def list_ci_sessions() -> list[str]:
 
 
 def run_quick_start(session: nox.Session, name: str, programs: Path) -> None:
-    session.run("python", "-m", "tests.docs.quickstart", f"docs/getting-started/{name}.md", "--bin", programs)
+    session.run("python", "-m", "tests.support.docs.quickstart", f"docs/getting-started/{name}.md", "--bin", programs)
 
 
 def install_project(session: nox.Session, lock: str, *options: str) -> None:

@@ -11,15 +11,18 @@ import hypothesis
 import pymysql
 import pytest
 
-from tests.paths import python_path
+# A failed assertion in a helper then shows its values. This must precede the first import of a helper.
+pytest.register_assert_rewrite("tests.support")
+
+from tests.support.paths import python_path  # noqa: E402
 
 pytest_plugins = [
-    "tests.tiers",  # first, because other plugins import it
-    "tests.kafka_fixtures",
+    "tests.support.plugins.tiers",
+    "tests.support.plugins.kafka_fixtures",
     "tests.long",
-    "tests.matrix",
-    "tests.server_versions",
-    "tests.services_fixtures",
+    "tests.support.plugins.matrix",
+    "tests.support.plugins.server_versions",
+    "tests.support.plugins.services_fixtures",
 ]
 
 # By default, Hypothesis fails a test whose examples are slow. That depends on how busy the machine is.

@@ -15,8 +15,8 @@ from dataclasses import asdict, dataclass
 
 import pytest
 
-from tests.paths import ROOT
-from tests.tiers import GUIDES, LAB_INTERNALS, MODEL_CHECKS
+from tests.support.paths import ROOT
+from tests.support.plugins.tiers import GUIDES, LAB_INTERNALS, MODEL_CHECKS
 
 RESULTS = ROOT / ".long"  # not in .cache, which a build of the documentation empties
 

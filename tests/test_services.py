@@ -10,7 +10,7 @@ from sqlalchemy.exc import DBAPIError, ProgrammingError
 from services import control, faults
 from services.access import DATABASES, fresh_database, wait_for_removals
 from services.versions import get_version
-from tests.services_fixtures import MakeTopic
+from tests.support.plugins.services_fixtures import MakeTopic
 
 SKIP_LOCKED = "SELECT id FROM event ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
 HAS_SKIP_LOCKED = {"postgres": True, "mysql": True, "mysql57": False, "mariadb": True, "mariadb102": False}

@@ -5,21 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.pipeline import Pipeline, open_pipeline
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.shop import Shop
-
-
-@pytest.fixture
-def cli(tmp_path: Path) -> Cli:
-    """Run commands as real processes. Each takes about a second, so use this only where a process is needed."""
-    return Cli(tmp_path)
-
-
-@pytest.fixture
-def inline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Inline:
-    """Run commands in the test process, which is fast enough for many small cases."""
-    return Inline(tmp_path, monkeypatch, capsys)
+from tests.support.cli.fixtures import cli as cli
+from tests.support.cli.fixtures import inline as inline
+from tests.support.cli.pipeline import Pipeline, open_pipeline
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop
 
 
 @pytest.fixture

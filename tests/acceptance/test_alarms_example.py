@@ -13,7 +13,7 @@ from examples.alarms.experiment.live_view import serve_live_view
 from examples.alarms.experiment.progress import drain, warm_up
 from examples.alarms.experiment.system import MODULES, Servers, System, running, within
 from examples.harness.backlog import BacklogMonitor
-from tests.docs.test_documentation import ROOT
+from tests.support.paths import ROOT
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.shop import Shop
+from tests.support.cli.processes import Cli, Inline
+from tests.support.cli.shop import Shop
 
 APPLICATION = """
 from pathlib import Path

@@ -16,9 +16,9 @@ from pillarbox.ops.asyncapi import build_document
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from services.cache import kept
 from services.layout import Layout
-from tests.acceptance.processes import Cli, Finished, Inline, environment
-from tests.integration.core.consumer.test_untrusted_headers import broker as broker
-from tests.integration.frameworks.test_django import Project
+from tests.support.brokers.raw_messages import broker as broker
+from tests.support.cli.processes import Cli, Finished, Inline, environment
+from tests.support.frameworks.django_example import Project
 
 PARSER = "@asyncapi/parser@3.6.6"
 PARSE = """

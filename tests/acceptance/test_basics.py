@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import pillarbox
-from tests.acceptance.processes import Cli, Inline, environment
+from tests.support.cli.processes import Cli, Inline, environment
 
 COMMANDS = (
     ["init"],

@@ -1,8 +1,8 @@
 """`pillarbox cancel`, `pillarbox redirect` and `pillarbox erase`, and what the other commands then report."""
 
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import Shop
-from tests.integration.ops.events import TOMORROW
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop
+from tests.support.ops.repairs import TOMORROW
 
 
 def test_cancel_exits_with_0_only_if_the_event_will_never_be_published(shop: Shop, inline: Inline) -> None:

@@ -17,9 +17,9 @@ import yaml
 from sqlalchemy import NullPool, create_engine, text
 
 from pillarbox_lab.ports import free_port
-from tests.acceptance.processes import Started, environment
-from tests.paths import ROOT
-from tests.rabbitmq_management import with_api
+from tests.support.cli.processes import Started, environment
+from tests.support.paths import ROOT
+from tests.support.servers.rabbitmq_management import with_api
 
 SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
 DOCKERFILE = (ROOT / "Dockerfile").read_text()

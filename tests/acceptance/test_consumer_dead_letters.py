@@ -17,9 +17,9 @@ from pillarbox.ops.queries.relay_failures import FailureFilter
 from pillarbox.ops.repair.plan import make_plan
 from pillarbox.support.config import Config
 from pillarbox.wiring.databases import open_tables
-from tests.acceptance.incidents import until
-from tests.acceptance.processes import Finished, Inline
-from tests.acceptance.shop import Shop, parked_event
+from tests.support.cli.incidents import until
+from tests.support.cli.processes import Finished, Inline
+from tests.support.cli.shop import Shop, parked_event
 
 Run = Callable[..., Finished]
 

@@ -6,10 +6,10 @@ import socket
 
 from pillarbox.core.consumer.stats import ConsumerStats
 from pillarbox.ops.telemetry.metrics import CONSUMER_COUNTERS, metric_names
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.shop import Shop
-from tests.acceptance.test_consume_process import write_consumer_module
-from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, get, metric
+from tests.support.cli.consumer_module import write_consumer_module
+from tests.support.cli.endpoints import HTTP_ON_ANY_PORT, get, metric
+from tests.support.cli.processes import Cli, Inline
+from tests.support.cli.shop import Shop
 
 
 def test_consumer_reports_why_it_is_not_ready_then_becomes_ready_and_counts_events(

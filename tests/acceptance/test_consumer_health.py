@@ -17,10 +17,10 @@ from pillarbox.ops.queries import consumer_health
 from pillarbox.ops.status import missed_events, subscriptions
 from pillarbox.ops.status.diagnose import consumers
 from services.waiting import wait_until
-from tests.acceptance.pipeline import KAFKA, PAIRS, RABBITMQ, Pipeline
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import Shop
-from tests.rabbitmq_management import with_api
+from tests.support.cli.pipeline import KAFKA, PAIRS, RABBITMQ, Pipeline
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop
+from tests.support.servers.rabbitmq_management import with_api
 
 
 @pytest.fixture(autouse=True)

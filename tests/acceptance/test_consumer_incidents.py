@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from services.waiting import wait_until
-from tests.acceptance.consumer_incidents import INCIDENTS, LOSING_EVENTS, ConsumerDeployment, read_only_inbox
-from tests.acceptance.incidents import Incident
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, get
-from tests.prometheus import assert_alerts_fire
+from tests.support.cli.consumer_incidents import INCIDENTS, LOSING_EVENTS, ConsumerDeployment, read_only_inbox
+from tests.support.cli.endpoints import HTTP_ON_ANY_PORT, get
+from tests.support.cli.incidents import Incident
+from tests.support.cli.processes import Cli, Inline
+from tests.support.ops.prometheus import assert_alerts_fire
 
 
 @pytest.mark.long

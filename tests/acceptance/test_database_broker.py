@@ -12,11 +12,10 @@ import pytest
 from pillarbox import Consumer, FailurePolicy, Received, relay_for
 from pillarbox.brokers.registry import make_publisher, make_source
 from services.waiting import wait_until
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.shop import Shop
-from tests.deadlines import FOREVER
-from tests.docs.guides import write_files
-from tests.docs.test_guides import run_python
+from tests.support.cli.processes import Cli, Inline
+from tests.support.cli.shop import Shop
+from tests.support.deadlines import FOREVER
+from tests.support.docs.guides import run_python, write_files
 
 MESSAGES = "SELECT COUNT(*) FROM pillarbox_broker_message"
 

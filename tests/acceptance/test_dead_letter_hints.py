@@ -3,8 +3,8 @@
 import shlex
 from pathlib import Path
 
-from tests.acceptance.processes import Cli
-from tests.acceptance.shop import Shop, parked_event
+from tests.support.cli.processes import Cli
+from tests.support.cli.shop import Shop, parked_event
 
 APPLICATION = """
 from pillarbox import Pillarbox, sqlite_engine

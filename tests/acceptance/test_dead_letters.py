@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from tests.acceptance.processes import COMMAND, Inline, environment
-from tests.acceptance.shop import Shop
+from tests.support.cli.processes import COMMAND, Inline, environment
+from tests.support.cli.shop import Shop
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from services.waiting import wait_until
-from tests.acceptance.processes import Inline
+from tests.support.cli.processes import Inline
 
 
 def demo(*arguments: str) -> subprocess.CompletedProcess[str]:

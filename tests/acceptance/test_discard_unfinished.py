@@ -6,10 +6,10 @@ from functools import partial
 import pytest
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, relay_for
-from tests.acceptance.incidents import until
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import Shop
-from tests.state_query import DELIVERIES
+from tests.support.cli.incidents import until
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop
+from tests.support.outbox.state_query import DELIVERIES
 
 pytestmark = pytest.mark.parametrize("database_name", ["mysql", "postgres"], indirect=True)
 

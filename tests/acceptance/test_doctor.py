@@ -12,10 +12,10 @@ from pillarbox.ops.doctor.checks.operations import BACKLOG_ALERT, DEAD_LETTER_AL
 from pillarbox.ops.doctor.runner import CHECKS
 from pillarbox.ops.telemetry.metrics import metric_names
 from pillarbox_lab.results import save_run
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import Shop
-from tests.paths import ROOT
-from tests.unit.lab.samples import ghost_cell, sample_run, unexpected_loss_cell
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop
+from tests.support.lab.samples import ghost_cell, sample_run, unexpected_loss_cell
+from tests.support.paths import ROOT
 
 
 def verdicts(report: dict) -> dict[str, str]:

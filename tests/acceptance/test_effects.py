@@ -5,8 +5,8 @@ import pytest
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.effects import Effects
 from pillarbox.effects.calls import idempotency_key
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import Shop
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop
 
 
 def create_effect_in_doubt(shop: Shop) -> str:

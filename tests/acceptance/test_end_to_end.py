@@ -6,11 +6,11 @@ from contextlib import closing
 import pika
 import pytest
 
-from tests.acceptance.processes import Cli
-from tests.acceptance.shop import Shop
-from tests.nats_server import Streams
-from tests.rabbitmq_management import without_limit_check
-from tests.services_fixtures import MakeTopic
+from tests.support.cli.processes import Cli
+from tests.support.cli.shop import Shop
+from tests.support.plugins.services_fixtures import MakeTopic
+from tests.support.servers.nats_server import Streams
+from tests.support.servers.rabbitmq_management import without_limit_check
 
 EVENTS = 200
 MODULE = """

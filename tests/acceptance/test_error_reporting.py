@@ -11,9 +11,9 @@ from sqlalchemy import make_url
 
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.schema import SCHEMA_VERSION
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.shop import Shop
-from tests.paths import python_path
+from tests.support.cli.processes import Cli, Inline
+from tests.support.cli.shop import Shop
+from tests.support.paths import python_path
 
 CLOSED_PORT = "127.0.0.1:1"
 NEEDS_TABLES = (["status"], ["relay", "--until-empty"], ["failures", "list"], ["failures", "replay", "--all"])

@@ -9,9 +9,9 @@ from sqlalchemy import Engine, create_engine, text
 
 from pillarbox import Event, Outbox
 from services.access import unique
-from tests.acceptance.processes import Cli, Inline
-from tests.nats_server import Streams
-from tests.rabbitmq_management import with_api
+from tests.support.cli.processes import Cli, Inline
+from tests.support.servers.nats_server import Streams
+from tests.support.servers.rabbitmq_management import with_api
 
 KEYS, EVENTS_PER_ROUND, TIMEOUT = 8, 48, 120
 TYPES = ("order.created", "order.paid", "order.paid")

@@ -17,9 +17,9 @@ import pytest
 from pillarbox.ops.status.wiring import open_monitor
 from pillarbox.support.config import Config
 from services.waiting import wait_until
-from tests.acceptance.pipeline import KAFKA, RABBITMQ, Pipeline
-from tests.acceptance.processes import Cli, Started
-from tests.rabbitmq_management import with_api
+from tests.support.cli.pipeline import KAFKA, RABBITMQ, Pipeline
+from tests.support.cli.processes import Cli, Started
+from tests.support.servers.rabbitmq_management import with_api
 
 SECONDS = float(os.environ.get("PILLARBOX_TEST_HEALTHY_SECONDS", "120"))
 RESTART_SECONDS = 15

@@ -9,9 +9,9 @@ import pytest
 from pillarbox import Event, Outbox
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import Shop
-from tests.state_query import DELIVERIES
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop
+from tests.support.outbox.state_query import DELIVERIES
 
 
 class HeldShop(NamedTuple):

@@ -5,8 +5,8 @@ from pillarbox.core.inbox.deduplication_sql import insert_records
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.dashboard.audit import read_inbox_entries
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import Shop
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop
 
 
 def insert_old_records(shop: Shop, count: int) -> None:

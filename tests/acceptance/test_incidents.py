@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from tests.acceptance.incidents import INCIDENTS, Deployment, Incident, until
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, get
-from tests.prometheus import assert_alerts_fire
-from tests.state_query import DELIVERIES
+from tests.support.cli.endpoints import HTTP_ON_ANY_PORT, get
+from tests.support.cli.incidents import INCIDENTS, Deployment, Incident, until
+from tests.support.cli.processes import Cli, Inline
+from tests.support.ops.prometheus import assert_alerts_fire
+from tests.support.outbox.state_query import DELIVERIES
 
 WITHOUT_CONSUMER = ("consumer-down", "destination-unconsumed")  # most of these deployments run no consumer
 

@@ -7,8 +7,8 @@ import pytest
 from sqlalchemy import inspect
 
 from pillarbox.db.connections.engines import relay_engine
-from tests.acceptance.processes import Cli, Inline
-from tests.integration.db.migrations.revisions import CURRENT, add_next_revision, run_script
+from tests.support.cli.processes import Cli, Inline
+from tests.support.databases.revisions import CURRENT, add_next_revision, run_script
 
 pytestmark = pytest.mark.matrix("each_case")
 

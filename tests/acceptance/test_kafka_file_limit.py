@@ -7,8 +7,8 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 
 from pillarbox import Event, Outbox, install
-from tests.acceptance.processes import Cli
-from tests.services_fixtures import MakeTopic
+from tests.support.cli.processes import Cli
+from tests.support.plugins.services_fixtures import MakeTopic
 
 APPLICATION = """
 import resource

@@ -18,8 +18,8 @@ from pillarbox.frameworks.celery import CeleryPublisher
 from pillarbox.ops.dashboard import Dashboard, User
 from services.access import unique
 from services.waiting import wait_until
-from tests.acceptance.processes import Inline, environment
-from tests.kafka_broker import KafkaBroker
+from tests.support.cli.processes import Inline, environment
+from tests.support.servers.kafka_broker import KafkaBroker
 
 pytestmark = pytest.mark.services
 

@@ -9,8 +9,8 @@ import pytest
 
 from pillarbox_lab import results
 from pillarbox_lab.model import Outcome, Run
-from tests.acceptance.processes import Cli, Inline
-from tests.unit.lab.samples import RUN_FACTS, ghost_cell, sample_run
+from tests.support.cli.processes import Cli, Inline
+from tests.support.lab.samples import RUN_FACTS, ghost_cell, sample_run
 
 
 def test_run_loses_events_without_an_outbox_but_not_with_one(cli: Cli) -> None:

@@ -8,10 +8,10 @@ import pytest
 
 from pillarbox.errors import ConfigError
 from pillarbox.support.process.concurrency import MAX_THREADS, map_concurrently
-from tests.acceptance.processes import Finished, Inline
-from tests.acceptance.shop import Shop
-from tests.acceptance.test_relay_outboxes import write_settings
-from tests.state_query import DELIVERIES
+from tests.support.cli.processes import Finished, Inline
+from tests.support.cli.several_outboxes import write_settings
+from tests.support.cli.shop import Shop
+from tests.support.outbox.state_query import DELIVERIES
 
 DOWN = Shop("mysql://user:hunter2@127.0.0.1:1/shop", "database")
 

@@ -12,9 +12,9 @@ from sqlalchemy import Engine, create_engine, text
 
 from pillarbox import Event, Outbox
 from services.waiting import wait_until
-from tests.acceptance.processes import Cli, Inline, Started
-from tests.acceptance.shop import Shop
-from tests.services_fixtures import MakeTopic
+from tests.support.cli.processes import Cli, Inline, Started
+from tests.support.cli.shop import Shop
+from tests.support.plugins.services_fixtures import MakeTopic
 
 KEYS = 5
 TIMEOUT = 90

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.processes import environment
-from tests.docs.test_documentation import ROOT
-from tests.rabbitmq_management import without_limit_check
+from tests.support.cli.processes import environment
+from tests.support.paths import ROOT
+from tests.support.servers.rabbitmq_management import without_limit_check
 
 
 @pytest.mark.long

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.processes import Cli, environment
-from tests.acceptance.shop import Shop
+from tests.support.cli.processes import Cli, environment
+from tests.support.cli.shop import Shop
 
 APPLICATION = Path(__file__).with_name("process_state_app.py")
 SETTINGS = "--database shop:engine --broker database"

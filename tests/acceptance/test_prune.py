@@ -10,8 +10,8 @@ import pytest
 from pillarbox import relay_for
 from pillarbox.brokers.publishing import Outcome, Publisher, PublisherCapabilities, Rejected
 from pillarbox.events.message import Message
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.shop import Shop
+from tests.support.cli.processes import Cli, Inline
+from tests.support.cli.shop import Shop
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -17,11 +17,11 @@ from pillarbox import Event, Outbox
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
-from tests.acceptance.processes import Cli
-from tests.acceptance.shop import Shop
-from tests.paths import ROOT
-from tests.rabbitmq_broker import bind_queue
-from tests.rabbitmq_management import Management, with_api
+from tests.support.cli.processes import Cli
+from tests.support.cli.shop import Shop
+from tests.support.paths import ROOT
+from tests.support.servers.rabbitmq_broker import bind_queue
+from tests.support.servers.rabbitmq_management import Management, with_api
 
 APPLICATION = """
 from sqlalchemy import Connection, text

@@ -17,9 +17,9 @@ from pillarbox.ops.queries import inbox as inbox_sql
 from pillarbox.ops.search.reconcile import Scope, reconcile
 from pillarbox.ops.search.wiring import open_systems
 from pillarbox.support.config import Config
-from tests.acceptance.pipeline import KAFKA, PAIRS, QUERIES, RABBITMQ, Pipeline
-from tests.acceptance.processes import COMMAND, Cli, environment
-from tests.acceptance.shop import Shop
+from tests.support.cli.pipeline import KAFKA, PAIRS, QUERIES, RABBITMQ, Pipeline
+from tests.support.cli.processes import COMMAND, Cli, environment
+from tests.support.cli.shop import Shop
 
 RECONCILE_ALL = ("reconcile", *QUERIES, "--grace", "0", "--since", "1d", "--out", "found")
 MEASURE_RESOURCES = """

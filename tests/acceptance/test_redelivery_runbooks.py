@@ -16,9 +16,9 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, ConsumerSettings, FailurePolicy, Received, RetryPolicy
 from pillarbox.ops.status.diagnose import runbook
 from services.access import unique
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import Shop
-from tests.any_broker import open_broker
+from tests.support.brokers.any_broker import open_broker
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop
 
 BROKERS = [
     "database",

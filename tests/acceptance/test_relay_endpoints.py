@@ -1,7 +1,6 @@
 """`pillarbox relay --http` serves probes and metrics, also during an outage."""
 
 import json
-import re
 import signal
 import socket
 import urllib.error
@@ -9,34 +8,11 @@ import urllib.request
 
 import pytest
 
-from tests.acceptance.processes import Cli, Started
-from tests.acceptance.shop import Shop
+from tests.support.cli.endpoints import HTTP_ON_ANY_PORT, address, get, metric
+from tests.support.cli.processes import Cli
+from tests.support.cli.shop import Shop
 
 pytestmark = pytest.mark.matrix("each_case")
-
-HTTP_ON_ANY_PORT = ("--http", "127.0.0.1:0")
-
-
-def address(process: Started) -> str:
-    """Return the address that the process listens on. The operating system chose the port."""
-    process.wait_for("/metrics")
-    match = re.search(r"http://(127\.0\.0\.1:\d+)/health", process.err)
-    assert match
-    return match[1]
-
-
-def get(process: Started, path: str) -> tuple[int, str]:
-    try:
-        with urllib.request.urlopen(f"http://{address(process)}{path}", timeout=10) as response:
-            return response.status, response.read().decode()
-    except urllib.error.HTTPError as error:
-        return error.code, error.read().decode()
-
-
-def metric(process: Started, name: str) -> float:
-    """Return the sum of all series of a metric."""
-    lines = re.findall(rf"^{name}(?:{{[^}}]*}})? (\S+)$", get(process, "/metrics")[1], re.MULTILINE)
-    return sum(map(float, lines))
 
 
 def test_relay_becomes_ready_counts_published_events_and_stops_cleanly(cli: Cli, shop: Shop) -> None:

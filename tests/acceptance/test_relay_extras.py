@@ -8,9 +8,9 @@ import pytest
 from pillarbox import Event, Outbox, Topic
 from pillarbox.brokers.database.topics import Topics
 from pillarbox.db.connections.engines import relay_engine
-from tests.acceptance.processes import Cli
-from tests.acceptance.shop import Shop
-from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, metric
+from tests.support.cli.endpoints import HTTP_ON_ANY_PORT, metric
+from tests.support.cli.processes import Cli
+from tests.support.cli.shop import Shop
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -1,6 +1,5 @@
 """One relay process serves several outboxes, and a failure of one outbox does not affect the others."""
 
-import re
 import shutil
 import signal
 from pathlib import Path
@@ -8,39 +7,16 @@ from pathlib import Path
 import pytest
 from sqlalchemy import create_engine, make_url, text
 
-from tests.acceptance.processes import Cli, Started
-from tests.acceptance.shop import Shop
-from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, get
+from tests.support.cli.endpoints import get
+from tests.support.cli.processes import Cli
+from tests.support.cli.several_outboxes import by_outbox, configure_relay, sent
+from tests.support.cli.shop import Shop
 
 pytestmark = pytest.mark.matrix("each_case")
 
 
-def configure_relay(cli: Cli, **shops: Shop) -> tuple[str, ...]:
-    """Write a settings file for these outboxes and return the arguments of the relay command."""
-    write_settings(cli.folder, **shops)
-    return ("relay", *HTTP_ON_ANY_PORT, "--lease", "2", "--broker-timeout", "0.5")
-
-
-def write_settings(folder: Path, **shops: Shop) -> None:
-    settings = {
-        name: {"database": shop.database, "broker": shop.broker, "table_prefix": shop.table_prefix}
-        for name, shop in shops.items()
-    }
-    tables = [[f"[outboxes.{n}]", *(f'{key} = "{value}"' for key, value in t.items())] for n, t in settings.items()]
-    (folder / "pillarbox.toml").write_text("\n".join(line for table in tables for line in table))
-
-
-def sent(shop: Shop) -> int:
-    return int(shop.rows("SELECT COUNT(*) FROM pillarbox_receipt")[0][0])
-
-
 def sqlite_shop(folder: Path, name: str) -> Shop:
     return Shop.create(f"sqlite:///{folder / name}.db", f"database+sqlite:///{folder / name}.log")
-
-
-def by_outbox(relay: Started, metric: str) -> dict[str, float]:
-    samples = re.findall(rf'^{metric}{{outbox="(\w+)".*}} (\S+)$', get(relay, "/metrics")[1], re.MULTILINE)
-    return {name: float(value) for name, value in samples}
 
 
 @pytest.mark.long

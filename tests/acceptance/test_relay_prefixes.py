@@ -9,11 +9,11 @@ import pytest
 from pillarbox import Event, Outbox
 from pillarbox.brokers.database.topics import Topics
 from pillarbox.db.connections.engines import relay_engine
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.shop import Shop
-from tests.acceptance.test_relay_endpoints import get
-from tests.acceptance.test_relay_outboxes import by_outbox, configure_relay, sent, write_settings
-from tests.integration.db.migrations.revisions import CURRENT
+from tests.support.cli.endpoints import get
+from tests.support.cli.processes import Cli, Inline
+from tests.support.cli.several_outboxes import by_outbox, configure_relay, sent, write_settings
+from tests.support.cli.shop import Shop
+from tests.support.databases.revisions import CURRENT
 
 pytestmark = pytest.mark.matrix("each_case")
 

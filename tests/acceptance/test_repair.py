@@ -5,9 +5,9 @@ import re
 import pytest
 
 from pillarbox import Event, Outbox, relay_for, sqlite_engine
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.shop import Shop
-from tests.state_query import DELIVERIES
+from tests.support.cli.processes import Cli, Inline
+from tests.support.cli.shop import Shop
+from tests.support.outbox.state_query import DELIVERIES
 
 
 def states(shop: Shop) -> dict[object, object]:

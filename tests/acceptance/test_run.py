@@ -8,9 +8,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from pillarbox import install, relay_for
 from pillarbox.wiring.brokers import install_broker
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.shop import Shop
-from tests.acceptance.test_relay_endpoints import get
+from tests.support.cli.endpoints import get
+from tests.support.cli.processes import Cli, Inline
+from tests.support.cli.shop import Shop
 
 APP = """
 import time

@@ -12,10 +12,10 @@ from typer.main import get_command
 
 from pillarbox import relay_for
 from pillarbox.cli.app import make_app
-from tests.acceptance.processes import Cli, environment
-from tests.acceptance.shop import Shop
-from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, get
-from tests.deadlines import FOREVER
+from tests.support.cli.endpoints import HTTP_ON_ANY_PORT, get
+from tests.support.cli.processes import Cli, environment
+from tests.support.cli.shop import Shop
+from tests.support.deadlines import FOREVER
 
 APP = """
 import os, signal, threading, time

@@ -17,8 +17,8 @@ from pillarbox.errors import InvalidUrlError
 from pillarbox.ops.dashboard import DashboardOptions
 from pillarbox.support.config import load
 from services.waiting import wait_until
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import Shop
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop
 
 SECRET = "Zq9SECRET"
 FORGED = "a\x1b]52;c;eA==\x07\x9b2J\nFORGED line"

@@ -8,8 +8,8 @@ import pytest
 
 from pillarbox import Event, Outbox
 from pillarbox.db.connections.engines import relay_engine
-from tests.acceptance.processes import Cli
-from tests.acceptance.shop import Shop
+from tests.support.cli.processes import Cli
+from tests.support.cli.shop import Shop
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -6,8 +6,8 @@ import re
 import pytest
 
 from pillarbox.db.connections.engines import relay_engine
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.shop import Shop
+from tests.support.cli.processes import Cli, Inline
+from tests.support.cli.shop import Shop
 
 
 def test_status_shows_counts_by_state_and_the_age_of_the_oldest_event(inline: Inline, shop: Shop) -> None:

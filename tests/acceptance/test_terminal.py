@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from pillarbox.ops.status import diagnose
-from tests.acceptance.processes import Finished, Inline
-from tests.acceptance.shop import Shop
+from tests.support.cli.processes import Finished, Inline
+from tests.support.cli.shop import Shop
 
 ERROR = "DeserializationError: the upcaster name_the_provider from version 1 to version 2 raised KeyError: 'provider'"
 STYLE = re.compile(r"\x1b\[[\d;]*m")

@@ -8,9 +8,9 @@ import pytest
 from sqlalchemy import make_url
 
 from services.waiting import wait_until
-from tests.acceptance.pipeline import PAIRS, Pipeline
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import Shop
+from tests.support.cli.pipeline import PAIRS, Pipeline
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop
 
 
 @pytest.mark.long

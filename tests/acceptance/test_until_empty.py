@@ -5,9 +5,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from pillarbox_lab.ports import free_port
-from tests.acceptance.pipeline import PAIRS, Pipeline
-from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.shop import Shop
+from tests.support.cli.pipeline import PAIRS, Pipeline
+from tests.support.cli.processes import Cli, Inline
+from tests.support.cli.shop import Shop
 
 APP = """
 import os

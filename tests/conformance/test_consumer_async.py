@@ -7,10 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 from sqlalchemy import Engine, insert
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from pillarbox import Consumer, Received
-from pillarbox.db.connections.consumer_engine import consumer_async_engine
 from pillarbox.errors import InvalidHandlerError, TablesMissingError
 from pillarbox_lab.conformance.consumer import DeliveryConformance, TransactionConformance
 from pillarbox_lab.conformance.consumer_batches import BatchConformance, BatchTransactionConformance
@@ -19,10 +18,9 @@ from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, effect, to_c
 from pillarbox_lab.conformance.consumer_parking import ParkingConformance
 from pillarbox_lab.conformance.consumer_policies import PolicyConformance
 from pillarbox_lab.conformance.consumer_without_transaction import WithoutTransactionConformance
-from tests.conformance.async_harness import AsyncConsumerHarness
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_in_memory import InMemory
-from tests.conformance.test_consumer_parallel import InMemoryBroker
+from tests.support.brokers.memory import InMemory, InMemoryBroker
+from tests.support.consumer.async_harness import AsyncConsumerHarness, async_engine
+from tests.support.consumer.shared_database import shared_database
 
 DRIVERS = {
     "postgres+asyncpg": "postgresql+asyncpg",
@@ -51,14 +49,6 @@ class OnAsyncpg:
     @pytest.fixture
     def harness(self, under_test: InMemory, database: Engine, engine: AsyncEngine) -> AsyncConsumerHarness:
         return AsyncConsumerHarness(under_test, database, engine)
-
-
-def async_engine(database: Engine, drivername: str) -> AsyncEngine:
-    url = database.url.set(drivername=drivername)
-    if url.get_backend_name() == "postgresql":
-        # An application's engine. The heartbeat would call the async connection hook of Pillarbox's own from a thread.
-        return create_async_engine(url, pool_size=8)
-    return consumer_async_engine(url.render_as_string(hide_password=False))
 
 
 class TestDeliveries(InMemoryBroker, OnAsyncpg, DeliveryConformance):

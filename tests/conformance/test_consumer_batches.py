@@ -11,9 +11,11 @@ from pillarbox_lab.conformance.consumer_batches import (
     BatchTransactionConformance,
 )
 from services.access import DATABASES
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_nats import NatsBroker
-from tests.conformance.test_consumer_parallel import InMemoryBroker, KafkaBroker, RabbitBroker
+from tests.support.brokers.kafka import KafkaBroker
+from tests.support.brokers.memory import InMemoryBroker
+from tests.support.brokers.nats import NatsBroker
+from tests.support.brokers.rabbitmq import RabbitBroker
+from tests.support.consumer.shared_database import shared_database
 
 DEFAULT_SERVERS = {"postgres", "mysql"}
 DATABASE_PARAMS = [

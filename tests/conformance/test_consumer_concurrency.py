@@ -18,8 +18,8 @@ from pillarbox.effects import MANUAL, Effects
 from pillarbox.events.message import PACKED
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, unique_names, write_effect
 from pillarbox_lab.conformance.consumer_parking import AN_HOUR, failing_consumer
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_in_memory import InMemory
+from tests.support.brokers.memory import InMemory
+from tests.support.consumer.shared_database import shared_database
 
 ASYNC_DRIVERS = {"postgresql": "postgresql+asyncpg", "mysql": "mysql+aiomysql"}
 

@@ -8,10 +8,11 @@ from sqlalchemy import Engine
 
 from pillarbox import install
 from pillarbox_lab.conformance.consumer_fairness import FairnessConformance
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_parallel import KafkaBroker, RabbitBroker
-from tests.conformance.test_database_broker import DatabaseUnderTest
-from tests.matrix import MAIN_DATABASES
+from tests.support.brokers.database import DatabaseUnderTest
+from tests.support.brokers.kafka import KafkaBroker
+from tests.support.brokers.rabbitmq import RabbitBroker
+from tests.support.consumer.shared_database import shared_database
+from tests.support.plugins.matrix import MAIN_DATABASES
 
 pytestmark = pytest.mark.services
 

@@ -3,16 +3,14 @@
 from collections.abc import Iterator
 
 import pytest
-from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine
 
 from pillarbox_lab.conformance.consumer_parallel import ParallelConformance, ParallelDeliveryConformance
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_in_memory import InMemory
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.conformance.test_consumer_nats import NatsBroker
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.services_fixtures import MakeTopic
+from tests.support.brokers.kafka import KafkaBroker
+from tests.support.brokers.memory import InMemoryBroker
+from tests.support.brokers.nats import NatsBroker
+from tests.support.brokers.rabbitmq import RabbitBroker
+from tests.support.consumer.shared_database import shared_database
 
 pytestmark = pytest.mark.services
 
@@ -21,26 +19,6 @@ pytestmark = pytest.mark.services
 def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     with shared_database(request, "postgres", tmp_path_factory) as engine:
         yield engine
-
-
-class InMemoryBroker:
-    @pytest.fixture
-    def under_test(self) -> InMemory:
-        return InMemory()
-
-
-class KafkaBroker:
-    @pytest.fixture
-    def under_test(self, kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic) -> Kafka:
-        return Kafka(kafka_url, kafka_admin, make_topic)
-
-
-class RabbitBroker:
-    @pytest.fixture
-    def under_test(self, rabbitmq_url: str) -> Iterator[Rabbit]:
-        under_test = Rabbit(rabbitmq_url)
-        yield under_test
-        under_test.connection.close()
 
 
 class TestParallelInMemory(InMemoryBroker, ParallelConformance): ...

@@ -8,10 +8,12 @@ from sqlalchemy import Engine
 from pillarbox_lab.conformance.consumer_parking import ParkingConformance
 from pillarbox_lab.conformance.consumer_without_transaction import SlowHandlerConformance, WithoutTransactionConformance
 from services.access import DATABASES
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_nats import NatsBroker
-from tests.conformance.test_consumer_parallel import InMemoryBroker, KafkaBroker, RabbitBroker
-from tests.matrix import MAIN_DATABASES
+from tests.support.brokers.kafka import KafkaBroker
+from tests.support.brokers.memory import InMemoryBroker
+from tests.support.brokers.nats import NatsBroker
+from tests.support.brokers.rabbitmq import RabbitBroker
+from tests.support.consumer.shared_database import shared_database
+from tests.support.plugins.matrix import MAIN_DATABASES
 
 
 @pytest.fixture(scope="class")

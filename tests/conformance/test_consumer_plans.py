@@ -15,7 +15,7 @@ from pillarbox.core.inbox.parking import Failure, NewEvent
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import inbox_metadata
-from tests.conformance.shared_database import shared_database
+from tests.support.consumer.shared_database import shared_database
 
 EVENTS = 10_000
 LONG_KEY = 0

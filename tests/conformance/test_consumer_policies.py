@@ -6,8 +6,8 @@ import pytest
 from sqlalchemy import Engine
 
 from pillarbox_lab.conformance.consumer_policies import PolicyConformance
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_parallel import InMemoryBroker
+from tests.support.brokers.memory import InMemoryBroker
+from tests.support.consumer.shared_database import shared_database
 
 pytestmark = pytest.mark.services
 

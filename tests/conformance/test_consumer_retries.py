@@ -20,10 +20,12 @@ from pillarbox.db.schema import inbox_hold, inbox_parked
 from pillarbox.errors import RetryLaterError
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing, write_effect
 from services.waiting import wait_until
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_parallel import InMemoryBroker, KafkaBroker, RabbitBroker
-from tests.conformance.test_database_broker import DatabaseUnderTest
-from tests.matrix import MAIN_DATABASES
+from tests.support.brokers.database import DatabaseUnderTest
+from tests.support.brokers.kafka import KafkaBroker
+from tests.support.brokers.memory import InMemoryBroker
+from tests.support.brokers.rabbitmq import RabbitBroker
+from tests.support.consumer.shared_database import shared_database
+from tests.support.plugins.matrix import MAIN_DATABASES
 
 TYPE = "thing.happened"
 AN_HOUR = RetryPolicy(base=3600, max_attempts=3, jitter=False)

@@ -1,21 +1,16 @@
 """Runs the conformance suites against the database broker. CI runs each test on only one of the databases."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.brokers.database.publisher import DatabasePublisher
-from pillarbox.brokers.database.topics import NewRecord, Topics
-from pillarbox.brokers.publishing import Confirmed
 from pillarbox.core.consumer import polling
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.events.destination import Destination, Topic
-from pillarbox.events.message import Message
-from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
+from pillarbox_lab.conformance.consumer import DeliveryConformance
 from pillarbox_lab.conformance.consumer_batches import BatchDeliveryConformance
 from pillarbox_lab.conformance.consumer_control import ControlConformance
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
@@ -24,57 +19,9 @@ from pillarbox_lab.conformance.consumer_parking import HoldConformance
 from pillarbox_lab.conformance.consumer_positions import PositionConformance
 from pillarbox_lab.conformance.consumer_without_transaction import SlowHandlerConformance
 from pillarbox_lab.conformance.publisher import PublisherConformance
-from pillarbox_lab.conformance.publisher_harness import Arrived
 from services.access import fresh_database, unique
-from tests.services_fixtures import require_server
-
-
-class DatabaseUnderTest:
-    """The database broker in the database at a SQLAlchemy URL, for both the publisher and the consumer suites."""
-
-    capabilities = ConsumerCapabilities("database", missing_sources=False)
-    too_large = 1_000_001
-
-    def __init__(self, database_url: str) -> None:
-        self.broker = f"database+{database_url}"
-        self.url = None if database_url.startswith("sqlite") else self.broker
-        self.topics = Topics(self.broker)
-        self.topics.database.create_file()
-
-    def close(self) -> None:
-        self.topics.close()
-
-    def publisher(self) -> DatabasePublisher:
-        return DatabasePublisher(self.broker, max_record_bytes=1_000_000)
-
-    def new_destination(self) -> Destination:
-        return Topic(self.new_source())
-
-    def missing_destination(self) -> None:
-        return None  # Publishing creates the topic.
-
-    def create(self, destination: Destination) -> None:
-        raise AssertionError("The database broker has no missing topics")
-
-    def arrived(self, destination: Destination, at_least: int) -> list[Arrived]:
-        return [
-            Arrived(record.headers, record.body, record.key, record.partition, record.offset)
-            for record in self.topics.records(destination.name)
-        ]
-
-    def new_source(self) -> str:
-        return unique("topic")
-
-    def send(self, messages: Sequence[Message]) -> None:
-        with closing(DatabasePublisher(self.broker)) as publisher:
-            outcomes = publisher.publish(messages)
-        assert all(isinstance(outcome, Confirmed) for outcome in outcomes), outcomes
-
-    def send_raw(self, source: str, body: bytes) -> None:
-        self.topics.append([NewRecord(source, None, {}, body)])
-
-    def unacknowledged(self, source: str, consumer: str) -> int:
-        return sum(found.waiting for found in self.topics.subscriptions() if found[:2] == (consumer, source))
+from tests.support.brokers.database import DatabaseUnderTest
+from tests.support.plugins.services_fixtures import require_server
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.message import from_wire
 from pillarbox_lab.conformance.publisher_harness import message
 from services.access import unique
-from tests.conformance.test_kafka_publisher import Kafka
+from tests.support.brokers.kafka_publishing import Kafka
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 

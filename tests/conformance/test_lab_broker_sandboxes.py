@@ -25,9 +25,9 @@ from pillarbox_lab.sandboxes import BrokerSandbox, broker_sandbox, check_name_co
 from pillarbox_lab.sandboxes.reservations import OWNERSHIP_MARKER, PREFIX, locally_reserved_names
 from services.access import PREFIX as SETTING
 from services.access import bootstrap_of, fresh_virtual_host, read_settings, unique
-from tests.deadlines import FOREVER
-from tests.rabbitmq_broker import queue_name
-from tests.services_fixtures import require_server
+from tests.support.deadlines import FOREVER
+from tests.support.plugins.services_fixtures import require_server
+from tests.support.servers.rabbitmq_broker import queue_name
 
 
 @pytest.fixture(autouse=True, scope="module")

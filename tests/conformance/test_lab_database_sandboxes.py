@@ -28,7 +28,7 @@ from pillarbox_lab.sandboxes.database import find_conflicting_databases
 from pillarbox_lab.sandboxes.dialects import Mysql
 from pillarbox_lab.sandboxes.reservations import OWNERSHIP_MARKER, PREFIX
 from services.access import fresh_database
-from tests.services_fixtures import require_server
+from tests.support.plugins.services_fixtures import require_server
 
 
 @pytest.fixture(autouse=True, scope="module")

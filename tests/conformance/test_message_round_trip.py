@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.message import RESERVED_HEADERS, Message, from_wire
 from pillarbox_lab.conformance.publisher_harness import PublisherHarness, PublisherUnderTest, message
-from tests.conformance.test_database_broker import DatabaseUnderTest
-from tests.conformance.test_kafka_publisher import Kafka
-from tests.conformance.test_nats_publisher import NatsBroker
-from tests.conformance.test_rabbitmq_publisher import RabbitMQ
-from tests.conformance.test_redis import RedisBroker
-from tests.conformance.test_sqs import SqsBroker
+from tests.support.brokers.database import DatabaseUnderTest
+from tests.support.brokers.kafka_publishing import Kafka
+from tests.support.brokers.nats_publishing import NatsBroker
+from tests.support.brokers.rabbitmq_publishing import RabbitMQ
+from tests.support.brokers.redis import RedisBroker
+from tests.support.brokers.sqs import SqsBroker
 
 text = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1, max_size=60)
 header_names = text.filter(lambda name: name not in RESERVED_HEADERS)

@@ -13,8 +13,8 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.store import StoreConformance
 from services.access import fresh_database
-from tests.services_fixtures import require_server
-from tests.sql_outbox import TABLES, SqlOutbox
+from tests.support.outbox.sql_outbox import TABLES, SqlOutbox
+from tests.support.plugins.services_fixtures import require_server
 
 PREFIX = "shop_"
 FAMILIES = (

@@ -8,37 +8,19 @@ import pytest
 from pillarbox.brokers.publishing import Confirmed, Rejected
 from pillarbox.brokers.registry import make_source, open_publisher
 from pillarbox.brokers.sqs.subscriptions import read_subscriptions
-from pillarbox.events.destination import Destination, Topic
+from pillarbox.events.destination import Topic
 from pillarbox.events.message import from_wire
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.conformance.source_harness import fetch
 from services.moto import Moto
-from tests.conformance.test_sqs import Sqs, SqsBroker
-from tests.integration.ops.doctor.harness import DoctorHarness
-from tests.sqs_server import aws_client, own_server
+from tests.support.brokers.sqs import Sns, SqsBroker
+from tests.support.ops.doctor import DoctorHarness
+from tests.support.servers.sqs_server import own_server
 
 pytestmark = [pytest.mark.long, pytest.mark.services, pytest.mark.usefixtures("aws_credentials")]
 too_slow = pytest.mark.skip(reason="moto needs minutes for this many messages. The SQS publisher runs the same code.")
-
-
-class Sns(Sqs):
-    """Each topic has a subscribed queue of the same name."""
-
-    too_large = 256 * 1024 + 1
-
-    def create(self, destination: Destination) -> None:
-        self.subscribe(self.create_topic(destination.name), destination.name, raw=True)
-
-    def create_topic(self, name: str) -> str:
-        attributes = {"FifoTopic": "true"} if name.endswith(".fifo") else {}
-        return str(aws_client(self.url, "sns").create_topic(Name=name, Attributes=attributes)["TopicArn"])
-
-    def subscribe(self, topic_arn: str, queue: str, *, raw: bool) -> None:
-        arn, options = self.queues.attributes(self.queues.make(queue))["QueueArn"], {"RawMessageDelivery": "true"}
-        sns = aws_client(self.url, "sns")
-        sns.subscribe(TopicArn=topic_arn, Protocol="sqs", Endpoint=arn, Attributes=options if raw else {})
 
 
 @pytest.fixture(scope="module")

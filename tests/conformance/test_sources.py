@@ -6,11 +6,11 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from pillarbox_lab.conformance.consumer_positions import PositionConformance
-from tests.conformance.test_consumer_in_memory import InMemory
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.conformance.test_consumer_nats import NatsBroker
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.services_fixtures import MakeTopic
+from tests.support.brokers.kafka import Kafka
+from tests.support.brokers.memory import InMemory
+from tests.support.brokers.nats import NatsBroker
+from tests.support.brokers.rabbitmq import Rabbit
+from tests.support.plugins.services_fixtures import MakeTopic
 
 
 class TestMemory(PositionConformance):

@@ -15,9 +15,9 @@ from pillarbox_lab.conformance.store_harness import StoreCapabilities, StoredRec
 from pillarbox_lab.memory_store.outbox import MemoryOutbox, MemoryTransaction, ReadyRow
 from pillarbox_lab.memory_store.store import MemoryStore
 from services.access import DATABASES, fresh_database
-from tests.fake_clock import FakeClock
-from tests.services_fixtures import require_server
-from tests.sql_outbox import SqlOutbox
+from tests.support.fake_clock import FakeClock
+from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.plugins.services_fixtures import require_server
 
 
 class InMemory:

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received
 from pillarbox_lab.conformance.consumer_harness import to_consumer_arguments
-from tests.deadlines import FOREVER
+from tests.support.deadlines import FOREVER
 
 INSERT = text("INSERT INTO conformance_effect (event_id, note) VALUES (:id, '')")
 

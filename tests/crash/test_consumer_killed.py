@@ -14,12 +14,12 @@ from sqlalchemy import Engine, text
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from services.access import unique
 from services.waiting import wait_until
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.conformance.test_consumer_rabbitmq import SINGLE_ACTIVE, Rabbit
-from tests.crash.killed_consumer import EVENTS, MODES, POINTS, ConsumerScript, duplicates_of
-from tests.rabbitmq_broker import queue_name
-from tests.services_fixtures import MakeTopic
+from tests.support.brokers.kafka import Kafka
+from tests.support.brokers.rabbitmq import SINGLE_ACTIVE, Rabbit
+from tests.support.consumer.shared_database import shared_database
+from tests.support.plugins.services_fixtures import MakeTopic
+from tests.support.programs.killed_consumer import EVENTS, MODES, POINTS, ConsumerScript, duplicates_of
+from tests.support.servers.rabbitmq_broker import queue_name
 
 QUICK_CASES = {
     "rabbitmq": set(zip(POINTS, ["batch=10", "workers=3", "batch=5, workers=2", "workers=1"], strict=True)),

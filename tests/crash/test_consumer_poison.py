@@ -19,11 +19,11 @@ from pillarbox.core.consumer.parking.poison_detection import RESTARTS_BEFORE_DET
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Crash, crash_at
 from services.access import unique
 from services.waiting import wait_until
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.conformance.test_consumer_rabbitmq import SINGLE_ACTIVE, Rabbit
-from tests.conformance.test_database_broker import DatabaseUnderTest
-from tests.services_fixtures import MakeTopic
+from tests.support.brokers.database import DatabaseUnderTest
+from tests.support.brokers.kafka import Kafka
+from tests.support.brokers.rabbitmq import SINGLE_ACTIVE, Rabbit
+from tests.support.consumer.shared_database import shared_database
+from tests.support.plugins.services_fixtures import MakeTopic
 
 pytestmark = pytest.mark.timeout(400)
 

@@ -20,12 +20,12 @@ from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerHarness
 from services.access import unique
 from services.waiting import wait_until
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.conformance.test_consumer_nats import Nats
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.conformance.test_database_broker import DatabaseUnderTest
-from tests.conformance.test_redis import Redis
-from tests.paths import python_path
+from tests.support.brokers.database import DatabaseUnderTest
+from tests.support.brokers.kafka import Kafka
+from tests.support.brokers.nats import Nats
+from tests.support.brokers.rabbitmq import Rabbit
+from tests.support.brokers.redis import Redis
+from tests.support.paths import python_path
 
 KEYS, TIMEOUT = 20, 60
 BACKLOG = 160  # More than a process prefetches, so that the broker has later events for its successor.

@@ -15,11 +15,11 @@ from sqlalchemy.orm import Session
 from pillarbox import Received
 from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerHarness, Thing, write_effect
 from services.access import unique
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.kafka_broker import kafka_broker
-from tests.own_rabbitmq import own_rabbitmq
+from tests.support.brokers.kafka import Kafka
+from tests.support.brokers.rabbitmq import Rabbit
+from tests.support.consumer.shared_database import shared_database
+from tests.support.servers.kafka_broker import kafka_broker
+from tests.support.servers.own_rabbitmq import own_rabbitmq
 
 pytestmark = [pytest.mark.services, pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -25,10 +25,10 @@ from pillarbox.effects.calls import idempotency_key
 from pillarbox.ops.repair.effects import Decision, in_doubt, resolve
 from services.access import fresh_database
 from services.waiting import wait_until
-from tests.crash.payment_process import EXIT_IN_DOUBT, Delivery
-from tests.paths import ROOT
-from tests.payment_server import Bank, payment_server
-from tests.services_fixtures import require_server
+from tests.support.paths import ROOT
+from tests.support.plugins.services_fixtures import require_server
+from tests.support.programs.payment_process import EXIT_IN_DOUBT, Delivery
+from tests.support.servers.payment_server import Bank, payment_server
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -167,7 +167,7 @@ class Processes:
     """Runs each delivery in a process of its own."""
 
     def __init__(self) -> None:
-        command = [sys.executable, "-m", "tests.crash.payment_process"]
+        command = [sys.executable, "-m", "tests.support.programs.payment_process"]
         self._parent = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def start(self, delivery: Delivery) -> int:

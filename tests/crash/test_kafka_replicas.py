@@ -18,8 +18,8 @@ from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import message
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from services.faults import ended, killed
-from tests.crash.test_order_in_outages import in_topic, inject_fault, leader, wait_until_in_sync
-from tests.publisher_pump import OrderedPump, copies
+from tests.support.brokers.outages import in_topic, inject_fault, leader, wait_until_in_sync
+from tests.support.brokers.publisher_pump import OrderedPump, copies
 
 
 @pytest.mark.long

@@ -10,7 +10,7 @@ from pillarbox_lab.demo.comparison import run_strategy
 from pillarbox_lab.demo.options import DemoOptions
 from pillarbox_lab.demo.services import failing_orders
 from pillarbox_lab.verdict import Tally
-from tests.crash.pairs import PAIRS
+from tests.support.servers.pairs import PAIRS
 
 pytestmark = pytest.mark.matrix("each_case")
 

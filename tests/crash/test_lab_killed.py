@@ -13,7 +13,7 @@ from sqlalchemy import create_engine, make_url, text
 from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 from pillarbox_lab.sandboxes.reservations import locally_reserved_names
 from services.access import bootstrap_of
-from tests.services_fixtures import require_server
+from tests.support.plugins.services_fixtures import require_server
 
 PROGRAM = """
 import json, os, signal, sys

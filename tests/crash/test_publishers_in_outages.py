@@ -20,8 +20,8 @@ from pillarbox_lab.conformance.publisher_harness import message, messages
 from services.faults import killed, stopped
 from services.process import ServiceError
 from services.waiting import wait_until
-from tests.rabbitmq_broker import declare_durably
-from tests.rabbitmqctl import rabbitmqctl
+from tests.support.servers.rabbitmq_broker import declare_durably
+from tests.support.servers.rabbitmqctl import rabbitmqctl
 
 QUEUE = Exchange("", "events")
 KAFKA = ("kafka1", "kafka2", "kafka3")

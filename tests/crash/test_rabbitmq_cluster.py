@@ -18,10 +18,10 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange
 from services.rabbitmq import AMQP, MANAGEMENT
 from services.waiting import wait_until
-from tests.conformance.shared_database import shared_database
-from tests.publisher_pump import OrderedPump
-from tests.rabbitmq_cluster import Cluster, rabbitmq_cluster
-from tests.rabbitmq_management import without_limit_check
+from tests.support.brokers.publisher_pump import OrderedPump
+from tests.support.consumer.shared_database import shared_database
+from tests.support.servers.rabbitmq_cluster import Cluster, rabbitmq_cluster
+from tests.support.servers.rabbitmq_management import without_limit_check
 
 pytestmark = [pytest.mark.services, pytest.mark.long, pytest.mark.timeout(400)]
 

@@ -10,7 +10,7 @@ from pillarbox.events.partitions import PARTITIONS
 from services.apt import unpack
 from services.layout import Layout
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
+from tests.support.relay.process_harness import RelayHarness
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -11,8 +11,8 @@ import pytest
 from pillarbox.brokers.database.topics import Topics
 from services.access import unique
 from services.waiting import wait_until
-from tests.crash.poisoned_relay import relay
-from tests.crash.relay_harness import KEYS, RelayHarness
+from tests.support.programs.poisoned_relay import relay
+from tests.support.relay.process_harness import KEYS, RelayHarness
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -31,7 +31,8 @@ def harness(request: pytest.FixtureRequest, database_url: str, tmp_path: Path) -
 def poisoned_relays(harness: RelayHarness, broker: str, count: int, role: str) -> Iterator[Path]:
     """Run relays that are restarted after each crash. Yield the path of a file that has one line per crash."""
     crash_log = harness.folder / "deaths"
-    command = [sys.executable, "-m", "tests.crash.poisoned_relay", harness.url, broker, str(LEASE), str(count), role]
+    module = "tests.support.programs.poisoned_relay"
+    command = [sys.executable, "-m", module, harness.url, broker, str(LEASE), str(count), role]
     with crash_log.open("wb") as out, (harness.folder / "err").open("wb") as err:
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=out, stderr=err)
         try:

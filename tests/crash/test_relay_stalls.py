@@ -15,9 +15,9 @@ from pillarbox.db.connections.engines import Timeouts
 from pillarbox.events.partitions import PARTITIONS, hash_of, partition_of
 from services.access import bootstrap_of
 from services.waiting import wait_until
-from tests.acceptance.processes import Started
-from tests.crash.relay_harness import RelayHarness
-from tests.crash.relay_order import find_violations, in_topic
+from tests.support.cli.processes import Started
+from tests.support.relay.order import find_violations, in_topic
+from tests.support.relay.process_harness import RelayHarness
 
 pytestmark = pytest.mark.matrix("each_case")
 

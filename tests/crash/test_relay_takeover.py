@@ -15,10 +15,10 @@ from services.access import fresh_database, wait_for_removals
 from services.own_mysql import own_mysql
 from services.own_postgres import own_postgres
 from services.waiting import wait_until
-from tests.acceptance.processes import Started
-from tests.crash.relay_harness import KEYS, RelayHarness
-from tests.deadlines import FOREVER
-from tests.integration.core.relay.helpers import RETRY, find_delivery_problems, running
+from tests.support.cli.processes import Started
+from tests.support.deadlines import FOREVER
+from tests.support.relay.process_harness import KEYS, RelayHarness
+from tests.support.relay.running import RETRY, find_delivery_problems, running
 
 pytestmark = pytest.mark.matrix("each_case")
 

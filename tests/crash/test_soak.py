@@ -20,7 +20,7 @@ from pillarbox_lab.soak.roles import (
     create_devices,
     make_transaction_writer,
 )
-from tests.soak_servers import PAIRS, start_pair
+from tests.support.servers.soak import PAIRS, start_pair
 
 CONSUMER = "pillarbox_lab_notifier"
 

@@ -11,10 +11,10 @@ import pytest
 
 from pillarbox import Event, Outbox, install
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
-from tests.deadlines import FOREVER
-from tests.integration.frameworks.serving import listening, process
-from tests.paths import ROOT
+from tests.support.deadlines import FOREVER
+from tests.support.frameworks.serving import listening, process
+from tests.support.paths import ROOT
+from tests.support.relay.process_harness import RelayHarness
 
 MODULE = "tests.crash.web_application"
 SERVERS = {

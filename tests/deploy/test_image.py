@@ -18,9 +18,9 @@ from services import apt, conda
 from services.cache import kept
 from services.layout import Layout
 from services.process import run
-from tests.acceptance.processes import Started
-from tests.paths import ROOT
-from tests.rabbitmq_management import with_api
+from tests.support.cli.processes import Started
+from tests.support.paths import ROOT
+from tests.support.servers.rabbitmq_management import with_api
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 

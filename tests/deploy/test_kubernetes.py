@@ -21,7 +21,7 @@ from services import conda
 from services.layout import Layout
 from services.process import Process
 from services.waiting import wait_until
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -21,9 +21,9 @@ from services import apt
 from services.layout import Layout
 from services.process import Process
 from services.waiting import wait_until
-from tests.acceptance.processes import Cli, Started, environment
-from tests.paths import ROOT
-from tests.rabbitmq_management import with_api
+from tests.support.cli.processes import Cli, Started, environment
+from tests.support.paths import ROOT
+from tests.support.servers.rabbitmq_management import with_api
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

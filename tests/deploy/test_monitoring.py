@@ -10,9 +10,19 @@ import pytest
 
 from pillarbox_lab.ports import free_port
 from services.waiting import wait_until
-from tests.acceptance.processes import COMMAND, Started
-from tests.deploy.orders import APPLICATION, CONSUMER, RELAY, TIMEOUT, Orders, deploy_orders, get_data, is_ready, stop
-from tests.prometheus import DEPLOY, program
+from tests.support.cli.processes import COMMAND, Started
+from tests.support.ops.orders_deployment import (
+    APPLICATION,
+    CONSUMER,
+    RELAY,
+    TIMEOUT,
+    Orders,
+    deploy_orders,
+    get_data,
+    is_ready,
+    stop,
+)
+from tests.support.ops.prometheus import DEPLOY, program
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

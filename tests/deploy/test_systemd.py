@@ -8,7 +8,7 @@ import pytest
 
 from services import apt
 from services.layout import Layout
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

@@ -13,10 +13,10 @@ from pillarbox_lab.ports import free_port
 from services import jaeger
 from services.layout import Layout
 from services.waiting import wait_until
-from tests.acceptance.processes import COMMAND
-from tests.deploy.orders import TIMEOUT, Orders, deploy_orders, get_data, is_ready, stop
-from tests.extra_packages import install_packages
-from tests.paths import ROOT, python_path
+from tests.support.cli.processes import COMMAND
+from tests.support.extra_packages import install_packages
+from tests.support.ops.orders_deployment import TIMEOUT, Orders, deploy_orders, get_data, is_ready, stop
+from tests.support.paths import ROOT, python_path
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]  # The first run builds Jaeger.
 

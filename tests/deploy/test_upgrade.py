@@ -13,9 +13,8 @@ from sqlalchemy import inspect
 from pillarbox import __version__
 from pillarbox.db.migrations.scripts import PARTS
 from services.waiting import wait_until
-from tests.acceptance.processes import COMMAND, Started
-from tests.deploy.orders import APPLICATION, CONSUMER, RELAY, TIMEOUT, Orders, deploy_orders, stop
-from tests.integration.db.migrations.revisions import (
+from tests.support.cli.processes import COMMAND, Started
+from tests.support.databases.revisions import (
     ADDED_COLUMNS,
     CURRENT,
     EVENT_TABLES,
@@ -23,7 +22,8 @@ from tests.integration.db.migrations.revisions import (
     NEXT_REVISION,
     write_next_revision,
 )
-from tests.paths import ROOT, python_path
+from tests.support.ops.orders_deployment import APPLICATION, CONSUMER, RELAY, TIMEOUT, Orders, deploy_orders, stop
+from tests.support.paths import ROOT, python_path
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

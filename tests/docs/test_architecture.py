@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 PACKAGE = ROOT / "src" / "pillarbox"
 PAGE = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
 CHINESE = DOCS / "zh"

@@ -1,24 +1,11 @@
 """`--help` shows every help text completely, and states the real defaults."""
 
 import re
-from collections.abc import Iterator
-from typing import Any
 
 import pytest
-import typer.main
 
 from pillarbox import RelaySettings
-from pillarbox.cli.app import make_app
-
-
-def walk_commands(command: Any, path: str = "pillarbox") -> Iterator[tuple[str, Any]]:
-    yield path, command
-    for name, subcommand in getattr(command, "commands", {}).items():
-        yield from walk_commands(subcommand, f"{path} {name}")
-
-
-COMMANDS_AND_GROUPS = dict(walk_commands(typer.main.get_command(make_app())))
-COMMANDS = {path: command for path, command in COMMANDS_AND_GROUPS.items() if not hasattr(command, "commands")}
+from tests.support.docs.commands import COMMANDS, COMMANDS_AND_GROUPS
 
 
 @pytest.mark.parametrize("name", COMMANDS)

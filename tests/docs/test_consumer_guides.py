@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.quickstart import Reader
-from tests.docs.test_documentation import blocks
-from tests.docs.test_guides import run_python
-from tests.paths import ROOT, python_path
+from tests.support.docs.code_blocks import blocks
+from tests.support.docs.guides import run_python
+from tests.support.docs.quickstart import Reader
+from tests.support.paths import ROOT, python_path
 
 DOCS = ROOT / "docs"
 

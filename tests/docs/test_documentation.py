@@ -12,17 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.paths import ROOT, python_path
+from tests.support.docs.code_blocks import blocks
+from tests.support.paths import ROOT, python_path
 
 PAGES = [ROOT / "README.md", ROOT / "README.zh-CN.md", *sorted((ROOT / "docs").glob("**/*.md"))]
-BLOCK = re.compile(r"(?:^<!-- (?P<directive>[^\n]*) -->\n)?^```python\n(?P<code>.*?)^```$", re.M | re.S)
-
-
-def blocks(page: Path) -> list[tuple[str, str]]:
-    """Return the directive comment and the code of each Python block on a page."""
-    return [(match["directive"] or "", match["code"]) for match in BLOCK.finditer(page.read_text())]
-
-
 # test_getting_started.py follows these pages, including their shell commands.
 WALKTHROUGHS = [ROOT / "README.md", *(ROOT / "docs" / "getting-started").glob("*.md")]
 # test_chinese_pages.py checks that these pages have the same code as the English ones.

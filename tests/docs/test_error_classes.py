@@ -9,25 +9,8 @@ import pytest
 from pillarbox import errors
 from pillarbox.db.outages import is_transient
 from pillarbox.errors import PillarboxError
-from pillarbox_lab import errors as lab_errors
-from tests.paths import ROOT
-
-BASES = (
-    errors.SetupError,
-    errors.EventError,
-    errors.TransactionError,
-    errors.DatabaseError,
-    errors.BrokerError,
-    errors.ConsumerError,
-    errors.OperationError,
-    errors.FaultInjectionError,
-)
-CLASSES = [
-    cls
-    for module in (errors, lab_errors)
-    for _, cls in inspect.getmembers(module, inspect.isclass)
-    if issubclass(cls, PillarboxError) and cls not in (PillarboxError, *BASES)
-]
+from tests.support.docs.error_classes import BASES, CLASSES
+from tests.support.paths import ROOT
 
 
 def test_error_codes_are_unique() -> None:

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.quickstart import Reader, follow_page
-from tests.paths import ROOT
+from tests.support.docs.quickstart import Reader, follow_page
+from tests.support.paths import ROOT
 
 BIN = Path(sys.executable).parent
 GETTING_STARTED = ROOT / "docs" / "getting-started"

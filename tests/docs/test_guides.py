@@ -1,11 +1,8 @@
 """The tests that the guides show pass, and the broker guides list every option."""
 
 import inspect
-import os
 import re
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -21,25 +18,9 @@ from pillarbox.brokers.redis import client as redis_client
 from pillarbox.brokers.redis.source import RedisSource
 from pillarbox.brokers.sqs import client as sqs_client
 from pillarbox.brokers.sqs.source import SqsSource
-from tests.docs.guides import GUIDES, write_files
-from tests.paths import ROOT
-from tests.unit.events.test_partitions import VECTORS
-
-
-def run_python(folder: Path, *arguments: str) -> str:
-    environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
-    result = subprocess.run(
-        [sys.executable, *arguments],
-        cwd=folder,
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=100,
-        check=False,
-    )
-    assert result.returncode == 0, result.stdout[-3000:] + result.stderr[-3000:]
-    return result.stdout + result.stderr
-
+from tests.support.docs.guides import GUIDES, run_python, write_files
+from tests.support.outbox.key_hashes import VECTORS
+from tests.support.paths import ROOT
 
 UPCASTER_TEST = """
 from decimal import Decimal

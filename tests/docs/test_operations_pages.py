@@ -9,7 +9,7 @@ import typer.main
 from pillarbox.cli.app import make_app
 from pillarbox.ops.doctor.runner import CHECKS
 from pillarbox.ops.search.reconcile.discrepancies import DiscrepancyKind
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 OPERATIONS = ROOT / "docs" / "operations"
 # The runbooks have their own test.

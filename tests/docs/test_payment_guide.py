@@ -21,9 +21,9 @@ from pillarbox.db import clock
 from pillarbox.support import faultpoints, test_mode
 from services.access import fresh_database
 from services.waiting import wait_until
-from tests.docs.guides import write_files
-from tests.payment_server import Bank, payment_server
-from tests.services_fixtures import require_server
+from tests.support.docs.guides import write_files
+from tests.support.plugins.services_fixtures import require_server
+from tests.support.servers.payment_server import Bank, payment_server
 
 pytestmark = [
     pytest.mark.services,

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, inspect
 
 from pillarbox import install
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 README = ROOT / "README.md"
 CHECKLIST = ROOT / "docs" / "operations" / "checklist.md"

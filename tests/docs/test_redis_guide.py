@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.guides import GUIDES
-from tests.docs.quickstart import Reader
-from tests.redis_server import own_redis
+from tests.support.docs.guides import GUIDES
+from tests.support.docs.quickstart import Reader
+from tests.support.servers.redis_server import own_redis
 
 
 @pytest.mark.usefixtures("redis_url")

@@ -17,9 +17,9 @@ from pillarbox.ops.queries.states import STATE_NAMES
 from pillarbox.ops.status.diagnose import runbooks
 from pillarbox.ops.telemetry.metrics import metric_names
 from pillarbox.support.config import FLAGS, environment_variable, setting_keys
-from tests.docs.test_cli_help import COMMANDS
-from tests.docs.test_error_classes import CLASSES
-from tests.paths import ROOT
+from tests.support.docs.commands import COMMANDS
+from tests.support.docs.error_classes import CLASSES
+from tests.support.paths import ROOT
 
 
 @cache

@@ -6,9 +6,8 @@ import pytest
 from sqlalchemy import NullPool, create_engine, inspect
 
 from pillarbox import install
-from tests.docs.guides import GUIDES
-from tests.docs.test_documentation import blocks
-from tests.docs.test_guides import run_python
+from tests.support.docs.code_blocks import blocks
+from tests.support.docs.guides import GUIDES, run_python
 
 
 @pytest.mark.long

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from docs_build.paths import SITE
-from tests.integration.ops.dashboard.chromium import DESKTOP, chromium
-from tests.paths import ROOT
+from tests.support.ops.chromium import DESKTOP, chromium
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

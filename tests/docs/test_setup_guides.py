@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.guides import GUIDES, write_files
-from tests.docs.test_documentation import blocks
-from tests.docs.test_guides import run_python
-from tests.extra_packages import install_packages
-from tests.integration.db.migrations.revisions import CURRENT
-from tests.paths import ROOT, python_path
+from tests.support.databases.revisions import CURRENT
+from tests.support.docs.code_blocks import blocks
+from tests.support.docs.guides import GUIDES, run_python, write_files
+from tests.support.extra_packages import install_packages
+from tests.support.paths import ROOT, python_path
 
 # The modules that the FastAPI guide describes in a table.
 MODULES = {

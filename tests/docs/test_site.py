@@ -8,7 +8,7 @@ from unicodedata import east_asian_width
 import pytest
 
 from docs_build.site_check import find_problems
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
 PAGES = {page.relative_to(DOCS).as_posix(): page for page in DOCS.rglob("*.md")}

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from pillarbox.brokers.sqs.client import parse_aws_url
-from tests.docs.guides import GUIDES
-from tests.docs.quickstart import Reader
-from tests.sqs_server import aws_client
+from tests.support.docs.guides import GUIDES
+from tests.support.docs.quickstart import Reader
+from tests.support.servers.sqs_server import aws_client
 
 
 def test_event_reaches_the_handler(sqs_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

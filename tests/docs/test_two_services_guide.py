@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from sqlalchemy import NullPool, create_engine, text
 
-from tests.acceptance.processes import Cli, Started, environment
-from tests.docs.guides import GUIDES, write_files
-from tests.integration.db.test_tls import certificates, mysql_with_tls  # noqa: F401 - fixtures
-from tests.kafka_broker import PASSWORD, KafkaBroker
+from tests.support.cli.processes import Cli, Started, environment
+from tests.support.databases.tls import certificates, mysql_with_tls  # noqa: F401 - fixtures
+from tests.support.docs.guides import GUIDES, write_files
+from tests.support.servers.kafka_broker import PASSWORD, KafkaBroker
 
 pytestmark = pytest.mark.services
 

@@ -12,7 +12,7 @@ from pillarbox.cli.app import make_app
 from pillarbox_lab.matrix.run import plan_matrix
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import Planned
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 ENGLISH = (ROOT / "docs/concepts/verify.md").read_text(encoding="utf-8")
 CHINESE = (ROOT / "docs/zh/concepts/verify.md").read_text(encoding="utf-8")

@@ -10,8 +10,9 @@ import pytest
 
 from pillarbox import Event, Outbox, install, relay_for, sqlite_engine
 from services.waiting import wait_until
-from tests.docs.test_documentation import ROOT, blocks
-from tests.state_query import DELIVERIES
+from tests.support.docs.code_blocks import blocks
+from tests.support.outbox.state_query import DELIVERIES
+from tests.support.paths import ROOT
 
 
 class Endpoint(BaseHTTPRequestHandler):

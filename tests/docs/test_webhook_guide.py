@@ -4,9 +4,9 @@ import sys
 from pathlib import Path
 
 from pillarbox_lab.ports import free_port
-from tests.docs.quickstart import Reader
-from tests.paths import ROOT
-from tests.webhook_server import SECRET
+from tests.support.docs.quickstart import Reader
+from tests.support.paths import ROOT
+from tests.support.servers.webhook_server import SECRET
 
 DJANGO_CLIENT = """
 import datetime, os

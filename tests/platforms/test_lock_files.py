@@ -8,8 +8,8 @@ from itertools import product
 import pytest
 from uv import find_uv_bin
 
-from tests.paths import ROOT
-from tests.unit.test_packaging import CORE, list_pythons
+from tests.support.package_metadata import CORE, list_pythons
+from tests.support.paths import ROOT
 
 PYTHONS = list_pythons(CORE["project"]["classifiers"])
 PLATFORMS = ["aarch64-apple-darwin", "x86_64-apple-darwin", "x86_64-pc-windows-msvc"]

@@ -18,9 +18,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pillarbox import ConsumerSettings, Event, Outbox, Pillarbox, Received, install, relay_for
 from pillarbox.core.retention.lock import create_prune_lock
 from services.waiting import wait_until
-from tests.paths import ROOT
-from tests.platforms.terminal import press_ctrl_c, running_in_terminal
-from tests.services_fixtures import MakeTopic
+from tests.support.cli.terminal import press_ctrl_c, running_in_terminal
+from tests.support.paths import ROOT
+from tests.support.plugins.services_fixtures import MakeTopic
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from services.layout import Layout
-from tests.platforms.wine import PYTHON, install_prefix, run_in_wine, running_wine
+from tests.support.wine import PYTHON, install_prefix, run_in_wine, running_wine
 
 FILES = ["platforms/test_portable.py", "unit/lab/test_lab_processes.py", "unit/lab/test_reservations.py"]
 

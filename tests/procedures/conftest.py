@@ -4,23 +4,12 @@ from contextlib import ExitStack, closing
 import pytest
 
 from services.access import unique
-from tests.acceptance.conftest import inline as inline
-from tests.acceptance.processes import Inline
-from tests.nats_server import Streams
-from tests.procedures.brokers import PARTITIONS
-from tests.procedures.workload import Workload
-from tests.rabbitmq_management import with_api
-
-
-def runs_on(*setups: str, in_ci: str | None = None) -> pytest.MarkDecorator:
-    """Run a test with each broker. "mysql+kafka" replaces PostgreSQL. All setups but ``in_ci`` are long tests."""
-    parameters = []
-    for setup in setups:
-        marks = [pytest.mark.services, pytest.mark.timeout(300)]
-        marks += [pytest.mark.kafka] if "kafka" in setup else []
-        marks += [] if setup == in_ci else [pytest.mark.long]
-        parameters.append(pytest.param(setup, marks=marks))
-    return pytest.mark.parametrize("workload", parameters, indirect=True)
+from tests.support.cli.fixtures import inline as inline
+from tests.support.cli.processes import Inline
+from tests.support.docs.broker_tools import PARTITIONS
+from tests.support.docs.workload import Workload
+from tests.support.servers.nats_server import Streams
+from tests.support.servers.rabbitmq_management import with_api
 
 
 def _create_topic(request: pytest.FixtureRequest, stack: ExitStack, broker: str, url: str) -> str:

@@ -15,11 +15,10 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Inbox
 from services.access import bootstrap_of
-from tests.docs.guides import write_files
-from tests.procedures.brokers import PARTITIONS, copy_offsets
-from tests.procedures.conftest import runs_on
-from tests.procedures.pages import Page
-from tests.procedures.workload import Service, Workload
+from tests.support.docs.broker_tools import PARTITIONS, copy_offsets
+from tests.support.docs.guides import write_files
+from tests.support.docs.procedures import Page
+from tests.support.docs.workload import Service, Workload, runs_on
 
 
 class OldSystem:

@@ -14,13 +14,11 @@ from pillarbox import relay_for
 from pillarbox.db.schema import inbox_metadata
 from services.access import unique
 from services.waiting import wait_until
-from tests.docs.guides import GUIDES
-from tests.docs.test_documentation import blocks
-from tests.docs.test_guides import run_python
-from tests.procedures.brokers import connect_to_kafka, copy_offsets, open_channel
-from tests.procedures.conftest import runs_on
-from tests.procedures.pages import Page
-from tests.procedures.workload import Database, Workload, ledger
+from tests.support.docs.broker_tools import connect_to_kafka, copy_offsets, open_channel
+from tests.support.docs.code_blocks import blocks
+from tests.support.docs.guides import GUIDES, run_python
+from tests.support.docs.procedures import Page
+from tests.support.docs.workload import Database, Workload, ledger, runs_on
 
 
 def finish_all_events(workload: Workload, page: Page) -> None:

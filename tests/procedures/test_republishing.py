@@ -7,11 +7,10 @@ from pathlib import Path
 import pytest
 
 from pillarbox import install
-from tests.broker_retention import delete_stored_messages
-from tests.procedures.brokers import open_channel
-from tests.procedures.conftest import runs_on
-from tests.procedures.pages import Page
-from tests.procedures.workload import COMMON, RARE, Workload, ledger
+from tests.support.brokers.retention import delete_stored_messages
+from tests.support.docs.broker_tools import open_channel
+from tests.support.docs.procedures import Page
+from tests.support.docs.workload import COMMON, RARE, Workload, ledger, runs_on
 
 
 def expire_messages(workload: Workload) -> None:

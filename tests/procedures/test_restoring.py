@@ -2,10 +2,9 @@
 
 from copy import deepcopy
 
-from tests.procedures.brokers import rewind_group
-from tests.procedures.conftest import runs_on
-from tests.procedures.pages import Page
-from tests.procedures.workload import COMMON, RARE, Service, Workload
+from tests.support.docs.broker_tools import rewind_group
+from tests.support.docs.procedures import Page
+from tests.support.docs.workload import COMMON, RARE, Service, Workload, runs_on
 
 
 def recover_inbox(workload: Workload, service: Service, *, has_waiting_messages: bool) -> None:

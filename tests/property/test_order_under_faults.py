@@ -1,7 +1,7 @@
 """Randomized rounds show that events keep their order, are never lost, and take effect once.
 
-Set ``PILLARBOX_PROPERTY_SEED=1234`` to run only that round. The seed does not determine the interleaving of threads,
-so reproducing a failure may take several attempts. To run more, use ``python -m tests.property.runner mysql 1 200``.
+Set ``PILLARBOX_PROPERTY_SEED=1234`` to run only that round. The seed does not determine the interleaving of threads, so
+reproducing a failure may take several attempts. To run more, use ``python -m tests.support.rounds.runner mysql 1 200``.
 """
 
 import logging
@@ -16,10 +16,10 @@ import pytest
 from pillarbox.core.relay import housekeeping, leases, watermark
 from pillarbox.core.relay.sql import crash_detector
 from services.access import fresh_database
-from tests.property.harnesses import MemoryHarness, SqlHarness
-from tests.property.rounds import RoundResult
-from tests.property.runner import run_rounds
-from tests.services_fixtures import require_server
+from tests.support.plugins.services_fixtures import require_server
+from tests.support.rounds.harnesses import MemoryHarness, SqlHarness
+from tests.support.rounds.rounds import RoundResult
+from tests.support.rounds.runner import run_rounds
 
 PARALLEL_ROUNDS = 6
 SERVERS = ("mysql", "postgres")

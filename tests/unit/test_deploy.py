@@ -12,7 +12,7 @@ from pillarbox import RelaySettings
 from pillarbox.cli.app import make_app
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 FOLDER = ROOT / "deploy"
 UNIT = (FOLDER / "pillarbox-relay.service").read_text()

@@ -8,7 +8,7 @@ import yaml
 
 from tests import long
 from tests.long import PARTS, Part, find_part
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 PREFIXES = [prefix for part in PARTS.values() if isinstance(part, Part) for prefix in part.prefixes]
 

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from tests.matrix import select, select_in_file
+from tests.support.plugins.matrix import select, select_in_file
 
 DATABASES = ["sqlite", "postgres-psycopg", "postgres-psycopg2", "mysql-pymysql", "mysql57", "mariadb102"]
 

@@ -5,8 +5,8 @@ import re
 import pytest
 
 from pillarbox_lab.mistakes import MISTAKES
-from tests.acceptance.processes import Inline
-from tests.paths import ROOT
+from tests.support.cli.processes import Inline
+from tests.support.paths import ROOT
 
 
 @pytest.mark.parametrize(

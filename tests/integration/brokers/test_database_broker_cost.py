@@ -13,7 +13,7 @@ from pillarbox import Event, Pillarbox, Received
 from pillarbox.brokers.database.topics import Topics
 from pillarbox.core.consumer import polling
 from services.waiting import wait_until
-from tests.deadlines import FOREVER
+from tests.support.deadlines import FOREVER
 
 STATEMENTS = {
     "append": "INSERT INTO pillarbox_broker_message",

@@ -12,8 +12,8 @@ from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import Arrived, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
 from services.access import unique
-from tests.integration.brokers.conftest import OpenKafka
-from tests.kafka_broker import KafkaBroker
+from tests.support.brokers.kafka_publishing import OpenKafka
+from tests.support.servers.kafka_broker import KafkaBroker
 
 pytestmark = pytest.mark.services
 

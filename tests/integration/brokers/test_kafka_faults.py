@@ -16,10 +16,10 @@ from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from services.access import unique
 from services.waiting import wait_until
-from tests.deadlines import FOREVER
-from tests.integration.brokers.conftest import OpenKafka
-from tests.kafka_broker import KafkaBroker
-from tests.kafka_java import java_quota
+from tests.support.brokers.kafka_publishing import OpenKafka
+from tests.support.deadlines import FOREVER
+from tests.support.servers.kafka_broker import KafkaBroker
+from tests.support.servers.kafka_java import java_quota
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import message
 from services.access import bootstrap_of
-from tests.kafka_java import java_produce
+from tests.support.servers.kafka_java import java_produce
 
 PARTITIONS = 12
 KEYS = [

@@ -20,7 +20,7 @@ from pillarbox.wiring.relays import relay_for
 from pillarbox_lab.conformance.publisher_harness import message
 from services.access import bootstrap_of, create_topic, unique
 from services.waiting import wait_until
-from tests.kafka_broker import KafkaBroker
+from tests.support.servers.kafka_broker import KafkaBroker
 
 LOG = "pillarbox.brokers.kafka"
 

@@ -15,9 +15,9 @@ from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from services.access import unique
-from tests.certificates import Authority
-from tests.deadlines import FOREVER
-from tests.kafka_broker import PASSWORD, KafkaBroker
+from tests.support.deadlines import FOREVER
+from tests.support.servers.certificates import Authority
+from tests.support.servers.kafka_broker import PASSWORD, KafkaBroker
 
 pytestmark = pytest.mark.services
 

@@ -11,7 +11,7 @@ from pillarbox.errors import InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import message
 from services.access import unique
-from tests.kafka_broker import KafkaBroker
+from tests.support.servers.kafka_broker import KafkaBroker
 
 pytestmark = pytest.mark.services
 

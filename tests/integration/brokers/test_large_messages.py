@@ -12,7 +12,7 @@ from pillarbox.brokers import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import messages
-from tests.rabbitmq_broker import bind_queue
+from tests.support.servers.rabbitmq_broker import bind_queue
 
 SCRIPT = """
 import resource, sys

@@ -21,9 +21,9 @@ from pillarbox.events.destination import Exchange, Topic
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
 from services.waiting import wait_until
-from tests.certificates import Authority
-from tests.deadlines import FOREVER
-from tests.nats_server import OwnNats, Streams, own_nats
+from tests.support.deadlines import FOREVER
+from tests.support.servers.certificates import Authority
+from tests.support.servers.nats_server import OwnNats, Streams, own_nats
 
 USERS = """
 authorization {

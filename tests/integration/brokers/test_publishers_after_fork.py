@@ -9,20 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.brokers.publishing import Confirmed, Publisher
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.errors import UsedAfterForkError
-from pillarbox.events.destination import Destination, Exchange, Topic
-from pillarbox_lab.conformance.publisher_harness import message
-from tests import redis_server
-from tests.nats_server import Streams
+from pillarbox.events.destination import Exchange, Topic
+from tests.support.brokers.forking import assert_refused_after_fork
+from tests.support.servers import redis_server
+from tests.support.servers.nats_server import Streams
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),
     pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning"),
 ]
-
-REFUSED, WORKED, OTHER = 0, 1, 2
 
 
 def test_the_database_broker_is_not_used_across_a_fork(tmp_path: Path) -> None:
@@ -68,22 +64,3 @@ def test_a_nats_connection_is_not_used_across_a_fork(nats_url: str) -> None:
 def test_a_redis_connection_is_not_used_across_a_fork(redis_url: str) -> None:
     with closing(redis_server.Streams(redis_url)) as streams:
         assert_refused_after_fork(open_publisher(redis_url, timeout=30), Topic(streams.new_name()))
-
-
-def assert_refused_after_fork(publisher: Publisher, destination: Destination, *, confirmed: bool = True) -> None:
-    publisher.publish([message(destination)])
-    child = os.fork()
-    if child == 0:
-        status = OTHER
-        try:
-            publisher.publish([message(destination)])
-            status = WORKED
-        except UsedAfterForkError:
-            publisher.close()  # must neither hang nor harm the parent's connection
-            status = REFUSED
-        finally:
-            os._exit(status)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == REFUSED
-    (outcome,) = publisher.publish([message(destination)])
-    assert isinstance(outcome, Confirmed) or not confirmed
-    publisher.close()

@@ -13,8 +13,8 @@ from pillarbox.brokers.registry import make_publisher, make_source, open_publish
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.publisher_harness import message
 from services.waiting import wait_until
-from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
-from tests.rabbitmq_management import Management
+from tests.support.servers.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
+from tests.support.servers.rabbitmq_management import Management
 
 
 @pytest.fixture

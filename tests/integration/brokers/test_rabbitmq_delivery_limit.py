@@ -20,7 +20,7 @@ from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox_lab.conformance.publisher_harness import message
 from services.waiting import wait_until
-from tests.rabbitmq_management import Management, with_api
+from tests.support.servers.rabbitmq_management import Management, with_api
 
 QUORUM = {"x-queue-type": "quorum"}
 

@@ -14,8 +14,8 @@ from pillarbox.events.destination import Exchange, Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, assert_key_blocked_at, resend
-from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
-from tests.rabbitmq_management import Management
+from tests.support.servers.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
+from tests.support.servers.rabbitmq_management import Management
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.brokers.rabbitmq.subscriptions import read_subscriptions
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from services.waiting import wait_until
-from tests.rabbitmq_broker import bind_queue
-from tests.rabbitmq_management import Management, with_api
+from tests.support.servers.rabbitmq_broker import bind_queue
+from tests.support.servers.rabbitmq_management import Management, with_api
 
 NO_API = "?management=http://127.0.0.1:1"
 

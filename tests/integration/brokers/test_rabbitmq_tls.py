@@ -22,11 +22,11 @@ from pillarbox_lab.conformance.publisher_harness import Arrived, message, messag
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.conformance.source_harness import fetch
 from services.waiting import wait_until
-from tests.certificates import Authority, subject_of
-from tests.deadlines import FOREVER
-from tests.own_rabbitmq import OwnRabbitMQ, own_rabbitmq
-from tests.publisher_pump import OrderedPump
-from tests.rabbitmq_broker import QUEUE
+from tests.support.brokers.publisher_pump import OrderedPump
+from tests.support.deadlines import FOREVER
+from tests.support.servers.certificates import Authority, subject_of
+from tests.support.servers.own_rabbitmq import OwnRabbitMQ, own_rabbitmq
+from tests.support.servers.rabbitmq_broker import QUEUE
 
 pytestmark = pytest.mark.long  # because they start their own RabbitMQ node
 

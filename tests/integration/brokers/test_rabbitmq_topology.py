@@ -15,8 +15,8 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Destination, Exchange, Topic
 from pillarbox_lab.conformance.publisher_harness import message, messages
-from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
-from tests.rabbitmq_management import Management, with_api
+from tests.support.servers.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
+from tests.support.servers.rabbitmq_management import Management, with_api
 
 QUORUM = {"x-queue-type": "quorum"}
 

@@ -20,8 +20,8 @@ from pillarbox_lab.ports import free_port
 from pillarbox_lab.proxy import FaultProxy
 from services.redis import OLDEST_REDIS, REDIS, VALKEY
 from services.waiting import wait_until
-from tests.certificates import Authority
-from tests.redis_server import OwnRedis, own_redis
+from tests.support.servers.certificates import Authority
+from tests.support.servers.redis_server import OwnRedis, own_redis
 
 pytestmark = pytest.mark.usefixtures("redis_url")  # The tests start their own servers, from the same download.
 

@@ -33,10 +33,10 @@ from pillarbox.support.config import Config
 from pillarbox_lab.conformance.publisher_harness import count_outcomes, message, messages
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 from services.waiting import wait_until
-from tests.conformance.test_sqs import Sqs
-from tests.integration.brokers.test_publishers_after_fork import assert_refused_after_fork
-from tests.integration.ops.doctor.harness import DoctorHarness, evidence_text
-from tests.sqs_server import behind_proxy
+from tests.support.brokers.forking import assert_refused_after_fork
+from tests.support.brokers.sqs import Sqs
+from tests.support.ops.doctor import DoctorHarness, evidence_text
+from tests.support.servers.sqs_server import behind_proxy
 
 
 @pytest.fixture

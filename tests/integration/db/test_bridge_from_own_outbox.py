@@ -15,7 +15,7 @@ from sqlalchemy import Column, Integer, MetaData, NullPool, Table, create_engine
 from sqlalchemy.orm import sessionmaker
 
 from pillarbox import Event, install, tables
-from tests.docs.guides import write_files
+from tests.support.docs.guides import write_files
 
 KEYS, WRITERS, EVENTS_PER_WRITER = 3, 4, 50
 orders = Table(

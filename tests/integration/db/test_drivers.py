@@ -11,8 +11,8 @@ from pillarbox.events.destination import Destination
 from pillarbox.ops.queries.facts import count_deliveries
 from pillarbox.ops.queries.relay_failures import FailureFilter
 from pillarbox_lab.conformance.store_harness import event, park
-from tests.dead_letters import replay_matching
-from tests.sql_outbox import SqlOutbox
+from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.relay.dead_letters import replay_matching
 
 pytestmark = pytest.mark.services
 

@@ -23,8 +23,8 @@ from pillarbox.errors import (
     UsedAfterForkError,
 )
 from pillarbox_lab.conformance.store_harness import event, park
-from tests.deadlines import FOREVER
-from tests.sql_outbox import SqlOutbox
+from tests.support.deadlines import FOREVER
+from tests.support.outbox.sql_outbox import SqlOutbox
 
 
 def connection_error(url: str) -> PillarboxError:

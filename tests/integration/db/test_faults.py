@@ -18,7 +18,7 @@ from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, park
 from pillarbox_lab.conformance.store_harness import event as message
 from services.access import DATABASES
 from services.waiting import wait_until
-from tests.sql_outbox import SqlOutbox
+from tests.support.outbox.sql_outbox import SqlOutbox
 
 pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_on_mysql_and_postgres")]
 each_server = pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)

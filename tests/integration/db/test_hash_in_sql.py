@@ -8,8 +8,8 @@ from sqlalchemy import create_engine, text
 from pillarbox import install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.events.partitions import hash_of, partition_of
-from tests.docs.guides import sql_blocks
-from tests.unit.events.test_partitions import VECTORS
+from tests.support.docs.guides import sql_blocks
+from tests.support.outbox.key_hashes import VECTORS
 
 POSTGRESQL, MYSQL = sql_blocks("other-languages")
 KEYS = [*(key for key, _, _ in VECTORS), *(f"order-{n}" for n in range(50)), None, None]

@@ -17,7 +17,7 @@ from pillarbox.core.retention.lock import create_prune_lock
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import StatementRejectedError
 from services.waiting import wait_until
-from tests.own_pgbouncer import IGNORES_OPTIONS, REFUSES_OPTIONS, pooled_url
+from tests.support.servers.own_pgbouncer import IGNORES_OPTIONS, REFUSES_OPTIONS, pooled_url
 
 __all__ = ["pooled_url"]
 pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]

@@ -4,8 +4,7 @@ import asyncio
 import shutil
 import socket
 import ssl
-import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -25,37 +24,13 @@ from pillarbox.db.connections.network_timeouts import copy_engine_with_timeouts
 from pillarbox.errors import ConfigError
 from pillarbox.ops.debezium.manager import identify_connector
 from pillarbox.ops.debezium.settings import ConnectorOptions, connector_settings
-from services.layout import user_for
-from services.own_mysql import own_mysql
 from services.own_postgres import own_postgres
 from services.versions import get_version
-from tests.certificates import Authority
+from tests.support.databases.tls import certificates as certificates
+from tests.support.databases.tls import mysql_with_tls as mysql_with_tls
 
 pytestmark = pytest.mark.services
 CIPHER = "SHOW SESSION STATUS LIKE 'Ssl_cipher'"
-
-
-@pytest.fixture(scope="module")
-def certificates() -> Iterator[Path]:
-    """The server's certificate is for ``localhost``. ``other/ca.pem`` has not signed it."""
-    with tempfile.TemporaryDirectory() as name:
-        Path(name).chmod(0o755)
-        folder = Path(name) / "tls"
-        authority = Authority(folder)
-        Authority(folder / "other")
-        for server, user in (("mysql", "nobody"), ("postgres", "postgres")):
-            authority.issue(server, "localhost")
-            (folder / f"{server}.key").chmod(0o600)
-            if (owner := user_for(user)) is not None:
-                shutil.chown(folder / f"{server}.key", owner)
-        yield folder
-
-
-@pytest.fixture(scope="module")
-def mysql_with_tls(certificates: Path) -> Iterator[str]:
-    with own_mysql(f"--ssl-cert={certificates}/mysql.pem", f"--ssl-key={certificates}/mysql.key") as server:
-        install(relay_engine(server.url))
-        yield server.url
 
 
 def with_driver(url: str, driver: str, query: str = "") -> str:

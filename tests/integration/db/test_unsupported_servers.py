@@ -25,7 +25,7 @@ from pillarbox.errors import (
 from pillarbox.ops.doctor import Options, Verdict, examine
 from pillarbox.support.config import Config
 from services.waiting import wait_until
-from tests.integration.core.relay.outbox_harness import open_outbox_harness
+from tests.support.relay.outbox_harness import open_outbox_harness
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from pillarbox.effects import Effects
 from pillarbox.errors import ConfigError
 from pillarbox.support import test_mode
 from pillarbox.testing import OutboxRecorder
-from tests.integration.shop import on_drivers, unique_order_name
+from tests.support.outbox.shop import on_drivers, unique_order_name
 
 on_postgres_and_mysql = on_drivers("postgres-psycopg", "mysql-pymysql")
 WAIT = 30.0

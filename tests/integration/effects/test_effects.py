@@ -26,8 +26,8 @@ from pillarbox.errors import (
 )
 from pillarbox.ops.repair.effects import Decision, in_doubt, read_details, resolve
 from pillarbox.support import faultpoints
-from tests.integration.shop import Order, count_events, count_orders, on_drivers, unique_order_name
-from tests.payment_server import Bank, payment_server
+from tests.support.outbox.shop import Order, count_events, count_orders, on_drivers, unique_order_name
+from tests.support.servers.payment_server import Bank, payment_server
 
 on_all_databases = on_drivers(
     "sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql", "mariadb102-pymysql"

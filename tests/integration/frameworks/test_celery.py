@@ -24,8 +24,8 @@ from pillarbox.support.config.models import Config
 from pillarbox.wiring.brokers import list_database_brokers
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
-from tests.integration.frameworks.celery_worker import application
-from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
+from tests.support.frameworks.workers import installed_engine, log_work, logged_work, worker
+from tests.support.programs.celery_worker import application
 
 UNREACHABLE_BROKER = "amqp://127.0.0.1:1"
 
@@ -59,7 +59,7 @@ def check_tasks_in_worker(database, broker, backend, folder, publisher):
         described = commit(describe.s({1j}).set(**options))  # its queue does not exist yet
         with (
             relay_for(database, broker if publisher == "relay" else CeleryPublisher(app)).started(),
-            worker(folder, "-m", "tests.integration.frameworks.celery_worker", database, broker, backend),
+            worker(folder, "-m", "tests.support.programs.celery_worker", database, broker, backend),
         ):
             expected = {"routing_key": "routed", "priority": 3, "value": "{1j}", "limits": [60.5, None]}
             assert wait_for_result(described).items() >= {**expected, "inherited": False}.items()
@@ -94,7 +94,7 @@ def test_the_rpc_result_backend_works(mysql_url, rabbitmq_url, tmp_path):
             task_id = delay(session, app.tasks["double"], 4)
         with (
             relay_for(mysql_url, rabbitmq_url).started(),
-            worker(tmp_path, "-m", "tests.integration.frameworks.celery_worker", mysql_url, rabbitmq_url, "rpc://"),
+            worker(tmp_path, "-m", "tests.support.programs.celery_worker", mysql_url, rabbitmq_url, "rpc://"),
         ):
             wait_until(lambda: logged_work(engine) == ["4"], 60)
             assert app.AsyncResult(task_id).get(timeout=20) == 8

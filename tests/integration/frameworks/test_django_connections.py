@@ -5,9 +5,8 @@ from pathlib import Path
 import pytest
 
 from pillarbox.db.migrations.install import install
-from tests.integration.frameworks.test_django import Project
-from tests.integration.frameworks.test_django_packages import run_script
-from tests.paths import ROOT
+from tests.support.frameworks.django_example import Project, run_script
+from tests.support.paths import ROOT
 
 PRINT_ISOLATION_LEVELS = """
 from django.db import connection
@@ -51,7 +50,7 @@ from pillarbox.db.connections import network_timeouts
 from pillarbox.frameworks.django import Consumer
 from shop.models import Reservation
 from shop.orders import place_order
-from tests.silent_sockets import CLIENT_PORT_SQL, silence_server
+from tests.support.servers.silent_sockets import CLIENT_PORT_SQL, silence_server
 
 def silence():
     with connection.cursor() as cursor:

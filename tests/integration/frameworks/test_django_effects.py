@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, make_url, text
 
 from pillarbox import install
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 SETTINGS = """
 import pymysql

@@ -5,20 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.frameworks.serving import count
-from tests.integration.frameworks.test_django import Project, database
+from tests.support.frameworks.django_example import Project, database, run_script
+from tests.support.frameworks.serving import count
 
 
 def write_app(folder: Path, name: str, **modules: str) -> None:
     (folder / name).mkdir(exist_ok=True)
     for module, source in {"__init__": "", **modules}.items():
         (folder / name / f"{module}.py").write_text(textwrap.dedent(source))
-
-
-def run_script(project: Project, source: str) -> str:
-    """Run the code in one Django process, which can import the apps in the project's folder."""
-    setup = "import django; django.setup(); from django.core.management import call_command\n"
-    return project.run("-c", setup + textwrap.dedent(source))
 
 
 def test_events_of_all_tenants_are_published_with_the_app_in_tenant_apps(postgres_url: str, tmp_path: Path) -> None:

@@ -5,9 +5,9 @@ from pathlib import Path
 from sqlalchemy import NullPool, create_engine, make_url
 
 from services.access import fresh_database
-from tests.docs.guides import write_files
-from tests.integration.frameworks.serving import count
-from tests.integration.frameworks.test_django import Project, database
+from tests.support.docs.guides import write_files
+from tests.support.frameworks.django_example import Project, database
+from tests.support.frameworks.serving import count
 
 PAY_EACH_ORDER_TEN_TIMES = """
 import django

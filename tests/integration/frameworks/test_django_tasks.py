@@ -5,10 +5,9 @@ from pathlib import Path
 import django
 import pytest
 
-from tests.docs.guides import write_files
-from tests.integration.frameworks.serving import count
-from tests.integration.frameworks.test_django import Project
-from tests.integration.frameworks.test_django_packages import run_script
+from tests.support.docs.guides import write_files
+from tests.support.frameworks.django_example import Project, run_script
+from tests.support.frameworks.serving import count
 
 
 @pytest.mark.skipif(django.VERSION < (6, 0), reason="test_django.py runs the cases with the backport")

@@ -13,9 +13,9 @@ from sqlalchemy.orm import Session
 from pillarbox import Event, Outbox, errors, relay_for
 from pillarbox.frameworks.dramatiq import DramatiqPublisher, once, send
 from services.waiting import wait_until
-from tests.integration.frameworks.dramatiq_worker import actor_on
-from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
-from tests.state_query import DELIVERIES
+from tests.support.frameworks.workers import installed_engine, log_work, logged_work, worker
+from tests.support.outbox.state_query import DELIVERIES
+from tests.support.programs.dramatiq_worker import actor_on
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def drain_queue(broker):
 
 
 def test_a_kill_after_the_commit_and_a_retry_leave_one_effect_each(mysql_url, rabbitmq_url, tmp_path):
-    command = ("-m", "tests.integration.frameworks.dramatiq_worker", mysql_url, rabbitmq_url)
+    command = ("-m", "tests.support.programs.dramatiq_worker", mysql_url, rabbitmq_url)
     with installed_engine(mysql_url) as engine, relay_for(mysql_url, rabbitmq_url).started():
         reserve = actor_on(StubBroker(), engine)
         with Session(engine) as session:

@@ -22,10 +22,10 @@ from pillarbox.events.message import to_headers
 from pillarbox.frameworks.faststream import BrokerOutbox, once
 from pillarbox_lab.conformance.consumer_harness import make_message
 from services.waiting import wait_until
-from tests.integration.frameworks.faststream_worker import create_subscriber
-from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
-from tests.nats_server import Streams
-from tests.rabbitmq_broker import declare_durably
+from tests.support.frameworks.workers import installed_engine, log_work, logged_work, worker
+from tests.support.programs.faststream_worker import create_subscriber
+from tests.support.servers.nats_server import Streams
+from tests.support.servers.rabbitmq_broker import declare_durably
 
 pytestmark = pytest.mark.anyio
 
@@ -73,7 +73,7 @@ def test_a_kill_after_the_commit_and_a_failure_leave_one_effect_each(
     client, broker_url, source, postgres_url, tmp_path
 ):
     outbox = BrokerOutbox(create_subscriber(client, broker_url, source)[0])
-    command = ("-m", "tests.integration.frameworks.faststream_worker", client, postgres_url, broker_url, source)
+    command = ("-m", "tests.support.programs.faststream_worker", client, postgres_url, broker_url, source)
     with installed_engine(postgres_url) as engine:
         with Session(engine) as session, session.begin():
             for label in ("dies", "fails", "last"):

@@ -10,8 +10,8 @@ import httpx
 import pytest
 
 from services.waiting import wait_until
-from tests.integration.frameworks.serving import count, listening, process
-from tests.paths import ROOT, python_path
+from tests.support.frameworks.serving import count, listening, process
+from tests.support.paths import ROOT, python_path
 
 
 def process_options(example: str, folder: Path, **variables: str) -> dict[str, Any]:

@@ -10,9 +10,9 @@ from sqlalchemy import inspect, text
 from pillarbox import relay_for
 from pillarbox.errors import MissingDependencyError
 from services.waiting import wait_until
-from tests.docs.guides import write_files
-from tests.integration.frameworks.workers import ROOT, installed_engine, worker
-from tests.state_query import DELIVERIES
+from tests.support.docs.guides import write_files
+from tests.support.frameworks.workers import ROOT, installed_engine, worker
+from tests.support.outbox.state_query import DELIVERIES
 
 COMMANDS = {
     "celery": ("-m celery -A shop worker -c 1", "shop.place_order(7)"),

@@ -12,7 +12,7 @@ from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 from pillarbox_lab.sandboxes.reservations import reserve_name
 from pillarbox_lab.sandboxes.rocketmq_admin import create_topic, delete_topic, list_topics, parse_endpoints
 from services.rocketmq import RocketMQ
-from tests.integration.lab.test_real_servers import assert_expected_outcomes
+from tests.support.lab.outcomes import assert_expected_outcomes
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -28,8 +28,8 @@ from pillarbox_lab.ports import Address, free_port
 from services.access import read_settings
 from services.kafka import kafka_jars
 from services.layout import Layout, locked
-from tests.kafka_broker import KafkaBroker
-from tests.paths import ROOT
+from tests.support.paths import ROOT
+from tests.support.servers.kafka_broker import KafkaBroker
 
 EVENTS = 5
 

@@ -9,7 +9,7 @@ from services.access import read_settings
 from services.connect import Connect
 from services.layout import Layout
 from services.own_postgres import own_postgres
-from tests.integration.lab.test_real_servers import assert_expected_outcomes
+from tests.support.lab.outcomes import assert_expected_outcomes
 
 
 def test_events_whose_kafka_acknowledgements_are_lost_are_sent_again(mysql_url: str, kafka_url: str) -> None:

@@ -5,12 +5,13 @@ import pytest
 from pillarbox_lab.kafka.proxies import KafkaProxies
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
-from pillarbox_lab.model import CellKey, CellResult, Outcome, Planned, Run
+from pillarbox_lab.model import CellKey, CellResult, Outcome
 from pillarbox_lab.proxy import FaultProxy
 from services.access import read_settings
 from services.connect import Connect
 from services.layout import Layout
-from tests.kafka_broker import kafka_broker
+from tests.support.lab.outcomes import assert_expected_outcomes
+from tests.support.servers.kafka_broker import kafka_broker
 
 pytestmark = pytest.mark.timeout(200)
 
@@ -23,14 +24,6 @@ def run_cells(database: str, broker: str, *cells: str, rounds: int = 2) -> dict[
     )
     assert_expected_outcomes(run)
     return {str(cell.key): cell for cell in run.cells}
-
-
-def assert_expected_outcomes(run: Run) -> None:
-    """Assert that every planned cell ran without errors and had its expected outcome."""
-    planned = [cell for cell in run.cells if isinstance(cell.plan, Planned)]
-    assert planned
-    assert {str(cell.key): cell.error for cell in planned if cell.error} == {}
-    assert {str(cell.key): cell.surprises for cell in planned if cell.surprises} == {}
 
 
 def test_mysql_and_kafka_lose_events_after_commit_except_with_the_outbox(mysql_url: str, kafka_url: str) -> None:

@@ -7,42 +7,14 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka import KafkaError
 
-from pillarbox.brokers.kafka.client import ProducerKind
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unknown, Withheld
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import messages
-from tests.unit.brokers.test_kafka_outcomes import TOPIC, Answer, ScriptedClient, ScriptedProducer, fails
-
-
-class GaplessProducer(ScriptedProducer):
-    """A producer with one partition and one message per request. A failure is fatal and leaves the rest queued."""
-
-    def __init__(self, answer: Answer) -> None:
-        super().__init__(answer)
-        self.batches: list[list[bytes]] = []
-
-    def flush(self, timeout: float) -> int:
-        if self.stuck:
-            return len(self.queue)
-        self.batches.append([value for value, _ in self.queue])
-        while self.queue:
-            value, report = self.queue.pop(0)
-            failed = self.answer(value)
-            report(failed, _Report())
-            if failed is not None:
-                self.stuck = True
-                raise KafkaException(KafkaError(KafkaError._GAPLESS_GUARANTEE, "a gap", True))
-        return 0
-
-    def purge(self, in_flight: bool = True) -> None:
-        code = KafkaError._PURGE_INFLIGHT if in_flight else KafkaError._PURGE_QUEUE
-        queue, self.queue = self.queue, []
-        for _, report in queue:
-            report(KafkaError(code), _Report())
+from tests.support.brokers.scripted_kafka import TOPIC, ClientByKind, GaplessProducer, ScriptedProducer, fails, kinds
 
 
 class SilentProducer(GaplessProducer):
@@ -52,36 +24,9 @@ class SilentProducer(GaplessProducer):
         return len(self.queue)
 
 
-class _Report:
-    def partition(self) -> int:
-        return 0
-
-    def offset(self) -> int:
-        return 0
-
-
-class ClientByKind(ScriptedClient):
-    """A client that has a separate sequence of producers for each producer kind."""
-
-    def __init__(self, **producers: list[ScriptedProducer]) -> None:
-        super().__init__()
-        self.by_kind = {"metadata": [ScriptedProducer(lambda _: None)], **producers}
-
-    def producer(self, kind: ProducerKind = "metadata") -> Any:
-        return self.by_kind[kind][0]
-
-    def discard(self, kind: ProducerKind) -> None:
-        self.by_kind[kind].pop(0)
-        self.primed.clear()
-
-
 def publish(batch: list[Message], timeout: float = 5, **producers: list[ScriptedProducer]) -> list[Outcome]:
     url = parse_kafka_url("kafka://nowhere", timeout=timeout)
     return KafkaPublisher(url, timeout=timeout, client=ClientByKind(**producers)).publish(batch)
-
-
-def kinds(outcomes: list[Outcome]) -> list[type[Outcome]]:
-    return [type(outcome) for outcome in outcomes]
 
 
 def test_new_producer_gets_one_message_per_key_before_the_rest() -> None:

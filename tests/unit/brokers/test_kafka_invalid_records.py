@@ -8,7 +8,7 @@ from pillarbox.brokers.kafka.batch import KafkaBatch
 from pillarbox.brokers.kafka.client import KafkaClients
 from pillarbox.brokers.kafka.epochs import EpochSender
 from pillarbox.brokers.kafka.url import parse_kafka_url
-from tests.unit.core.relay.deliveries import MESSAGE
+from tests.support.relay.deliveries import MESSAGE
 
 
 def test_isolation_continues_in_the_next_call_after_a_timeout() -> None:

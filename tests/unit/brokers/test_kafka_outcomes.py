@@ -2,103 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
-from pillarbox.brokers.kafka.client import KafkaClients, ProducerKind
 from pillarbox.brokers.kafka.errors import classify_error
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.topics import TopicCache
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import message, messages
-
-TOPIC = Topic("things")
-Answer = Callable[[bytes], KafkaError | None]
-
-
-class ScriptedProducer:
-    """Queues messages and, at the next flush, reports each one with the error that ``answer`` returns."""
-
-    def __init__(self, answer: Answer, isrs: int = 3) -> None:
-        self.answer = answer
-        self.isrs = isrs
-        self.queue: list[tuple[bytes, Any]] = []
-        self.sent: list[bytes] = []
-        self.stuck = False
-
-    def __len__(self) -> int:
-        return len(self.queue)
-
-    def produce(self, topic: str, value: bytes, key: str | None, partition: int, report: Any, *rest: object) -> None:
-        self.queue.append((value, report))
-
-    def flush(self, timeout: float) -> int:
-        queue, self.queue = ([], self.queue) if self.stuck else (self.queue, [])
-        for value, report in queue:
-            self.sent.append(value)
-            report(self.answer(value), SimpleNamespace(partition=lambda: 0, offset=lambda: len(self.sent)))
-        return len(self.queue)
-
-    def poll(self, timeout: float) -> int:
-        return 0
-
-    def purge(self, in_flight: bool = True) -> None:
-        self.stuck = False
-        self.answer = lambda value: KafkaError(KafkaError._PURGE_INFLIGHT)
-
-    def list_topics(self, name: str, timeout: float) -> Any:
-        partition = SimpleNamespace(leader=1, isrs=list(range(self.isrs)), replicas=[0, 1, 2])
-        return SimpleNamespace(cluster_id="test", topics={name: SimpleNamespace(error=None, partitions={0: partition})})
-
-
-class ScriptedClient(KafkaClients):
-    """Returns the given producers in order and then repeats the last one. ``min.insync.replicas`` is 2."""
-
-    def __init__(self, *producers: ScriptedProducer) -> None:
-        super().__init__(parse_kafka_url("kafka://nowhere", timeout=5))
-        self.min_in_sync = "2"
-        self.remaining = list(producers)
-        self.created: dict[str, ScriptedProducer] = {}
-        self.metadata_producers = producers[:1]  # for metadata
-
-    def producer(self, kind: ProducerKind = "metadata") -> Any:
-        if kind == "metadata":
-            return self.metadata_producers[0]
-        if kind not in self.created:
-            self.created[kind] = self.remaining.pop(0) if len(self.remaining) > 1 else self.remaining[0]
-            self.metadata_producers = (self.created[kind],)
-        return self.created[kind]
-
-    def discard(self, kind: ProducerKind) -> None:
-        self.created.pop(kind, None)
-
-    def admin(self) -> Any:
-        def result(timeout: float) -> dict[str, SimpleNamespace]:
-            return {"min.insync.replicas": SimpleNamespace(value=self.min_in_sync)}
-
-        return SimpleNamespace(
-            describe_configs=lambda resources, request_timeout: {
-                resource: SimpleNamespace(result=result) for resource in resources
-            }
-        )
+from tests.support.brokers.scripted_kafka import TOPIC, ScriptedClient, ScriptedProducer, fails
 
 
 def publish(batch: list[Message], *producers: ScriptedProducer) -> list[Outcome]:
     return KafkaPublisher(
         parse_kafka_url("kafka://nowhere", timeout=5), timeout=5, client=ScriptedClient(*producers)
     ).publish(batch)
-
-
-def fails(code: int, *bodies: bytes) -> Answer:
-    return lambda value: KafkaError(code) if not bodies or value in bodies else None
 
 
 def test_only_the_failed_messages_of_a_batch_are_rejected() -> None:

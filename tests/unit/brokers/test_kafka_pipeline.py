@@ -14,8 +14,7 @@ from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Confirmed, InFlightBatch, Outcome, Rejected, Unknown, Withheld
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import messages
-from tests.unit.brokers.test_kafka_epochs import ClientByKind, GaplessProducer, kinds
-from tests.unit.brokers.test_kafka_outcomes import TOPIC, fails
+from tests.support.brokers.scripted_kafka import TOPIC, ClientByKind, GaplessProducer, fails, kinds
 
 LARGE = fails(KafkaError.MSG_SIZE_TOO_LARGE, b"large")
 

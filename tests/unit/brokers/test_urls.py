@@ -14,7 +14,7 @@ from pillarbox.brokers.rabbitmq.publisher import RabbitPublisher
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.brokers.registry import make_publisher, open_publisher, registered_schemes, scheme_of
 from pillarbox.errors import InvalidUrlError, MissingDependencyError
-from tests.certificates import Authority
+from tests.support.servers.certificates import Authority
 
 
 def test_PB_002_an_unknown_scheme_lists_the_known_ones() -> None:

@@ -14,7 +14,7 @@ from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.errors import InvalidUrlError, KafkaConnectUnavailableError
 from pillarbox.ops.debezium.connect import ConnectClient
-from tests.certificates import Authority
+from tests.support.servers.certificates import Authority
 
 
 def parse(url: str) -> object:

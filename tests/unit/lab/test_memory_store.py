@@ -26,7 +26,7 @@ from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
-from tests.fake_clock import FakeClock
+from tests.support.fake_clock import FakeClock
 
 OCCURRED_AT = datetime(2026, 1, 1, tzinfo=UTC)
 

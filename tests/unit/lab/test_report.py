@@ -47,7 +47,7 @@ from pillarbox_lab.report.timeline import entries_for_event
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.verdict import OUTCOME_NAMES, judge
 from pillarbox_lab.windows import WINDOWS
-from tests.unit.lab.samples import (
+from tests.support.lab.samples import (
     HOSTILE_EVENT_ID,
     RUN_FACTS,
     ghost_cell,

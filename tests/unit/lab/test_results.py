@@ -18,7 +18,7 @@ from pillarbox_lab.matrix.run import rerun_command
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import CellKey, CellResult, NotVisible, Run
 from pillarbox_lab.results import to_json
-from tests.unit.lab.samples import RUN_FACTS, ghost_cell, sample_run
+from tests.support.lab.samples import RUN_FACTS, ghost_cell, sample_run
 
 NUMBERS = st.integers() | st.floats(allow_nan=False)
 TEXT = st.text(st.characters(exclude_categories=()))  # includes lone surrogates

@@ -16,7 +16,7 @@ from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerError, InvalidUrlError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
-from tests.conformance.test_database_broker import DatabaseUnderTest
+from tests.support.brokers.database import DatabaseUnderTest
 
 
 @pytest.fixture

@@ -5,9 +5,8 @@ is applied twice, and the consumer recovers without a restart.
 """
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -24,51 +23,18 @@ from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, InvalidConsumerError, TablesMissingError
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, crash_at, write_effect
-from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_in_memory import InMemory
-from tests.deadlines import FOREVER
+from tests.support.brokers.memory import InMemory
+from tests.support.consumer.proxied_database import ProxiedDatabase, insert_effect_row
+from tests.support.consumer.proxied_database import database_name as database_name
+from tests.support.consumer.proxied_database import direct as direct
+from tests.support.consumer.proxied_database import proxied as proxied
+from tests.support.consumer.proxied_database import short_outage_backoff as short_outage_backoff
+from tests.support.deadlines import FOREVER
 
 pytestmark = pytest.mark.matrix("each_case")
 
 QUICK_RETRY = RetryPolicy(base=0.01, cap=0.02, max_attempts=3)
-
-
-@dataclass
-class ProxiedDatabase:
-    """A consumer's engine that connects through a fault proxy, and a harness that connects directly."""
-
-    harness: ConsumerHarness
-    proxy: FaultProxy
-    engine: Engine
-
-    def consumer(self, **changes: Any) -> Consumer:
-        return self.harness.recording_consumer(database=self.engine, **changes)
-
-
-@pytest.fixture(scope="module", params=["postgres", "mysql"])
-def database_name(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
-
-
-@pytest.fixture(scope="module")
-def direct(
-    request: pytest.FixtureRequest, database_name: str, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Engine]:
-    """Yield an engine without a proxy. The tests share its database and use distinct consumer names."""
-    with shared_database(request, database_name, tmp_path_factory) as engine:
-        yield engine
-
-
-@pytest.fixture
-def proxied(direct: Engine) -> Iterator[ProxiedDatabase]:
-    with FaultProxy(direct.url.host or "", direct.url.port or 0) as proxy:
-        engine = create_engine(
-            direct.url.set(host="127.0.0.1", port=proxy.port), connect_args={"connect_timeout": 1}, pool_size=1
-        )
-        yield ProxiedDatabase(ConsumerHarness(InMemory(), direct), proxy, engine)
-        engine.dispose()
 
 
 def write_and_swallow(session: Session, event_id: str, note: str) -> None:
@@ -82,11 +48,6 @@ def end_connection(direct: Engine, session: Session) -> None:
     session_id = session.scalar(text("SELECT CONNECTION_ID()" if is_mysql else "SELECT pg_backend_pid()"))
     with direct.connect() as admin:
         admin.execute(text(f"KILL {session_id}" if is_mysql else f"SELECT pg_terminate_backend({session_id}, 30000)"))
-
-
-@pytest.fixture(autouse=True)
-def _short_outage_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.support.config.retry.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1))
 
 
 def test_outage_between_events_does_not_count_as_an_attempt(proxied: ProxiedDatabase) -> None:
@@ -349,10 +310,6 @@ def test_deadlock_is_retried_without_counting_an_attempt(proxied: ProxiedDatabas
         running.wait_until(lambda: sum(consumer.stats.applied for consumer in consumers) >= 2, 20)
     assert len(runs) > 2
     assert sum(consumer.stats.retried + consumer.stats.dead for consumer in consumers) == 0
-
-
-def insert_effect_row(connection: Any, name: str) -> None:
-    connection.exec_driver_sql(f"INSERT INTO conformance_effect (event_id, note) VALUES ('{name}', '')")
 
 
 # Startup and transaction control

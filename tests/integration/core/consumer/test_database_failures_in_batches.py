@@ -10,14 +10,11 @@ from pillarbox import Received, RetryPolicy
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, crash_at, write_effect
-from tests.integration.core.consumer import test_database_failures as test_database_trouble
-from tests.integration.core.consumer.test_database_failures import ProxiedDatabase, insert_effect_row
-
-# Shared fixtures
-database_name = test_database_trouble.database_name
-direct = test_database_trouble.direct
-proxied = test_database_trouble.proxied
-_short_outage_backoff = test_database_trouble._short_outage_backoff
+from tests.support.consumer.proxied_database import ProxiedDatabase, insert_effect_row
+from tests.support.consumer.proxied_database import database_name as database_name
+from tests.support.consumer.proxied_database import direct as direct
+from tests.support.consumer.proxied_database import proxied as proxied
+from tests.support.consumer.proxied_database import short_outage_backoff as short_outage_backoff
 
 
 def test_connection_that_broke_while_it_was_idle_counts_no_attempt(proxied: ProxiedDatabase) -> None:

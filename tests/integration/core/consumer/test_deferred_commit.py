@@ -15,16 +15,9 @@ from pillarbox import AsyncOutbox, Event, Inbox, Outbox, Received
 from pillarbox.core.consumer.handling.once import OnceHandler
 from pillarbox_lab.conformance.consumer_harness import Thing, effect, unique_names, write_effect
 from services.access import unique
-from tests.integration.core.consumer import any_driver
-from tests.integration.core.consumer.any_driver import Service
-from tests.integration.core.consumer.notes import (
-    Note,
-    on_async_drivers,
-    on_main_drivers,
-    on_sync_drivers,
-    on_sync_servers,
-    save,
-)
+from tests.support.consumer import any_driver
+from tests.support.consumer.any_driver import Service
+from tests.support.consumer.notes import Note, on_async_drivers, on_main_drivers, on_sync_drivers, on_sync_servers, save
 
 driver, database, service = any_driver.driver, any_driver.database, any_driver.service
 

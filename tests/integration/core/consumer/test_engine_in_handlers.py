@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, event, text
 
-from tests.integration.core.consumer import any_driver
-from tests.integration.core.consumer.any_driver import Service
+from tests.support.consumer import any_driver
+from tests.support.consumer.any_driver import Service
 
 driver, database, service = any_driver.driver, any_driver.database, any_driver.service
 

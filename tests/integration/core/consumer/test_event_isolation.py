@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Received
 from pillarbox_lab.conformance.consumer_harness import Thing
-from tests.integration.core.consumer.deployments import (
+from tests.support.consumer.deployments import (
     on_both_databases,
     on_three_brokers,
     open_harness,

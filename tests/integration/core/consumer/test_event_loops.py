@@ -18,8 +18,8 @@ from pillarbox import (
 )
 from pillarbox_lab.conformance.consumer_harness import WAIT
 from services.waiting import wait_until
-from tests.deadlines import FOREVER
-from tests.integration.core.consumer.deployments import make_engine, on_both_databases, on_three_brokers, open_harness
+from tests.support.consumer.deployments import make_engine, on_both_databases, on_three_brokers, open_harness
+from tests.support.deadlines import FOREVER
 
 pytestmark = on_both_databases
 

@@ -19,22 +19,15 @@ from pillarbox.ops.debezium.connect import ConnectClient, Connector
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from services.access import bootstrap_of
 from services.own_connect import kafka_connect
-from tests.acceptance.conftest import inline as inline
-from tests.acceptance.processes import Inline
-from tests.conformance.shared_database import shared_database
-from tests.integration.core.consumer.commands import run_command
-from tests.integration.core.consumer.test_other_producers import (
-    TYPE,
-    collect,
-    consume,
-    on_kafka,
-    on_rabbitmq,
-    replay_all,
-)
-from tests.integration.core.consumer.test_untrusted_headers import BODY, RawKafka, RawNats, RawRabbit
-from tests.integration.core.consumer.test_untrusted_headers import broker as broker
-from tests.integration.ops.debezium.harness import open_debezium_harness
-from tests.rabbitmq_broker import queue_name
+from tests.support.brokers.raw_messages import BODY, RawKafka, RawNats, RawRabbit
+from tests.support.brokers.raw_messages import broker as broker
+from tests.support.cli.fixtures import inline as inline
+from tests.support.cli.processes import Inline
+from tests.support.consumer.commands import run_command
+from tests.support.consumer.other_producers import TYPE, collect, consume, on_kafka, on_rabbitmq, replay_all
+from tests.support.consumer.shared_database import shared_database
+from tests.support.ops.debezium import open_debezium_harness
+from tests.support.servers.rabbitmq_broker import queue_name
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from pillarbox import Received, RetryPolicy, install
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from services.own_postgres import own_postgres
-from tests.conformance.test_consumer_in_memory import InMemory
+from tests.support.brokers.memory import InMemory
 
 
 def is_outage(engine: Engine, *statements: str, wrap: Callable[[Exception], Exception] = lambda error: error) -> bool:

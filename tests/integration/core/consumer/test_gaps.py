@@ -26,10 +26,10 @@ from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 from services.access import bootstrap_of, unique
 from services.waiting import wait_until
-from tests.any_broker import open_broker
-from tests.broker_retention import delete_stored_messages
-from tests.nats_server import Streams, own_nats
-from tests.rabbitmq_management import with_api
+from tests.support.brokers.any_broker import open_broker
+from tests.support.brokers.retention import delete_stored_messages
+from tests.support.servers.nats_server import Streams, own_nats
+from tests.support.servers.rabbitmq_management import with_api
 
 CAUSE = "consumer-missed-events"
 

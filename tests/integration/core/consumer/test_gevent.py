@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.integration.core.consumer.deployments import on_both_databases
+from tests.support.consumer.deployments import on_both_databases
 
 pytest.importorskip("gevent")
 

@@ -21,16 +21,9 @@ from pillarbox.errors import PillarboxWarning
 from pillarbox.testing import OutboxRecorder
 from pillarbox_lab.conformance.consumer_harness import Thing, effect, write_effect
 from services.access import unique
-from tests.integration.core.consumer import any_driver
-from tests.integration.core.consumer.any_driver import Service
-from tests.integration.core.consumer.notes import (
-    SYNC_DRIVERS,
-    Note,
-    on_async_drivers,
-    on_main_drivers,
-    on_sync_drivers,
-    save,
-)
+from tests.support.consumer import any_driver
+from tests.support.consumer.any_driver import Service
+from tests.support.consumer.notes import SYNC_DRIVERS, Note, on_async_drivers, on_main_drivers, on_sync_drivers, save
 
 driver, database, service = any_driver.driver, any_driver.database, any_driver.service
 

@@ -12,8 +12,8 @@ from sqlalchemy.orm import Session
 from pillarbox import Received
 from pillarbox_lab.conformance.consumer_control import HandlerClock
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_in_memory import InMemory
+from tests.support.brokers.memory import InMemory
+from tests.support.consumer.shared_database import shared_database
 
 pytestmark = pytest.mark.matrix("each_case")
 

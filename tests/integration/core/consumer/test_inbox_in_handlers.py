@@ -11,8 +11,8 @@ from pillarbox import AsyncInbox, FailedEvent, Inbox, Received
 from pillarbox.core.consumer.handling.once import OnceHandler
 from pillarbox_lab.conformance.consumer_harness import Thing, write_effect
 from services.access import unique
-from tests.integration.core.consumer import any_driver
-from tests.integration.core.consumer.any_driver import Service
+from tests.support.consumer import any_driver
+from tests.support.consumer.any_driver import Service
 
 driver, database, service = any_driver.driver, any_driver.database, any_driver.service
 

@@ -18,8 +18,8 @@ from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.parking.failure_handling import QUICK_CONFLICT_RETRIES
 from pillarbox.core.inbox.deduplication_sql import insert_record
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, write_effect
-from tests.integration.core.consumer import any_driver
-from tests.integration.core.consumer.any_driver import Service
+from tests.support.consumer import any_driver
+from tests.support.consumer.any_driver import Service
 
 driver, database, service = any_driver.driver, any_driver.database, any_driver.service
 

@@ -20,8 +20,8 @@ from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from services.access import unique
 from services.waiting import wait_until
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.services_fixtures import MakeTopic
+from tests.support.brokers.kafka import Kafka
+from tests.support.plugins.services_fixtures import MakeTopic
 
 QUICK_GROUP = {"config": {"session.timeout.ms": 6000, "heartbeat.interval.ms": 500, "max.poll.interval.ms": 6000}}
 STABLE_GROUP = {"config": {"session.timeout.ms": 45_000, "heartbeat.interval.ms": 500}}

@@ -23,10 +23,10 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from pillarbox_lab.conformance.source_harness import SourceHarness
 from services.waiting import wait_until
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.deadlines import FOREVER
-from tests.kafka_broker import KafkaBroker
-from tests.services_fixtures import MakeTopic
+from tests.support.brokers.kafka import Kafka
+from tests.support.deadlines import FOREVER
+from tests.support.plugins.services_fixtures import MakeTopic
+from tests.support.servers.kafka_broker import KafkaBroker
 
 STABLE_SESSION = {"session.timeout.ms": 45_000, "heartbeat.interval.ms": 300}
 """A member keeps its partitions even if its process stalls for several seconds."""

@@ -12,9 +12,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.services_fixtures import MakeTopic
+from tests.support.brokers.kafka import Kafka
+from tests.support.consumer.shared_database import shared_database
+from tests.support.plugins.services_fixtures import MakeTopic
 
 EVENTS, KEYS = 400, 20
 WAIT = 60

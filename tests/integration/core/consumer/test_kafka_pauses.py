@@ -7,8 +7,8 @@ from confluent_kafka.admin import AdminClient
 from pillarbox.brokers.kafka.source import KafkaSource, MessageBuffer
 from pillarbox_lab.conformance.source_harness import SourceHarness
 from services.waiting import wait_until
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.services_fixtures import MakeTopic
+from tests.support.brokers.kafka import Kafka
+from tests.support.plugins.services_fixtures import MakeTopic
 
 
 def test_paused_partition_is_read_again_after_it_is_revoked_and_reassigned(

@@ -14,9 +14,9 @@ from pillarbox import Received
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.deadlines import FOREVER
-from tests.services_fixtures import MakeTopic
+from tests.support.brokers.kafka import Kafka
+from tests.support.deadlines import FOREVER
+from tests.support.plugins.services_fixtures import MakeTopic
 
 CONSUMERS = {
     "sync": """

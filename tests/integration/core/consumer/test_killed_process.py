@@ -15,8 +15,8 @@ from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from services.waiting import wait_until
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.rabbitmq_broker import queue_name
+from tests.support.brokers.rabbitmq import Rabbit
+from tests.support.servers.rabbitmq_broker import queue_name
 
 MODULE = """
     import time, os

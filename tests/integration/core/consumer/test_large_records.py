@@ -7,9 +7,9 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.services_fixtures import MakeTopic
+from tests.support.brokers.kafka import Kafka
+from tests.support.brokers.rabbitmq import Rabbit
+from tests.support.plugins.services_fixtures import MakeTopic
 
 LARGE = bytes(range(256)) * 40 * 1024  # 10 MiB
 

@@ -10,8 +10,8 @@ from pillarbox import Received, RetryPolicy, install
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from pillarbox_lab.proxy import FaultProxy
-from tests.any_broker import open_broker
-from tests.deadlines import FOREVER
+from tests.support.brokers.any_broker import open_broker
+from tests.support.deadlines import FOREVER
 
 
 @pytest.mark.parametrize("broker", ["redis", pytest.param("kafka", marks=pytest.mark.long)])

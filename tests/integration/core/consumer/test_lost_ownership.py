@@ -19,10 +19,10 @@ from pillarbox.events.types import event_type
 from pillarbox.support import faultpoints
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from pillarbox_lab.conformance.consumer_parking import failing_consumer
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_in_memory import InMemory
-from tests.deadlines import FOREVER
-from tests.fake_clock import FakeClock
+from tests.support.brokers.memory import InMemory
+from tests.support.consumer.shared_database import shared_database
+from tests.support.deadlines import FOREVER
+from tests.support.fake_clock import FakeClock
 
 
 @pytest.fixture

@@ -28,8 +28,8 @@ from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, Sourc
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, make_message, write_effect
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
-from tests.conformance.test_consumer_nats import Nats
-from tests.nats_server import OwnNats, own_nats
+from tests.support.brokers.nats import Nats
+from tests.support.servers.nats_server import OwnNats, own_nats
 
 WAIT = 20
 

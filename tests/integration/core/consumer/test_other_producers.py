@@ -14,24 +14,21 @@ from cloudevents.core.v1.event import CloudEvent
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, ForeignMessage, ParsedMessage, Received
+from pillarbox import ForeignMessage, ParsedMessage, Received
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.repair.actions import ConsumerSnapshot, replay_first
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from services import connect, maven
 from services.access import bootstrap_of
 from services.layout import Layout
-from tests.conformance.shared_database import shared_database
-from tests.integration.core.consumer.test_untrusted_headers import RawKafka, RawRabbit
-from tests.integration.core.consumer.test_untrusted_headers import broker as broker
-from tests.rabbitmq_broker import queue_name
+from tests.support.brokers.raw_messages import RawKafka, RawRabbit
+from tests.support.brokers.raw_messages import broker as broker
+from tests.support.consumer.other_producers import TYPE, collect, consume, on_kafka, on_rabbitmq, replay_all
+from tests.support.consumer.shared_database import shared_database
+from tests.support.servers.rabbitmq_broker import queue_name
 
-TYPE = "thing.happened"
 TIME = datetime(2026, 1, 1, tzinfo=UTC)
 SPRING_VERSION = "3.2.5"
-
-on_rabbitmq = pytest.mark.parametrize("broker", ["rabbitmq"], indirect=True)
-on_kafka = pytest.mark.parametrize("broker", ["kafka"], indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -45,29 +42,8 @@ def harness(broker: Any, database: Engine) -> ConsumerHarness:
     return ConsumerHarness(broker, database)
 
 
-def collect(consumer: Consumer) -> list[Received[Thing]]:
-    events = []
-
-    @consumer.on(TYPE)
-    def handle(event: Received[Thing]) -> None:
-        events.append(event)
-
-    return events
-
-
 def producer_ids(event_ids: list[str]) -> list[str]:
     return [event_id.partition("~")[0] for event_id in event_ids]
-
-
-def consume(harness: ConsumerHarness, consumer: Consumer, messages: int) -> None:
-    with consumer.start() as running:
-        harness.wait_until_finished(running, consumer, messages)
-
-
-def replay_all(harness: ConsumerHarness, consumer: Consumer) -> None:
-    harness.act(consumer, "replay", *sorted(letter.event_id for letter in harness.dead_letters(consumer)))
-    with consumer.start() as running:
-        running.wait_until(lambda: not harness.hold_due_at(consumer), WAIT)
 
 
 def send_cloudevent(broker: Any, source: str, event: CloudEvent, mode: str) -> None:

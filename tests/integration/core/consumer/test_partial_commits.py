@@ -22,8 +22,8 @@ from pillarbox.core.retention.inbox_selection import read_page
 from pillarbox.ops.queries import inbox as inbox_queries
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, write_effect
 from services.access import unique
-from tests.integration.core.consumer import any_driver
-from tests.integration.core.consumer.any_driver import Service
+from tests.support.consumer import any_driver
+from tests.support.consumer.any_driver import Service
 
 driver, database, service = any_driver.driver, any_driver.database, any_driver.service
 

@@ -14,9 +14,9 @@ from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids
-from tests.conformance.test_consumer_nats import Nats
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.deadlines import FOREVER
+from tests.support.brokers.nats import Nats
+from tests.support.brokers.rabbitmq import Rabbit
+from tests.support.deadlines import FOREVER
 
 
 @pytest.fixture(params=["rabbitmq", "nats"])

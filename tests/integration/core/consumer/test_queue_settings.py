@@ -24,14 +24,14 @@ from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
-from tests.conformance.test_consumer_nats import Nats
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.conformance.test_sqs import Sqs
-from tests.integration.core.consumer.commands import run_command
-from tests.own_rabbitmq import own_rabbitmq
-from tests.paths import ROOT
-from tests.rabbitmq_broker import queue_name
-from tests.rabbitmq_management import Management, management_address, with_api, without_limit_check
+from tests.support.brokers.nats import Nats
+from tests.support.brokers.rabbitmq import Rabbit
+from tests.support.brokers.sqs import Sqs
+from tests.support.consumer.commands import run_command
+from tests.support.paths import ROOT
+from tests.support.servers.own_rabbitmq import own_rabbitmq
+from tests.support.servers.rabbitmq_broker import queue_name
+from tests.support.servers.rabbitmq_management import Management, management_address, with_api, without_limit_check
 
 
 @pytest.fixture

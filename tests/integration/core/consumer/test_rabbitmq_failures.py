@@ -17,8 +17,8 @@ from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from pillarbox_lab.proxy import FaultProxy
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.rabbitmq_broker import queue_name
+from tests.support.brokers.rabbitmq import Rabbit
+from tests.support.servers.rabbitmq_broker import queue_name
 
 
 @dataclass

@@ -15,8 +15,8 @@ from pillarbox import Consumer, Received
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.rabbitmq_management import without_limit_check
+from tests.support.brokers.rabbitmq import Rabbit
+from tests.support.servers.rabbitmq_management import without_limit_check
 
 KEYS, EVENTS = 5, 200
 

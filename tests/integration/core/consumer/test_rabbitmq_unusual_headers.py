@@ -7,8 +7,8 @@ from pika import BasicProperties
 
 from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.rabbitmq_broker import queue_name
+from tests.support.brokers.rabbitmq import Rabbit
+from tests.support.servers.rabbitmq_broker import queue_name
 
 INVALID_UTF8 = b"\xff\xfe"
 

@@ -19,9 +19,9 @@ from pillarbox.ops.telemetry import consumer as endpoints
 from pillarbox.ops.telemetry.server import ListenAddress
 from pillarbox_lab.proxy import FaultProxy
 from services.access import unique
-from tests.acceptance.shop import Shop
-from tests.kafka_broker import KafkaBroker
-from tests.nats_server import Streams
+from tests.support.cli.shop import Shop
+from tests.support.servers.kafka_broker import KafkaBroker
+from tests.support.servers.nats_server import Streams
 
 
 @contextmanager

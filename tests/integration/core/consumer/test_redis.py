@@ -20,10 +20,10 @@ from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids
 from pillarbox_lab.soak import SoakOptions, run_soak
 from pillarbox_lab.soak.report import render_markdown
 from services.waiting import wait_until
-from tests.conformance.test_redis import Redis
-from tests.deadlines import FOREVER
-from tests.docs.guides import GUIDES
-from tests.redis_server import OwnRedis, own_redis
+from tests.support.brokers.redis import Redis
+from tests.support.deadlines import FOREVER
+from tests.support.docs.guides import GUIDES
+from tests.support.servers.redis_server import OwnRedis, own_redis
 
 pytestmark = pytest.mark.usefixtures("redis_url")  # The tests start their own servers, from the same download.
 

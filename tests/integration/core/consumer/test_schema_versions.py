@@ -18,7 +18,7 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import NewerSchemaVersionError
 from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, to_consumer_arguments
 from services.waiting import wait_until
-from tests.services_fixtures import MakeTopic
+from tests.support.plugins.services_fixtures import MakeTopic
 
 WAIT = 60.0
 

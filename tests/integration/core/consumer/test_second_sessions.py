@@ -20,9 +20,9 @@ from pillarbox import Consumer, Event, Outbox, PillarboxError, Received
 from pillarbox.errors import PillarboxWarning
 from pillarbox.testing import OutboxRecorder
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, write_effect
-from tests.integration.core.consumer import any_driver
-from tests.integration.core.consumer.any_driver import Service
-from tests.integration.core.consumer.notes import Note, on_async_drivers, on_sync_servers, save
+from tests.support.consumer import any_driver
+from tests.support.consumer.any_driver import Service
+from tests.support.consumer.notes import Note, on_async_drivers, on_sync_servers, save
 
 driver, database, service = any_driver.driver, any_driver.database, any_driver.service
 

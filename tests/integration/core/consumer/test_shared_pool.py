@@ -5,8 +5,8 @@ from sqlalchemy import create_engine
 
 from pillarbox import install
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
-from tests.conformance.test_consumer_in_memory import InMemory
-from tests.deadlines import FOREVER
+from tests.support.brokers.memory import InMemory
+from tests.support.deadlines import FOREVER
 
 
 def test_consumers_with_more_workers_than_the_pool_has_connections_all_make_progress(

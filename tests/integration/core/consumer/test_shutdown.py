@@ -14,9 +14,9 @@ from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_hold
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from services.waiting import wait_until
-from tests.conformance.test_database_broker import DatabaseUnderTest
-from tests.deadlines import FOREVER
-from tests.matrix import MAIN_DATABASES
+from tests.support.brokers.database import DatabaseUnderTest
+from tests.support.deadlines import FOREVER
+from tests.support.plugins.matrix import MAIN_DATABASES
 
 
 @pytest.fixture

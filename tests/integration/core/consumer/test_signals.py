@@ -13,8 +13,8 @@ from sqlalchemy import text
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
-from tests.conformance.test_database_broker import DatabaseUnderTest
-from tests.deadlines import FOREVER
+from tests.support.brokers.database import DatabaseUnderTest
+from tests.support.deadlines import FOREVER
 
 SCRIPT = """
     import signal, time

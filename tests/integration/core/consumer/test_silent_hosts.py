@@ -19,10 +19,10 @@ from pillarbox.db.connections import network_timeouts
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, write_effect
 from pillarbox_lab.proxy import FaultProxy
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_in_memory import InMemory
-from tests.own_pgbouncer import own_pgbouncer
-from tests.silent_sockets import CLIENT_PORT_SQL, find_socket, silence_client, silence_server
+from tests.support.brokers.memory import InMemory
+from tests.support.consumer.shared_database import shared_database
+from tests.support.servers.own_pgbouncer import own_pgbouncer
+from tests.support.servers.silent_sockets import CLIENT_PORT_SQL, find_socket, silence_client, silence_server
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's socket options")
 

@@ -8,7 +8,7 @@ import pytest
 from pillarbox import Received, RetryPolicy, install
 from pillarbox.db.connections.engines import sqlite_engine
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
-from tests.conformance.test_consumer_in_memory import InMemory
+from tests.support.brokers.memory import InMemory
 
 
 def test_a_failure_counts_as_an_attempt_although_the_consumer_had_to_wait_for_the_write_lock(

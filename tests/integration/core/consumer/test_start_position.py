@@ -20,8 +20,8 @@ from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from services.access import bootstrap_of, unique
 from services.waiting import wait_until
-from tests.any_broker import open_broker
-from tests.conformance.test_consumer_in_memory import InMemory
+from tests.support.brokers.any_broker import open_broker
+from tests.support.brokers.memory import InMemory
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from sqlalchemy import NullPool, create_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Received, relay_for
-from tests.acceptance.shop import Shop, parked_event
+from tests.support.cli.shop import Shop, parked_event
 
 
 @pytest.mark.parametrize("kind", ["transaction", "no transaction", "batch"])

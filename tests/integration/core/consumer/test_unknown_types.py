@@ -27,9 +27,9 @@ from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from services.access import unique
 from services.waiting import wait_until
-from tests.conformance.test_database_broker import DatabaseUnderTest
-from tests.deadlines import FOREVER
-from tests.integration.core.consumer.commands import run_command
+from tests.support.brokers.database import DatabaseUnderTest
+from tests.support.consumer.commands import run_command
+from tests.support.deadlines import FOREVER
 
 YESTERDAY = datetime.now(UTC) - timedelta(days=1)
 

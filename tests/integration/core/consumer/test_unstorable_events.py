@@ -10,7 +10,7 @@ from pillarbox import Received, install
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from services.access import unique
-from tests.conformance.test_consumer_in_memory import InMemory
+from tests.support.brokers.memory import InMemory
 
 
 def levels_of_parking_problems(caplog: pytest.LogCaptureFixture) -> set[str]:

@@ -9,9 +9,9 @@ from pillarbox import Consumer, Received, install
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing
 from services.waiting import wait_until
-from tests.any_broker import open_broker
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.conformance.test_database_broker import DatabaseUnderTest
+from tests.support.brokers.any_broker import open_broker
+from tests.support.brokers.database import DatabaseUnderTest
+from tests.support.brokers.rabbitmq import Rabbit
 
 SECONDS = 900
 

@@ -35,10 +35,10 @@ from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.error_reporting import format_traceback
 from pillarbox.errors import ConfigError, ConsumerError, RetryLaterError, WebhookFailedError
 from services.waiting import wait_until
-from tests.certificates import Authority
-from tests.deadlines import FOREVER
-from tests.integration.frameworks.test_django import Project
-from tests.webhook_server import SECRET, TOKEN, Request, WebhookServer, webhook_server
+from tests.support.deadlines import FOREVER
+from tests.support.frameworks.django_example import Project
+from tests.support.servers.certificates import Authority
+from tests.support.servers.webhook_server import SECRET, TOKEN, Request, WebhookServer, webhook_server
 
 NEW_SECRET = "whsec_" + base64.b64encode(b"n" * 32).decode()
 FORGED = b'{"type":"refund.approved","data":{"cents":999999}}'

@@ -1,1 +1,1 @@
-from tests.integration.shop_fixtures import async_engine, engine, reader, shops  # noqa: F401
+from tests.support.outbox.shop_fixtures import async_engine, engine, reader, shops  # noqa: F401

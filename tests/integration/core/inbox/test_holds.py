@@ -7,8 +7,8 @@ import pytest
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from pillarbox_lab.conformance.consumer_parking import failing_consumer
 from services.access import DATABASES
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_in_memory import InMemory
+from tests.support.brokers.memory import InMemory
+from tests.support.consumer.shared_database import shared_database
 
 
 @pytest.fixture(params=["sqlite", *DATABASES])

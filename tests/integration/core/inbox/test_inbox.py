@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import CancelResult, Inbox, Outbox, install, sqlite_engine
 from pillarbox.errors import EngineMismatchError, InvalidEventError, NoTransactionError, UnsafeSavepointError
-from tests.integration.shop import SYNC, Order, count_orders, installed, on_drivers, unique_order_name
+from tests.support.outbox.shop import SYNC, Order, count_orders, installed, on_drivers, unique_order_name
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from pillarbox.core.inbox.deduplication import BUSINESS_KEY_PREFIX, AsyncInbox, Inbox
 from pillarbox.core.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_record, insert_records
 from pillarbox.errors import InvalidEventError, NotAwaitedError
-from tests.integration.shop import SYNC, Order, count_orders, installed, on_drivers, unique_order_name
+from tests.support.outbox.shop import SYNC, Order, count_orders, installed, on_drivers, unique_order_name
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -9,9 +9,9 @@ from sqlalchemy import Engine
 from pillarbox.core.consumer import Received
 from pillarbox.core.inbox.deduplication_sql import insert_records
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
-from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_in_memory import InMemory
-from tests.integration.core.inbox.test_parking_races import KEY, Key
+from tests.support.brokers.memory import InMemory
+from tests.support.consumer.holds import KEY, Key
+from tests.support.consumer.shared_database import shared_database
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import WebhookReceiver, install, sqlite_engine
 from pillarbox.errors import ConfigError, InvalidWebhookError
-from tests.webhook_server import SECRET
+from tests.support.servers.webhook_server import SECRET
 
 OTHER_SECRET = "whsec_" + base64.b64encode(b"o" * 32).decode()
 BODY = '{"city": "Zürich"}'.encode()

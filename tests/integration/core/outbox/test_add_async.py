@@ -22,7 +22,7 @@ from sqlalchemy.ext.asyncio import (
 from pillarbox import AsyncInbox, Inbox
 from pillarbox.core.outbox import AsyncOutbox, Outbox
 from pillarbox.errors import NotAwaitedError, PillarboxError, SessionClosedError, SessionTypeError
-from tests.integration.shop import (
+from tests.support.outbox.shop import (
     Order,
     count_events,
     count_orders,

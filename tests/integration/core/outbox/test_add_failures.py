@@ -23,7 +23,7 @@ from pillarbox.errors import (
     TransactionAbortedError,
 )
 from pillarbox.events.event import Event
-from tests.integration.shop import (
+from tests.support.outbox.shop import (
     ASYNC,
     SYNC,
     Order,
@@ -187,7 +187,7 @@ import os, sys
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.core.outbox import Outbox
 from sqlalchemy.orm import Session
-from tests.integration.shop import open_engine, order_created
+from tests.support.outbox.shop import open_engine, order_created
 
 engine, name = open_engine(sys.argv[1]), sys.argv[2]
 if sys.argv[3] == "only opened":  # This precedes the outbox, which does not know the engine either.

@@ -15,7 +15,7 @@ from sqlalchemy.orm.session import JoinTransactionMode
 
 from pillarbox import after_commit, sqlite_engine
 from pillarbox.errors import ConfigError, SessionTypeError
-from tests.integration.shop import Order, count_orders, on_drivers, unique_order_name
+from tests.support.outbox.shop import Order, count_orders, on_drivers, unique_order_name
 
 SYNC = on_drivers("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql")
 ASYNC = on_drivers("sqlite-aiosqlite", "postgres-asyncpg", "mysql-aiomysql", fixture="async_engine")

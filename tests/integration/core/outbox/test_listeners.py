@@ -10,8 +10,8 @@ from typing import Any
 from sqlalchemy import Engine, event
 
 from pillarbox.core.outbox import Outbox
-from tests.deadlines import FOREVER
-from tests.integration.shop import count_events, on_drivers, order_created, unique_order_name
+from tests.support.deadlines import FOREVER
+from tests.support.outbox.shop import count_events, on_drivers, order_created, unique_order_name
 
 
 @on_drivers("postgres-psycopg", "mysql-pymysql")

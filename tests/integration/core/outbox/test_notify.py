@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import Any
 
 import psycopg
 import pytest
@@ -12,28 +11,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
-from pillarbox.db.notify import CHANNEL_SQL
 from services.waiting import wait_until
-
-
-class Channel:
-    """Listens on the channel of the outbox without a prefix."""
-
-    def __init__(self, connection: psycopg.Connection[Any]) -> None:
-        self._connection = connection
-        ((self._name,),) = connection.execute(f"SELECT {CHANNEL_SQL}").fetchall()
-        connection.execute(f"LISTEN {self._name}")
-
-    def count(self) -> int:
-        """Return the number of notifications since the last call. They arrive in order, so a marker ends the list."""
-        with psycopg.connect(self._connection.info.dsn, password=self._connection.info.password) as sender:
-            sender.execute(f"NOTIFY {self._name}, 'end'")
-        payloads: list[str] = []
-        while "end" not in payloads:
-            received = [notification.payload for notification in self._connection.notifies(timeout=30, stop_after=1)]
-            assert received
-            payloads += received
-        return len(payloads) - 1
+from tests.support.outbox.notifications import Channel
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from pillarbox.db.schema import outbox_event
 from pillarbox.errors import InvalidEventError
 from pillarbox.events.codec import encode
 from pillarbox.events.event import Event
-from tests.integration.shop import on_drivers
+from tests.support.outbox.shop import on_drivers
 
 text = st.text(st.characters(exclude_categories=["Cs"]), max_size=30)
 names = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), min_size=1, max_size=60)

@@ -31,12 +31,12 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.outbox import CancelResult
 from pillarbox.db.application.plain_drivers import find_adapter
 from services.access import fresh_database
-from tests.docs.guides import write_files
-from tests.integration.core.outbox.test_notify import Channel
-from tests.own_pgbouncer import own_pgbouncer
-from tests.plain_drivers import Client, dsn_of, open_client
-from tests.services_fixtures import require_server
-from tests.state_query import DELIVERIES
+from tests.support.databases.plain_drivers import Client, dsn_of, open_client
+from tests.support.docs.guides import write_files
+from tests.support.outbox.notifications import Channel
+from tests.support.outbox.state_query import DELIVERIES
+from tests.support.plugins.services_fixtures import require_server
+from tests.support.servers.own_pgbouncer import own_pgbouncer
 
 pytestmark = pytest.mark.services
 

@@ -17,8 +17,8 @@ from pillarbox.db.clock import aware
 from pillarbox.errors import InvalidEventError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.partitions import hash_of, partition_of
-from tests.fake_clock import FakeClock
-from tests.integration.shop import (
+from tests.support.fake_clock import FakeClock
+from tests.support.outbox.shop import (
     count_events,
     count_orders,
     insert_order,

@@ -15,8 +15,8 @@ from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.ops.queries.facts import count_deliveries
 from pillarbox_lab.conformance.store_harness import ManualRelay
-from tests.integration.shop import installed
-from tests.state_query import STATE_QUERY
+from tests.support.outbox.shop import installed
+from tests.support.outbox.state_query import STATE_QUERY
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -36,10 +36,10 @@ from pillarbox.errors import (
 from pillarbox.ops.queries.facts import count_deliveries
 from pillarbox_lab.conformance.store_harness import ManualRelay
 from services.access import DATABASES, fresh_database
-from tests.integration.db.migrations.revisions import CURRENT, NEXT, add_next_revision, run_script
-from tests.pruning import run
-from tests.services_fixtures import require_server
-from tests.sql_outbox import TABLES
+from tests.support.databases.revisions import CURRENT, NEXT, add_next_revision, run_script
+from tests.support.outbox.pruning import run
+from tests.support.outbox.sql_outbox import TABLES
+from tests.support.plugins.services_fixtures import require_server
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -14,7 +14,15 @@ from sqlalchemy.orm import Session
 from pillarbox.core.outbox import Outbox
 from pillarbox.errors import TransactionAbortedError
 from pillarbox.events.partitions import hash_of
-from tests.integration.shop import SYNC, Order, count_events, count_orders, on_drivers, order_created, unique_order_name
+from tests.support.outbox.shop import (
+    SYNC,
+    Order,
+    count_events,
+    count_orders,
+    on_drivers,
+    order_created,
+    unique_order_name,
+)
 
 MYSQL_DRIVERS = [name for name in SYNC if name.startswith(("mysql", "mariadb"))]
 pytestmark = on_drivers(*MYSQL_DRIVERS)

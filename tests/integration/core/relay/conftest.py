@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from tests.crash.relay_harness import RelayHarness
+from tests.support.relay.process_harness import RelayHarness
 
 
 @pytest.fixture(params=["mysql", "postgres"])

@@ -18,11 +18,11 @@ from pillarbox_lab.proxy import FaultProxy
 from services.access import unique
 from services.process import ServiceError
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
-from tests.crash.relay_order import in_topic
-from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
-from tests.kafka_broker import kafka_broker
-from tests.rabbitmq_broker import rabbit_broker
+from tests.support.relay.order import in_topic
+from tests.support.relay.process_harness import RelayHarness
+from tests.support.relay.running import find_delivery_problems, running_relay
+from tests.support.servers.kafka_broker import kafka_broker
+from tests.support.servers.rabbitmq_broker import rabbit_broker
 
 LEASE = 3.0
 

@@ -21,9 +21,9 @@ from pillarbox.ops.doctor import Options, examine
 from pillarbox.support.config import Config
 from services.own_mysql import OwnMySQL
 from services.waiting import wait_until
-from tests.integration.core.relay.helpers import running
-from tests.integration.core.relay.outbox_harness import OutboxHarness, open_outbox_harness
-from tests.mysql_clusters import galera, group_replication
+from tests.support.relay.outbox_harness import OutboxHarness, open_outbox_harness
+from tests.support.relay.running import running
+from tests.support.servers.mysql_clusters import galera, group_replication
 
 pytestmark = [pytest.mark.long, pytest.mark.services, pytest.mark.timeout(300)]
 

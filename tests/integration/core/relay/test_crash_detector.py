@@ -11,10 +11,10 @@ from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
-from tests.deadlines import FOREVER
-from tests.own_pgbouncer import own_pgbouncer
-from tests.state_query import DELIVERIES
+from tests.support.deadlines import FOREVER
+from tests.support.outbox.state_query import DELIVERIES
+from tests.support.relay.process_harness import RelayHarness
+from tests.support.servers.own_pgbouncer import own_pgbouncer
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -19,8 +19,8 @@ from pillarbox.brokers.publishing import Rejected
 from pillarbox.db.schema import SCHEMA_VERSION
 from pillarbox.events.partitions import PARTITIONS
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
-from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
+from tests.support.relay.process_harness import RelayHarness
+from tests.support.relay.running import find_delivery_problems, running_relay
 
 pytestmark = pytest.mark.matrix("each_case")
 

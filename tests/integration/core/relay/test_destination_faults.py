@@ -15,12 +15,12 @@ from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.conformance.store_harness import event
 from services.access import unique
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
-from tests.crash.relay_order import in_topic
-from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
-from tests.kafka_broker import PASSWORD, KafkaBroker
-from tests.nats_server import Streams
-from tests.rabbitmq_broker import rabbit_broker
+from tests.support.relay.order import in_topic
+from tests.support.relay.process_harness import RelayHarness
+from tests.support.relay.running import find_delivery_problems, running_relay
+from tests.support.servers.kafka_broker import PASSWORD, KafkaBroker
+from tests.support.servers.nats_server import Streams
+from tests.support.servers.rabbitmq_broker import rabbit_broker
 
 pytestmark = pytest.mark.services
 

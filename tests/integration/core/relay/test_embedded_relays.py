@@ -15,9 +15,9 @@ from pillarbox.ops.doctor.connection_estimate import estimate_for_relays
 from pillarbox.support.process.cpu_budget import CpuBudget
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
-from tests.crash.relay_harness import KEYS, RelayHarness
-from tests.integration.core.relay.helpers import find_delivery_problems, running
-from tests.own_pgbouncer import own_pgbouncer
+from tests.support.relay.process_harness import KEYS, RelayHarness
+from tests.support.relay.running import find_delivery_problems, running
+from tests.support.servers.own_pgbouncer import own_pgbouncer
 
 PARTITIONS = 16
 

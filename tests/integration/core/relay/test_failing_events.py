@@ -26,13 +26,13 @@ from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.proxy import Endpoint, FaultProxy
 from services.moto import Moto
 from services.waiting import wait_until
-from tests.conformance.test_sns import Sns
-from tests.crash.relay_harness import RelayHarness
-from tests.integration.core.relay.helpers import running_relay
-from tests.nats_server import Streams
-from tests.rabbitmq_broker import rabbit_broker
-from tests.redis_server import own_redis
-from tests.sqs_server import Queues, own_server
+from tests.support.brokers.sqs import Sns
+from tests.support.relay.process_harness import RelayHarness
+from tests.support.relay.running import running_relay
+from tests.support.servers.nats_server import Streams
+from tests.support.servers.rabbitmq_broker import rabbit_broker
+from tests.support.servers.redis_server import own_redis
+from tests.support.servers.sqs_server import Queues, own_server
 
 pytestmark = [pytest.mark.long, pytest.mark.services, pytest.mark.timeout(400)]
 

@@ -22,7 +22,7 @@ from services.own_mysql import own_mysql
 from services.own_postgres import own_postgres
 from services.process import ServiceError
 from services.waiting import wait_until
-from tests.integration.core.relay.helpers import running_relay
+from tests.support.relay.running import running_relay
 
 pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]
 

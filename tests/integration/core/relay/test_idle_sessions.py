@@ -14,9 +14,9 @@ from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_harness import event
 from services.waiting import wait_until
-from tests.crash.relay_harness import KEYS, RelayHarness
-from tests.deadlines import FOREVER
-from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
+from tests.support.deadlines import FOREVER
+from tests.support.relay.process_harness import KEYS, RelayHarness
+from tests.support.relay.running import find_delivery_problems, running_relay
 
 pytestmark = pytest.mark.matrix("each_case_and_database")
 

@@ -12,7 +12,7 @@ from pillarbox import Event, Outbox, install
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.connections.engines import relay_engine
 from services.waiting import wait_until
-from tests.integration.core.relay.helpers import running_relay
+from tests.support.relay.running import running_relay
 
 pytestmark = pytest.mark.parametrize("database_name", ["postgres", "mysql57", "mariadb", "sqlite"], indirect=True)
 

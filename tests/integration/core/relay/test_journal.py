@@ -8,8 +8,8 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unknown
 from pillarbox.events.message import Message
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
-from tests.integration.core.relay.helpers import running_relay
+from tests.support.relay.process_harness import RelayHarness
+from tests.support.relay.running import running_relay
 
 
 class FailingPublisher(MemoryPublisher):

@@ -21,8 +21,8 @@ from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
-from tests.integration.core.relay.helpers import find_delivery_problems, running, settings
+from tests.support.relay.process_harness import RelayHarness
+from tests.support.relay.running import find_delivery_problems, running, settings
 
 LEASE = 2.0
 KILL_POINTS = 18

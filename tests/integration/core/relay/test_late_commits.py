@@ -5,22 +5,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import pytest
-from sqlalchemy import Connection
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay import Relay, housekeeping
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox_lab.conformance.store_harness import event
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
-from tests.integration.core.relay.helpers import find_delivery_problems, out_of_order, running_relay
+from tests.support.relay.prepared_transactions import add, prepared_transaction
+from tests.support.relay.process_harness import RelayHarness
+from tests.support.relay.running import find_delivery_problems, out_of_order, running_relay
 
 SEVERAL_WATERMARK_CYCLES = 2.0  # seconds; a watermark needs about 0.8
-
-
-def add(connection: Connection, key: str, count: int = 1) -> None:
-    insert.insert(connection, [insert.build_row(event(key=key, destination="orders")) for _ in range(count)])
 
 
 @contextmanager
@@ -169,25 +163,3 @@ def test_restarted_row_ids_are_published_promptly_and_in_order(harness: RelayHar
             harness.add("k", "k", "k")
         wait_until(lambda: harness.waiting() == 0, 10, "the events with restarted IDs")
         assert find_delivery_problems(harness, broker) == []
-
-
-@contextmanager
-def prepared_transaction(harness: RelayHarness) -> Iterator[None]:
-    """Add an event in a prepared transaction, and always commit it afterwards, because it would otherwise remain."""
-    name = f"'{harness.database.engine.url.database}'"
-    statements = ("BEGIN; SET LOCAL pillarbox.notify = off", f"PREPARE TRANSACTION {name}", f"COMMIT PREPARED {name}")
-    if not harness.database.is_postgres:
-        statements = (f"XA START {name}", f"XA END {name}; XA PREPARE {name}", f"XA COMMIT {name}")
-    begin, prepare, commit = statements
-    autocommit = harness.database.engine.execution_options(isolation_level="AUTOCOMMIT")
-    with autocommit.connect() as connection:
-        connection.exec_driver_sql(begin)
-        add(connection, "late")
-        for statement in prepare.split("; "):
-            connection.exec_driver_sql(statement)
-        connection.invalidate()
-    try:
-        yield
-    finally:
-        with autocommit.connect() as connection:
-            connection.exec_driver_sql(commit)

@@ -19,8 +19,8 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_harness import event
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
-from tests.integration.core.relay.helpers import find_delivery_problems, running_relay, settings
+from tests.support.relay.process_harness import RelayHarness
+from tests.support.relay.running import find_delivery_problems, running_relay, settings
 
 pytestmark = pytest.mark.matrix("each_case")
 

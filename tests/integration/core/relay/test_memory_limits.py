@@ -21,8 +21,8 @@ from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_event
 from services.waiting import wait_until
-from tests.rabbitmq_broker import bind_queue
-from tests.rabbitmq_management import without_limit_check
+from tests.support.servers.rabbitmq_broker import bind_queue
+from tests.support.servers.rabbitmq_management import without_limit_check
 
 MIB = 1 << 20
 RELAY_LIMIT, CONSUMER_LIMIT = 110 * MIB, 200 * MIB  # each uses half of its limit at startup

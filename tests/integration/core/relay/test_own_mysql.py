@@ -22,11 +22,11 @@ from pillarbox.db.migrations.install import install
 from services.own_mysql import OwnMySQL, own_mysql
 from services.process import ServiceError
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
-from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
-from tests.integration.core.relay.test_late_commits import prepared_transaction
-from tests.integration.db.migrations.revisions import add_next_revision
-from tests.pruning import run
+from tests.support.databases.revisions import add_next_revision
+from tests.support.outbox.pruning import run
+from tests.support.relay.prepared_transactions import prepared_transaction
+from tests.support.relay.process_harness import RelayHarness
+from tests.support.relay.running import find_delivery_problems, running_relay
 
 pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]
 

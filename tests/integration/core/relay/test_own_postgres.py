@@ -11,8 +11,8 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from services.own_postgres import OwnPostgres, own_postgres
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
-from tests.integration.core.relay.helpers import find_delivery_problems, running_relay
+from tests.support.relay.process_harness import RelayHarness
+from tests.support.relay.running import find_delivery_problems, running_relay
 
 pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]
 

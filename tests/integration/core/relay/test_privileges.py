@@ -3,7 +3,7 @@
 from sqlalchemy import make_url
 
 from services.waiting import wait_until
-from tests.integration.core.relay.outbox_harness import open_outbox_harness
+from tests.support.relay.outbox_harness import open_outbox_harness
 
 
 def test_relay_with_minimal_privileges_survives_a_reconnect(postgres_url: str) -> None:

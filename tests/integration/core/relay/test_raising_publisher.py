@@ -15,10 +15,10 @@ from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from services.waiting import wait_until
-from tests.crash.relay_order import in_topic
-from tests.deadlines import FOREVER
-from tests.integration.core.relay.helpers import running, settings
-from tests.services_fixtures import MakeTopic
+from tests.support.deadlines import FOREVER
+from tests.support.plugins.services_fixtures import MakeTopic
+from tests.support.relay.order import in_topic
+from tests.support.relay.running import running, settings
 
 
 class RaisingKafka(KafkaPublisher):

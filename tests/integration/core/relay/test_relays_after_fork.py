@@ -21,7 +21,8 @@ from pillarbox.errors import UsedAfterForkError
 from pillarbox.ops.queries.facts import read_backlog
 from pillarbox_lab.ports import free_port
 from services.waiting import wait_until
-from tests.docs.test_documentation import ROOT, blocks
+from tests.support.docs.code_blocks import blocks
+from tests.support.paths import ROOT
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),

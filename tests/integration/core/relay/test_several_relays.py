@@ -13,8 +13,8 @@ from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.events.partitions import PARTITIONS
 from pillarbox_lab.conformance.store_harness import ManualRelay
 from services.waiting import wait_until
-from tests.crash.relay_harness import RelayHarness
-from tests.integration.core.relay.helpers import running_relay, settings
+from tests.support.relay.process_harness import RelayHarness
+from tests.support.relay.running import running_relay, settings
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -19,11 +19,11 @@ from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.notify import NOTIFY_SQL
 from pillarbox.errors import DatabaseUnavailableError
 from services.waiting import wait_until
-from tests.deadlines import FOREVER
-from tests.integration.core.relay.helpers import running
-from tests.integration.ops.doctor.harness import DoctorHarness
-from tests.own_pgbouncer import own_pgbouncer
-from tests.sql_outbox import SqlOutbox
+from tests.support.deadlines import FOREVER
+from tests.support.ops.doctor import DoctorHarness
+from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.relay.running import running
+from tests.support.servers.own_pgbouncer import own_pgbouncer
 
 OLD_SERVERS = [pytest.param(name, marks=pytest.mark.long) for name in ("mysql57", "mariadb", "mariadb102")]
 on_postgres = pytest.mark.parametrize("database_name", ["postgres"], indirect=True)

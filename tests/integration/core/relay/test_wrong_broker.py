@@ -24,10 +24,10 @@ from pillarbox.ops.status.monitor import Monitor, acknowledge
 from pillarbox_lab.proxy import FaultProxy
 from services.access import bootstrap_of
 from services.waiting import wait_until
-from tests.integration.core.relay.helpers import running
-from tests.integration.core.relay.outbox_harness import FAST_SETTINGS, OutboxHarness, findings, open_outbox_harness
-from tests.nats_server import Streams, own_nats
+from tests.support.relay.outbox_harness import FAST_SETTINGS, OutboxHarness, findings, open_outbox_harness
+from tests.support.relay.running import running
 from tests.support.relay_intervals import with_intervals
+from tests.support.servers.nats_server import Streams, own_nats
 
 pytestmark = pytest.mark.matrix("each_case")
 

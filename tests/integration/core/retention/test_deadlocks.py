@@ -21,8 +21,8 @@ from pillarbox.core.retention.pruner import Pruner, PruneSettings
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.store_harness import event
-from tests.integration.core.retention.event_specs import event_ids, receipt_ids
-from tests.sql_outbox import SqlOutbox
+from tests.support.outbox.event_specs import event_ids, receipt_ids
+from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay_intervals import settings_with_intervals
 
 RELAYS = PRUNERS = 10

@@ -8,16 +8,9 @@ import pytest
 from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.core.retention.pruner import Pruner, PruneSettings
 from services.waiting import wait_until
-from tests.integration.core.retention.event_specs import (
-    DAY,
-    EventSpec,
-    event_ids,
-    insert_events,
-    random_events,
-    receipt_ids,
-)
-from tests.pruning import run
-from tests.sql_outbox import SqlOutbox
+from tests.support.outbox.event_specs import DAY, EventSpec, event_ids, insert_events, random_events, receipt_ids
+from tests.support.outbox.pruning import run
+from tests.support.outbox.sql_outbox import SqlOutbox
 
 pytestmark = pytest.mark.matrix("each_case")
 

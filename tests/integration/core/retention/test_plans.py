@@ -20,9 +20,9 @@ from pillarbox.core.retention.selection import (
 )
 from pillarbox.db.queries.event_rows import delete_events, delete_receipts
 from services.access import DATABASES, fresh_database
-from tests.integration.core.relay.sql.test_plans import rows_in_plan
-from tests.services_fixtures import require_server
-from tests.sql_outbox import SqlOutbox
+from tests.support.databases.query_plans import rows_in_plan
+from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.plugins.services_fixtures import require_server
 
 Action = Callable[[Connection], object]
 

@@ -11,8 +11,8 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.dashboard import audit
 from pillarbox.ops.status.monitor import Monitor
 from services.waiting import wait_until
-from tests.integration.ops.events import TOMORROW, add, statuses
-from tests.sql_outbox import SUBTRACT_SECONDS, SqlOutbox
+from tests.support.ops.repairs import TOMORROW, add, statuses
+from tests.support.outbox.sql_outbox import SUBTRACT_SECONDS, SqlOutbox
 
 pytestmark = pytest.mark.matrix("each_case")
 

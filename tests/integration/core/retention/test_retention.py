@@ -16,7 +16,7 @@ from pillarbox.errors import ArchiveFailedError
 from pillarbox.ops.repair.prune_preview import preview
 from pillarbox.support import faultpoints
 from pillarbox.support.process.clock import SystemClock
-from tests.integration.core.retention.event_specs import (
+from tests.support.outbox.event_specs import (
     DAY,
     EventSpec,
     event_ids,
@@ -25,8 +25,8 @@ from tests.integration.core.retention.event_specs import (
     receipt_ids,
     snapshot_tables,
 )
-from tests.pruning import run
-from tests.sql_outbox import SqlOutbox
+from tests.support.outbox.pruning import run
+from tests.support.outbox.sql_outbox import SqlOutbox
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -7,8 +7,8 @@ from sqlalchemy import Connection
 
 from pillarbox.core.retention import selection
 from pillarbox.core.retention.policy import RetentionPeriods
-from tests.integration.core.retention.event_specs import DAY, EventSpec, insert_events
-from tests.sql_outbox import SqlOutbox
+from tests.support.outbox.event_specs import DAY, EventSpec, insert_events
+from tests.support.outbox.sql_outbox import SqlOutbox
 
 KEEP = RetentionPeriods(sent=7 * DAY, dead=30 * DAY)
 

@@ -1,2 +1,2 @@
-from tests.acceptance.conftest import inline  # noqa: F401
-from tests.integration.shop_fixtures import async_engine, engine, reader, shops  # noqa: F401
+from tests.support.cli.fixtures import inline  # noqa: F401
+from tests.support.outbox.shop_fixtures import async_engine, engine, reader, shops  # noqa: F401

@@ -12,9 +12,8 @@ from sqlalchemy import NullPool, create_engine
 
 from pillarbox import install
 from pillarbox.errors import ConfigError
-from tests.integration.db.migrations.revisions import ADDED_COLUMNS, CURRENT, add_next_revision, run_script
-from tests.integration.db.migrations.test_install import on_databases
-from tests.integration.db.migrations.test_migration import columns
+from tests.support.databases.migrations import columns, on_databases
+from tests.support.databases.revisions import ADDED_COLUMNS, CURRENT, add_next_revision, run_script
 
 ENV = """
 from alembic import context

@@ -27,10 +27,9 @@ from pillarbox.db.migrations.scripts import PARTS
 from pillarbox.db.migrations.table_locks import SELECT_WAIT_MS
 from pillarbox.errors import MigrationLockedError
 from services.waiting import wait_until
-from tests.deadlines import FOREVER
-from tests.integration.db.migrations.revisions import CURRENT, NEXT, add_next_revision, add_revisions, run_script
-from tests.integration.db.migrations.test_install import on_databases
-from tests.integration.db.migrations.test_migration import columns
+from tests.support.databases.migrations import columns, on_databases
+from tests.support.databases.revisions import CURRENT, NEXT, add_next_revision, add_revisions, run_script
+from tests.support.deadlines import FOREVER
 
 SAMPLE_INTERVAL = 0.35
 MAX_SAMPLES = 3  # One second has room for two or three.

@@ -18,20 +18,14 @@ from pillarbox.db.migrations.metadata import include_object
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.schema import SCHEMA_VERSION, inbox_metadata, outbox_metadata
 from pillarbox.errors import ConfigError, InvalidUrlError, MigrationLockedError, SchemaMismatchError
-from tests.integration.db.migrations.comparison import schema_differences
-from tests.integration.db.migrations.revisions import (
-    CURRENT,
-    run_script,
-)
-from tests.integration.shop import Base, count_events, open_engine, order_created, unique_order_name
+from tests.support.databases.migrations import on_databases
+from tests.support.databases.revisions import CURRENT, run_script
+from tests.support.databases.table_comparison import schema_differences
+from tests.support.outbox.shop import Base, count_events, open_engine, order_created, unique_order_name
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
 TABLES = {*outbox_metadata.tables, *inbox_metadata.tables, "pillarbox_revision", "pillarbox_inbox_revision"}
-
-
-def on_databases(*databases: str) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("database_name", databases, indirect=True)
 
 
 @pytest.fixture

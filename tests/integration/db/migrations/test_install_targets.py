@@ -16,9 +16,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
 from pillarbox.errors import ConfigError, SessionTypeError, TablesMissingError
-from tests.integration.db.migrations.revisions import CURRENT
-from tests.integration.db.migrations.test_install import on_databases
-from tests.integration.shop import ASYNC, open_async_engine, open_engine, with_driver
+from tests.support.databases.migrations import on_databases
+from tests.support.databases.revisions import CURRENT
+from tests.support.outbox.shop import ASYNC, open_async_engine, open_engine, with_driver
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -24,42 +24,19 @@ from pillarbox.db.migrations.scripts import PARTS
 from pillarbox.db.schema import SCHEMA_VERSION, outbox_metadata
 from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.events.event import Event
-from pillarbox.events.partitions import hash_of, partition_of
+from pillarbox.events.partitions import hash_of
 from pillarbox.ops.queries.facts import count_deliveries
-from tests.integration.db.migrations import comparison
-from tests.integration.db.migrations.revisions import (
-    ADDED_COLUMNS,
-    CURRENT,
-    NEXT,
-    add_next_revision,
-    add_revisions,
-    run_script,
-)
-from tests.integration.db.migrations.test_install import on_databases
-from tests.state_query import DELIVERIES
+from tests.support.databases import table_comparison as comparison
+from tests.support.databases.migrations import MINUTE_AGO, columns, execute, insert_ready_event, on_databases, scalar
+from tests.support.databases.revisions import ADDED_COLUMNS, CURRENT, NEXT, add_next_revision, add_revisions, run_script
+from tests.support.outbox.state_query import DELIVERIES
 
 pytestmark = pytest.mark.matrix("each_case_and_database")
-
-MINUTE_AGO = {
-    "postgresql": "clock_timestamp() - interval '1 minute'",
-    "mysql": "UTC_TIMESTAMP(6) - INTERVAL 1 MINUTE",
-    "sqlite": "strftime('%Y-%m-%d %H\\:%M\\:%f', 'now', '-1 minute')",
-}
 IN_AN_HOUR = {
     "postgresql": "clock_timestamp() + interval '1 hour'",
     "mysql": "UTC_TIMESTAMP(6) + INTERVAL 1 HOUR",
     "sqlite": "strftime('%Y-%m-%d %H\\:%M\\:%f', 'now', '+1 hour')",
 }
-# Plain SQL, as a writer in another language would use.
-INSERT_EVENT = (
-    "INSERT INTO pillarbox_event (event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key,"
-    " occurred_at, headers, content_type, payload, destination, routing_key, more_destinations, recorded_at) VALUES"
-    " (:name, 't', 1, NULL, NULL, :name, {now}, NULL, 'text/plain', :payload, 'orders', NULL, NULL, {now})"
-)
-INSERT_READY = (
-    "INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash) SELECT :partition_no, id, 0, :key_hash"
-    " FROM pillarbox_event WHERE event_id = :name"
-)
 INSERT_PARKED = (
     "INSERT INTO pillarbox_parked (partition_no, key_hash, id, destination_no, state, due_at, attempts,"
     " error, error_at)"
@@ -73,20 +50,6 @@ def engine(database_url: str) -> Iterator[Engine]:
     engine = relay_engine(database_url)
     yield engine
     engine.dispose()
-
-
-def insert_ready_event(engine: Engine, name: str) -> None:
-    now, key_hash = MINUTE_AGO[engine.dialect.name], hash_of(name)
-    with engine.begin() as connection:
-        connection.execute(text(INSERT_EVENT.format(now=now)), {"name": name, "payload": b"x"})
-        connection.execute(
-            text(INSERT_READY), {"name": name, "key_hash": key_hash, "partition_no": partition_of(key_hash)}
-        )
-
-
-def execute(engine: Engine, sql: str, **values: object) -> None:
-    with engine.begin() as connection:
-        connection.execute(text(sql), values)
 
 
 def insert_parked_event(engine: Engine, name: str, state: str, due: str = "NULL") -> None:
@@ -140,15 +103,6 @@ def schema_differences(engine: Engine) -> list[Any]:
         return kind != "table" or name in outbox_metadata.tables
 
     return comparison.schema_differences(engine, outbox_metadata, compare_type=True, include_object=outbox_only)
-
-
-def scalar(engine: Engine, sql: str) -> Any:
-    with engine.connect() as connection:
-        return connection.execute(text(sql)).scalar_one()
-
-
-def columns(engine: Engine, table: str) -> set[str]:
-    return {column["name"] for column in inspect(engine).get_columns(table)}
 
 
 # Migrating to a newer revision ---------------------------------------------------------------------------------------

@@ -13,9 +13,9 @@ from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
 from pillarbox.db.migrations.scripts import PARTS, Part
 from pillarbox.errors import BrokerError, SchemaMismatchError
 from services.waiting import wait_until
-from tests.acceptance.processes import Inline
-from tests.integration.db.migrations.revisions import CURRENT, NEXT, add_next_revision, run_script
-from tests.integration.db.migrations.test_install import on_databases
+from tests.support.cli.processes import Inline
+from tests.support.databases.migrations import on_databases
+from tests.support.databases.revisions import CURRENT, NEXT, add_next_revision, run_script
 
 OUTDATED = f"has revision {CURRENT}, but this release needs revision {NEXT}"
 Upgrade = Callable[[], None]

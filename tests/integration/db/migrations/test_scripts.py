@@ -17,9 +17,9 @@ from pillarbox.db.inspection import check_schema
 from pillarbox.db.migrations import scripts
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
-from tests.integration.db.migrations.revisions import add_revisions, run_script
-from tests.integration.db.migrations.test_install import on_databases
-from tests.integration.shop import open_engine
+from tests.support.databases.migrations import on_databases
+from tests.support.databases.revisions import add_revisions, run_script
+from tests.support.outbox.shop import open_engine
 
 CHECKSUMS = {1: "5f81be7d31f2d478"}
 """Add an entry for each new revision. Never change the entry of a released one."""

@@ -14,7 +14,7 @@ from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.migrations.scripts import PARTS
 from pillarbox.errors import ConfigError
 from services.waiting import wait_until
-from tests.integration.db.migrations.revisions import CURRENT, add_revisions, run_script
+from tests.support.databases.revisions import CURRENT, add_revisions, run_script
 
 NEW_TABLES = {part: [f"CREATE TABLE IF NOT EXISTS {part}_addition (id INTEGER)"] for part in PARTS}
 

@@ -12,7 +12,7 @@ from pillarbox import Inbox
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
-from tests.integration.db.migrations.test_migration import execute, insert_ready_event, scalar
+from tests.support.databases.migrations import execute, insert_ready_event, scalar
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -8,9 +8,7 @@ from confluent_kafka.schema_registry import SchemaRegistryClient
 from pillarbox_lab.ports import free_port
 from services.apicurio import PORT, Apicurio
 from services.layout import Layout
-from tests.schemas import small_registry
-
-ON_APICURIO = (pytest.mark.long, pytest.mark.timeout(2_400))
+from tests.support.servers.schema_registry import ON_APICURIO, small_registry
 
 
 @pytest.fixture(scope="session")

@@ -33,13 +33,20 @@ from pillarbox.events.schemas import lookups
 from pillarbox_lab.proxy import FaultProxy
 from services.access import bootstrap_of
 from services.waiting import wait_until
-from tests.acceptance.shop import Shop
-from tests.deadlines import FOREVER
-from tests.integration.events.schemas.conftest import ON_APICURIO
-from tests.schemas import SCHEMA_V1, SCHEMA_V2, declare_avro, declare_protobuf, record, small_registry
-from tests.services_fixtures import MakeTopic
-from tests.state_query import DELIVERIES
-from tests.unit.events.schemas.test_protobuf import encode
+from tests.support.cli.shop import Shop
+from tests.support.deadlines import FOREVER
+from tests.support.outbox.encoding import encode
+from tests.support.outbox.state_query import DELIVERIES
+from tests.support.plugins.services_fixtures import MakeTopic
+from tests.support.servers.schema_registry import (
+    ON_APICURIO,
+    SCHEMA_V1,
+    SCHEMA_V2,
+    declare_avro,
+    declare_protobuf,
+    record,
+    small_registry,
+)
 
 BY_RECORD_NAME = {"subject.name.strategy": record_subject_name_strategy}
 LONG_TIMEOUT = {"timeout": 60}

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.conftest import cli, inline  # noqa: F401 - fixtures
-from tests.acceptance.shop import Shop
-from tests.integration.ops.dashboard.harness import DashboardHarness
+from tests.support.cli.fixtures import cli, inline  # noqa: F401 - fixtures
+from tests.support.cli.shop import Shop
+from tests.support.ops.dashboard import DashboardHarness
 
 
 @pytest.fixture

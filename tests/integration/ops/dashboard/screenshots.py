@@ -10,10 +10,10 @@ from playwright.sync_api import Route
 from pillarbox import Consumer
 from pillarbox_lab.demo.dashboard_tour import running_shop
 from pillarbox_lab.demo.options import DemoOptions
-from tests.acceptance.shop import Shop
-from tests.integration.ops.dashboard.chromium import DESKTOP, chromium, wait_until_loaded
-from tests.integration.ops.dashboard.harness import DashboardHarness
-from tests.paths import ROOT
+from tests.support.cli.shop import Shop
+from tests.support.ops.chromium import DESKTOP, chromium, wait_until_loaded
+from tests.support.ops.dashboard import DashboardHarness
+from tests.support.paths import ROOT
 
 IMAGES = ROOT / "docs" / "images"
 MARGIN = 20

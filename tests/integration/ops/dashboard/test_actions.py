@@ -8,9 +8,9 @@ from urllib.parse import urlencode
 import pytest
 
 from services.waiting import wait_until
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import parked_event
-from tests.integration.ops.dashboard.harness import DashboardHarness, on_servers
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import parked_event
+from tests.support.ops.dashboard import DashboardHarness, on_servers
 
 pytestmark = pytest.mark.matrix("each_case")
 

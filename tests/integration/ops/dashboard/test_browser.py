@@ -15,19 +15,12 @@ from typing import Any
 import pytest
 
 from pillarbox.ops.dashboard.standalone import running
-from tests.acceptance.incidents import INCIDENTS, Deployment, Incident, until
-from tests.acceptance.processes import Cli
-from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT
-from tests.integration.ops.dashboard.chromium import (
-    DESKTOP,
-    PHONE,
-    ZOOMED,
-    chromium,
-    find_violations,
-    wait_until_loaded,
-)
-from tests.integration.ops.dashboard.harness import HOSTILE, SCREENS, DashboardHarness
-from tests.state_query import DELIVERIES
+from tests.support.cli.endpoints import HTTP_ON_ANY_PORT
+from tests.support.cli.incidents import INCIDENTS, Deployment, Incident, until
+from tests.support.cli.processes import Cli
+from tests.support.ops.chromium import DESKTOP, PHONE, ZOOMED, chromium, find_violations, wait_until_loaded
+from tests.support.ops.dashboard import HOSTILE, SCREENS, DashboardHarness
+from tests.support.outbox.state_query import DELIVERIES
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from pillarbox.ops.debezium.switching import use_connector
-from tests.integration.ops.dashboard.harness import SCREENS, DashboardHarness
+from tests.support.ops.dashboard import SCREENS, DashboardHarness
 
 
 @pytest.mark.long

@@ -11,10 +11,10 @@ from pillarbox import Event, Outbox
 from pillarbox.core.retention.inbox_pruner import delete_history
 from pillarbox.db.schema import inbox_event, inbox_parked, inbox_repair
 from services.waiting import wait_until
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import parked_event
-from tests.integration.ops.dashboard.harness import DashboardHarness, on_servers
-from tests.integration.ops.dashboard.test_states_agree import NO_RETRY, RETRY_LATER, consume, fail_in_stock
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import parked_event
+from tests.support.ops.dashboard import DashboardHarness, on_servers
+from tests.support.ops.failing_consumers import NO_RETRY, RETRY_LATER, consume, fail_in_stock
 
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
 

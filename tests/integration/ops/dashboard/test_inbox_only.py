@@ -15,10 +15,10 @@ from pillarbox.ops.telemetry.backlog import BacklogCache
 from pillarbox.ops.telemetry.metrics import RelayCollector
 from pillarbox.support.config import Config
 from services.waiting import wait_until
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import Shop, parked_event
-from tests.integration.ops.dashboard.harness import SCREENS, DashboardHarness
-from tests.paths import ROOT
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop, parked_event
+from tests.support.ops.dashboard import SCREENS, DashboardHarness
+from tests.support.paths import ROOT
 
 EVENT_ID = str(uuid4())
 on_servers = pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from pillarbox.ops.status.monitor import Monitor
 from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.support.config import Config
 from services.waiting import wait_until
-from tests.integration.ops.dashboard.harness import DashboardHarness
+from tests.support.ops.dashboard import DashboardHarness
 
 EVENTS = 95_000
 MAX_PAGES = 15_000

@@ -8,10 +8,10 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.acceptance.processes import Inline
-from tests.acceptance.shop import Shop, parked_event
-from tests.integration.ops.dashboard.harness import SCREENS, DashboardHarness
-from tests.integration.ops.doctor.harness import DoctorHarness
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop, parked_event
+from tests.support.ops.dashboard import SCREENS, DashboardHarness
+from tests.support.ops.doctor import DoctorHarness
 
 
 @pytest.mark.long

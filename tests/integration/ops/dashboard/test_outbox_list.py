@@ -15,8 +15,8 @@ from pillarbox.errors import ConfigError
 from pillarbox.ops.dashboard import Dashboard, DashboardOptions
 from pillarbox.ops.dashboard.outbox_list import OutboxList
 from pillarbox.support.config import Config
-from tests.acceptance.shop import Shop
-from tests.integration.ops.dashboard.harness import SECRET, DashboardHarness, DashboardPage, login
+from tests.support.cli.shop import Shop
+from tests.support.ops.dashboard import SECRET, DashboardHarness, DashboardPage, login
 
 
 @pytest.fixture

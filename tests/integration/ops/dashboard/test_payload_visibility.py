@@ -15,8 +15,8 @@ from pillarbox.core.consumer.error_reporting import format_reason
 from pillarbox.effects import Effects
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
-from tests.acceptance.shop import parked_event
-from tests.integration.ops.dashboard.harness import DashboardHarness, DashboardPage
+from tests.support.cli.shop import parked_event
+from tests.support.ops.dashboard import DashboardHarness, DashboardPage
 
 PRIVATE = "Zq9private"
 

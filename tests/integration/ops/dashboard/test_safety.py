@@ -14,8 +14,8 @@ from pillarbox.ops.dashboard.redaction import mask_json
 from pillarbox.ops.dashboard.standalone import serving
 from pillarbox.ops.telemetry.server import ListenAddress
 from pillarbox.support.config import Config
-from tests.acceptance.processes import Inline
-from tests.integration.ops.dashboard.harness import HOSTILE, SCREENS, SECRET, DashboardHarness
+from tests.support.cli.processes import Inline
+from tests.support.ops.dashboard import HOSTILE, SCREENS, SECRET, DashboardHarness
 
 
 def test_anonymous_users_are_denied_and_viewers_cannot_act(dashboard: DashboardHarness) -> None:

@@ -18,9 +18,9 @@ from pillarbox.ops.dashboard.cache import CachedQuery, QueryCache
 from pillarbox.ops.dashboard.translation import Translator
 from pillarbox.ops.queries.snapshot import Backlog, Facts, Finding
 from pillarbox.ops.status.monitor import Status
-from tests.acceptance.incidents import APPLICATION, until
-from tests.acceptance.processes import Cli
-from tests.integration.ops.dashboard.harness import SCREENS, SECRET, DashboardHarness, DashboardPage
+from tests.support.cli.incidents import APPLICATION, until
+from tests.support.cli.processes import Cli
+from tests.support.ops.dashboard import SCREENS, SECRET, DashboardHarness, DashboardPage
 
 UNREACHABLE = "postgresql://nobody:hush@127.0.0.1:1/away"
 

@@ -9,42 +9,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
 from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogReading
 from pillarbox.ops.telemetry.metrics import RelayCollector, make_renderer
 from pillarbox.support.config import Config
-from services.waiting import wait_until
-from tests.acceptance.processes import Inline
-from tests.integration.ops.dashboard.harness import DashboardHarness
-from tests.prometheus import assert_only_these_alerts_fire
+from tests.support.cli.processes import Inline
+from tests.support.ops.dashboard import DashboardHarness
+from tests.support.ops.failing_consumers import NO_RETRY, RETRY_LATER, consume, fail_in_stock
+from tests.support.ops.prometheus import assert_only_these_alerts_fire
 
 pytestmark = pytest.mark.integration  # downloads promtool
-
-RETRY_LATER = RetryPolicy(base=3_600, cap=3_600, jitter=False)
-NO_RETRY = RetryPolicy(max_attempts=1)
 HOUR = 3_600
-
-
-def consume(dashboard: DashboardHarness, name: str, retry: RetryPolicy | None = None) -> None:
-    """Run a consumer. With `retry`, its handler fails for the key "bad"."""
-    shop, failures = dashboard.shop, FailurePolicy(retry=retry or NO_RETRY)
-    consumer = Consumer(name, database=shop.database, broker=shop.broker, sources=["orders"], failures=failures)
-
-    @consumer.on("order.created")
-    def handle(event: Received) -> None:
-        if retry and event.key == "bad":
-            raise KeyError("sku")
-
-    events = sum(dashboard.states().values())
-    with consumer.start(60):
-        wait_until(lambda: consumer.stats.acknowledged == events)
-
-
-def fail_in_stock(dashboard: DashboardHarness, retry: RetryPolicy, *keys: str) -> None:
-    dashboard.add(*keys)
-    dashboard.relay().run(until_empty=True)
-    consume(dashboard, "stock", retry)
 
 
 def fail_in_one_of_two_consumers(dashboard: DashboardHarness) -> None:

@@ -16,7 +16,7 @@ from pillarbox.ops.dashboard import DashboardOptions, User, cache, screens
 from pillarbox.ops.dashboard.http import Request
 from pillarbox.ops.dashboard.site import Site
 from pillarbox.support.config import Config
-from tests.integration.ops.dashboard.harness import SCREENS
+from tests.support.ops.dashboard import SCREENS
 
 
 def timed(site: Site, link: str) -> tuple[float, str]:

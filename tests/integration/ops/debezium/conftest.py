@@ -11,10 +11,10 @@ from services.access import fresh_database, wait_for_removals
 from services.own_connect import kafka_connect
 from services.own_mysql import OwnMySQL, own_mysql
 from services.own_postgres import OwnPostgres, own_postgres
-from tests.acceptance.conftest import inline as inline
-from tests.acceptance.processes import Inline
-from tests.integration.ops.debezium.harness import DebeziumHarness, OpenHarness, open_debezium_harness
-from tests.services_fixtures import MakeTopic, require_server
+from tests.support.cli.fixtures import inline as inline
+from tests.support.cli.processes import Inline
+from tests.support.ops.debezium import DebeziumHarness, OpenHarness, open_debezium_harness
+from tests.support.plugins.services_fixtures import MakeTopic, require_server
 
 
 @pytest.fixture(scope="package")

@@ -6,8 +6,8 @@ from confluent_kafka.schema_registry.avro import AvroDeserializer
 
 from pillarbox import Event, Outbox, SchemaRegistry
 from services.waiting import wait_until
-from tests.integration.ops.debezium.harness import OpenHarness, records
-from tests.schemas import declare_avro, small_registry
+from tests.support.ops.debezium import OpenHarness, records
+from tests.support.servers.schema_registry import declare_avro, small_registry
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 

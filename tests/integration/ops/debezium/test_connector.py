@@ -17,8 +17,8 @@ from services.own_connect import delete_topics_of
 from services.own_mysql import own_mysql
 from services.own_postgres import own_postgres
 from services.waiting import wait_until
-from tests.integration.ops.debezium.harness import DebeziumHarness, OpenHarness
-from tests.state_query import DELIVERIES
+from tests.support.ops.debezium import DebeziumHarness, OpenHarness
+from tests.support.outbox.state_query import DELIVERIES
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 on_postgres_and_mysql = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)

@@ -22,10 +22,10 @@ from pillarbox_lab.conformance.consumer import DeliveryConformance
 from pillarbox_lab.conformance.consumer_harness import make_message
 from services.access import DATABASES, bootstrap_of, fresh_database
 from services.waiting import wait_until
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.conformance.test_consumer_kafka import database as database
-from tests.integration.ops.debezium.harness import connector_manager, event_id_of, records
-from tests.services_fixtures import MakeTopic, require_server
+from tests.support.brokers.kafka import Kafka
+from tests.support.brokers.kafka import database as database
+from tests.support.ops.debezium import connector_manager, event_id_of, records
+from tests.support.plugins.services_fixtures import MakeTopic, require_server
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 

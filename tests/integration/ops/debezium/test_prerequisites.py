@@ -16,9 +16,9 @@ from services.mysql import MySQL, mariadb, mysql
 from services.own_mysql import own_mysql
 from services.own_postgres import own_postgres
 from services.waiting import wait_until
-from tests.integration.core.relay.outbox_harness import OutboxHarness, open_outbox_harness
-from tests.integration.ops.doctor.harness import DoctorHarness
-from tests.own_pgbouncer import own_pgbouncer
+from tests.support.ops.doctor import DoctorHarness
+from tests.support.relay.outbox_harness import OutboxHarness, open_outbox_harness
+from tests.support.servers.own_pgbouncer import own_pgbouncer
 
 pytestmark = pytest.mark.services
 

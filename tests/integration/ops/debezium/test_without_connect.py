@@ -32,11 +32,11 @@ from pillarbox.ops.queries.events import get_by_row_ids
 from pillarbox.ops.repair.sql import requeue_deliveries
 from services.access import bootstrap_of
 from services.waiting import wait_until
-from tests.acceptance.processes import Inline
-from tests.integration.core.relay.outbox_harness import findings, open_outbox_harness
-from tests.plain_drivers import open_client
-from tests.services_fixtures import MakeTopic
-from tests.state_query import DELIVERIES
+from tests.support.cli.processes import Inline
+from tests.support.databases.plain_drivers import open_client
+from tests.support.outbox.state_query import DELIVERIES
+from tests.support.plugins.services_fixtures import MakeTopic
+from tests.support.relay.outbox_harness import findings, open_outbox_harness
 
 pytestmark = [
     pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True),

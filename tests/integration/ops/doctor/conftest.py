@@ -2,7 +2,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.ops.doctor.harness import DoctorHarness
+from tests.support.ops.doctor import DoctorHarness
 
 
 @pytest.fixture

@@ -10,11 +10,11 @@ from pillarbox import Consumer, install, relay_for
 from pillarbox.ops.doctor import Options, examine
 from pillarbox.support.config import Config
 from services.access import bootstrap_of, unique
-from tests.integration.ops.doctor.harness import DoctorHarness, evidence_text, on
-from tests.kafka_broker import PASSWORD, KafkaBroker
-from tests.rabbitmq_management import Management, with_api
-from tests.redis_server import own_redis
-from tests.services_fixtures import MakeTopic
+from tests.support.ops.doctor import DoctorHarness, evidence_text, on
+from tests.support.plugins.services_fixtures import MakeTopic
+from tests.support.servers.kafka_broker import PASSWORD, KafkaBroker
+from tests.support.servers.rabbitmq_management import Management, with_api
+from tests.support.servers.redis_server import own_redis
 
 pytestmark = on("sqlite")
 

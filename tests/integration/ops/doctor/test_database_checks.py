@@ -15,9 +15,9 @@ from pillarbox.ops.doctor import Options, Verdict, examine
 from pillarbox.support.config import Config
 from pillarbox.support.config.models import RetentionConfig
 from services.access import fresh_database
-from tests.acceptance.shop import Shop
-from tests.deadlines import FOREVER
-from tests.integration.ops.doctor.harness import OTHERS, DoctorHarness, evidence_text, on, on_servers
+from tests.support.cli.shop import Shop
+from tests.support.deadlines import FOREVER
+from tests.support.ops.doctor import OTHERS, DoctorHarness, evidence_text, on, on_servers
 
 LONG_AGO = "'2020-01-01 00:00:00'"
 

@@ -16,9 +16,9 @@ from services.layout import Layout
 from services.own_mysql import own_mysql
 from services.own_postgres import OPTIONS, own_postgres
 from services.postgres import binaries
-from tests.acceptance.processes import COMMAND as PILLARBOX
-from tests.integration.ops.doctor.harness import DoctorHarness, on
-from tests.paths import ROOT
+from tests.support.cli.processes import COMMAND as PILLARBOX
+from tests.support.ops.doctor import DoctorHarness, on
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.services
 

@@ -4,7 +4,7 @@ import pytest
 from sqlalchemy import Connection
 
 from pillarbox.core.relay.sql.parked import SCAN_PAGE_SIZE, LostHoldScanner, release_unheld_rows
-from tests.sql_outbox import SqlOutbox
+from tests.support.outbox.sql_outbox import SqlOutbox
 
 LONG_KEY, UNHELD_KEY, LAST_KEY = 5, SCAN_PAGE_SIZE + 30, 2 * SCAN_PAGE_SIZE + 50
 

@@ -13,8 +13,8 @@ from pillarbox.core.retention.pruner import Pruner, PruneSettings
 from pillarbox.errors import InvalidEventIdError, UnsupportedWithDebeziumError
 from pillarbox.ops.status.monitor import Monitor
 from services.waiting import wait_until
-from tests.integration.ops.events import TOMORROW, add, arrived, relay, statuses
-from tests.sql_outbox import SqlOutbox
+from tests.support.ops.repairs import TOMORROW, add, arrived, relay, statuses
+from tests.support.outbox.sql_outbox import SqlOutbox
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

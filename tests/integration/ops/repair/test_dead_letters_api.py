@@ -22,8 +22,8 @@ from pillarbox.brokers import Rejected
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.cli.app import make_app
 from pillarbox.errors import ConfigError, DatabaseError, OperationError
-from tests.integration.core.consumer.deployments import make_engine
-from tests.integration.shop import open_engine
+from tests.support.consumer.deployments import make_engine
+from tests.support.outbox.shop import open_engine
 
 pytestmark = pytest.mark.matrix("each_case")
 

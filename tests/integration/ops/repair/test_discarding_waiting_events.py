@@ -12,9 +12,9 @@ from pillarbox.brokers import Unavailable
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.ops.repair import actions
 from services.waiting import wait_until
-from tests.acceptance.conftest import inline as inline
-from tests.acceptance.processes import Inline
-from tests.state_query import DELIVERIES
+from tests.support.cli.fixtures import inline as inline
+from tests.support.cli.processes import Inline
+from tests.support.outbox.state_query import DELIVERIES
 from tests.support.relay_intervals import with_intervals
 
 

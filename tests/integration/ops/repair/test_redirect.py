@@ -10,8 +10,8 @@ from pillarbox.ops.repair.redirect import Redirect
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox_lab.conformance.store_harness import hold_on, park
 from services.waiting import wait_until
-from tests.integration.ops.events import TOMORROW, add, arrived, reject_misspelled, relay, statuses
-from tests.sql_outbox import SqlOutbox
+from tests.support.ops.repairs import TOMORROW, add, arrived, reject_misspelled, relay, statuses
+from tests.support.outbox.sql_outbox import SqlOutbox
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -4,8 +4,8 @@ import pytest
 
 from pillarbox.core.relay.store import SettleResult
 from pillarbox_lab.conformance.store_harness import event, hold_on, ordering_key_of, park
-from tests.dead_letters import repair
-from tests.sql_outbox import SqlOutbox
+from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.relay.dead_letters import repair
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -14,7 +14,7 @@ from pillarbox.ops.status.diagnose import database
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
 from services.waiting import wait_until
-from tests.conformance.test_database_broker import DatabaseUnderTest
+from tests.support.brokers.database import DatabaseUnderTest
 
 
 @pytest.mark.parametrize(

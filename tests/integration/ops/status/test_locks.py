@@ -14,8 +14,8 @@ from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import Timeouts, relay_engine
 from pillarbox_lab.conformance.store_harness import ManualRelay, event, hold_on, park
 from services.access import DATABASES
-from tests.deadlines import FOREVER
-from tests.sql_outbox import SqlOutbox
+from tests.support.deadlines import FOREVER
+from tests.support.outbox.sql_outbox import SqlOutbox
 
 pytestmark = [
     pytest.mark.services,

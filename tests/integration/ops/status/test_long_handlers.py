@@ -13,7 +13,7 @@ from pillarbox.ops.status import subscriptions
 from pillarbox.ops.status.diagnose import consumers
 from pillarbox.ops.status.monitor import Monitor
 from services.waiting import wait_until
-from tests.deadlines import FOREVER
+from tests.support.deadlines import FOREVER
 
 GRACE_SECONDS = 1.0
 pytestmark = pytest.mark.parametrize("database_name", ["postgres"], indirect=True)

@@ -13,11 +13,11 @@ from sqlalchemy import Engine, create_engine, event, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, FailedEvent, FailurePolicy, Pillarbox, Received, is_background_work, relay_for
-from tests.acceptance.processes import environment
-from tests.any_broker import open_broker
-from tests.extra_packages import install_packages
-from tests.integration.ops.telemetry import monitored_app
-from tests.paths import ROOT, python_path
+from tests.support.brokers.any_broker import open_broker
+from tests.support.cli.processes import environment
+from tests.support.extra_packages import install_packages
+from tests.support.paths import ROOT, python_path
+from tests.support.programs import monitored_app
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -16,7 +16,7 @@ from pillarbox.ops.telemetry.metrics import RelaySnapshot
 from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
 from pillarbox.support.process.health import Health
 from services.waiting import wait_until
-from tests.deadlines import FOREVER
+from tests.support.deadlines import FOREVER
 
 ANY_PORT = ListenAddress("127.0.0.1", 0)
 

@@ -35,7 +35,7 @@ from pillarbox.brokers.publishing import Confirmed, Rejected, Withheld
 from pillarbox.core.tracing.spans import MAX_BATCH_SPANS, MAX_EVENT_SPANS, SendSpans
 from pillarbox.events.limits import MAX_HEADERS_BYTES
 from pillarbox_lab.conformance.publisher_harness import message
-from tests.acceptance.shop import Shop
+from tests.support.cli.shop import Shop
 
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 

@@ -7,7 +7,7 @@ import pytest
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.jobs import Done
 from pillarbox.core.consumer.polling import EMPTY_POLL_ACK_DELAY_SECONDS, MAX_ACK_DELAY_SECONDS, Acknowledger
-from tests.unit.core.consumer.test_work_queue import QueueHarness
+from tests.support.consumer.queue_harness import QueueHarness
 
 
 class AckHarness(QueueHarness):

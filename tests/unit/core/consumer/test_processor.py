@@ -14,7 +14,7 @@ from pillarbox.core.consumer.parking.poison_detection import PoisonDetector
 from pillarbox.core.consumer.processor import Processor
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.events.message import ID, OCCURRED_AT, TYPE
-from tests.unit.core.consumer.test_work_queue import create_context
+from tests.support.consumer.queue_harness import create_context
 
 HEADERS = {TYPE: "plain", OCCURRED_AT: "2026-01-01T00:00:00Z"}
 OUTAGE = DatabaseFailure(ConnectionError("The server is restarting."))

@@ -14,7 +14,7 @@ from pillarbox import ConsumerSettings, Event, Pillarbox, Received, relay_for, s
 from pillarbox.errors import ConsumerError
 from pillarbox.testing import OutboxRecorder
 from services.waiting import wait_until
-from tests.deadlines import FOREVER
+from tests.support.deadlines import FOREVER
 
 ASYNC = "sqlite+aiosqlite"
 

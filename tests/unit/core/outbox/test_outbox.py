@@ -26,7 +26,7 @@ from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.partitions import hash_of
 from pillarbox.events.types import event_type
 from pillarbox.support import faultpoints
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 
 @event_type("order.created")

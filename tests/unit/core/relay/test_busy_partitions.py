@@ -16,9 +16,9 @@ from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from services.waiting import wait_until
-from tests.deadlines import FOREVER
-from tests.fake_clock import FakeClock
-from tests.unit.core.relay.test_relay import message, running
+from tests.support.deadlines import FOREVER
+from tests.support.fake_clock import FakeClock
+from tests.support.relay.in_memory import message, running
 
 BATCH_SECONDS = 0.05
 DUE_AT = 0.2

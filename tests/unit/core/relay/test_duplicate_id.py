@@ -12,7 +12,7 @@ from pillarbox.core.relay.store import Members, PartitionState
 from pillarbox.errors import DuplicateRelayIdError
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from services.waiting import wait_until
-from tests.unit.core.relay.test_relay import make_relay
+from tests.support.relay.in_memory import make_relay
 
 LEASE = 60.0
 

@@ -21,8 +21,8 @@ from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
-from tests.fake_clock import FakeClock
-from tests.unit.core.relay.test_failures import message
+from tests.support.fake_clock import FakeClock
+from tests.support.relay.failures import message
 
 ERROR = Unavailable("error", scope="destination")
 AMBIGUOUS = [ERROR, Unknown("timeout", scope="destination")]

@@ -8,7 +8,7 @@ from pillarbox.core.relay.runner import RelayRunner
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from services.waiting import wait_until
-from tests.fake_clock import FakeClock
+from tests.support.fake_clock import FakeClock
 
 HEALTHY = HealthInputs(True, 0.1, True, True, owned=4, fair_share=4)
 

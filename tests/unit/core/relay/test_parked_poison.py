@@ -20,7 +20,7 @@ from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
-from tests.unit.core.relay.test_crash_recovery import SETTINGS, events_of_key, states
+from tests.support.relay.crash_recovery import SETTINGS, events_of_key, states
 
 SLOW_RETRY_SETTINGS = SETTINGS.model_copy(
     update={"retry": RetryPolicy(base=0.1, cap=0.1, max_attempts=100, jitter=False)}

@@ -15,7 +15,7 @@ from pillarbox.support.text.logs import LOG_REPEAT_INTERVAL, MAX_LOG_SUBJECTS, L
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from services.waiting import wait_until
-from tests.unit.core.relay.test_relay import make_relay, message, messages, running, settings
+from tests.support.relay.in_memory import make_relay, message, messages, running, settings
 
 
 def relay_with_pending_events(publisher: MemoryPublisher) -> RelayRunner:

@@ -28,9 +28,17 @@ from pillarbox.errors import (
 )
 from pillarbox.events.schemas import lookups
 from services.waiting import wait_until
-from tests.deadlines import FOREVER
-from tests.schemas import SCHEMA_V1, SCHEMA_V2, SmallRegistry, declare_avro, declare_protobuf, record, small_registry
-from tests.unit.events.schemas.test_protobuf import encode
+from tests.support.deadlines import FOREVER
+from tests.support.outbox.encoding import encode
+from tests.support.servers.schema_registry import (
+    SCHEMA_V1,
+    SCHEMA_V2,
+    SmallRegistry,
+    declare_avro,
+    declare_protobuf,
+    record,
+    small_registry,
+)
 
 NOW = datetime(2026, 1, 31, 12, 0, 0, 123_456, UTC)
 MOCK = SchemaRegistry("mock://")

@@ -3,24 +3,16 @@
 import math
 import subprocess
 import sys
-from datetime import UTC, datetime
 from typing import Any
-from uuid import uuid4
 
 import msgspec
 import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, text_format
 
-from pillarbox import Event, ProtobufCodec, Topic, event_type
+from pillarbox import ProtobufCodec, event_type
 from pillarbox.core.consumer.handling.decoding import decode_payload
 from pillarbox.errors import DeserializationError, InvalidEventError
-from pillarbox.events.event import to_message
-from pillarbox.events.message import Message
-
-
-def encode(payload: object, **options: Any) -> Message:
-    """Return the message that `add` stores."""
-    return to_message(Event(payload, **options), Topic("orders"), event_id=uuid4(), occurred_at=datetime.now(UTC))
+from tests.support.outbox.encoding import encode
 
 
 def declare(kind: str = "INT64", label: str = "OPTIONAL") -> Any:

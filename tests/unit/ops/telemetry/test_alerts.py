@@ -10,7 +10,7 @@ import typer
 from pillarbox.cli.app import make_app
 from pillarbox.ops.status.diagnose import CAUSES, runbook, runbooks
 from pillarbox.ops.telemetry.metrics import metric_names
-from tests.prometheus import DEPLOY, assert_alerts_fire, promtool
+from tests.support.ops.prometheus import DEPLOY, assert_alerts_fire, promtool
 
 
 @pytest.mark.integration  # downloads promtool

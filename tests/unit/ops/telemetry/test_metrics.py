@@ -22,8 +22,8 @@ from pillarbox.ops.telemetry.metrics import (
 )
 from pillarbox.support.process.health import Health
 from services.waiting import wait_until
-from tests.fake_clock import FakeClock
-from tests.paths import ROOT
+from tests.support.fake_clock import FakeClock
+from tests.support.paths import ROOT
 
 HEALTHY = Health(True, True, (), {"broker_reachable": True, "partitions_owned": 4, "moved_seconds_ago": 0.1})
 

@@ -1,1 +1,1 @@
-from tests.integration.outbox_fixtures import outbox, shared_outbox  # noqa: F401
+from tests.support.outbox.fixtures import outbox, shared_outbox  # noqa: F401

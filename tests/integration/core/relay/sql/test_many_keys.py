@@ -16,7 +16,7 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox_lab.conformance.store_harness import ManualRelay, event, hold_on, ordering_key_of, park
-from tests.sql_outbox import SqlOutbox
+from tests.support.outbox.sql_outbox import SqlOutbox
 
 KEYS = 500
 

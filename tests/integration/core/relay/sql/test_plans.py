@@ -18,8 +18,9 @@ from pillarbox.events.partitions import hash_of
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, ordering_key_of, park
 from pillarbox_lab.conformance.store_harness import event as message
 from services.access import DATABASES, fresh_database
-from tests.services_fixtures import require_server
-from tests.sql_outbox import SqlOutbox
+from tests.support.databases.query_plans import rows_in_plan
+from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.plugins.services_fixtures import require_server
 
 ROWS_PER_STATE = 20_000
 BATCH = 200
@@ -213,18 +214,3 @@ def statements_of(engine: Engine, action: Action) -> list[tuple[str, Any, Any]]:
         sqlalchemy_event.remove(engine, "before_cursor_execute", listen)
     assert statements
     return statements
-
-
-def rows_in_plan(plan: Any) -> int:
-    """Return the number of rows read by the scans in the output of EXPLAIN (ANALYZE, FORMAT JSON)."""
-    top = (json.loads(plan) if isinstance(plan, str) else plan)[0]["Plan"]
-
-    def scans(node: dict[str, Any]) -> Iterator[int]:
-        # Function and CTE scans read only the statement's array parameters.
-        if node["Node Type"] in {"Seq Scan", "Index Scan", "Index Only Scan", "Tid Scan", "Bitmap Heap Scan"}:
-            removed = node.get("Rows Removed by Filter", 0) + node.get("Rows Removed by Index Recheck", 0)
-            yield round((node["Actual Rows"] + removed) * node["Actual Loops"])
-        for child in node.get("Plans", []):
-            yield from scans(child)
-
-    return sum(scans(top))

@@ -8,8 +8,8 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 
 from pillarbox_lab.conformance.store_harness import event
-from tests.integration.core.relay.sql.draining import drain, ready
-from tests.sql_outbox import SqlOutbox
+from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.programs.draining import drain, ready
 
 pytestmark = pytest.mark.matrix("each_case_and_database")
 
@@ -21,7 +21,7 @@ EVENTS = 4_000
 def processes() -> Iterator[ProcessPoolExecutor]:
     """Yield a process pool for all databases. A fork server starts the processes, so they share no state."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tests.integration.core.relay.sql.draining"])
+    context.set_forkserver_preload(["tests.support.programs.draining"])
     with ProcessPoolExecutor(PROCESSES, context) as pool:
         for started in [pool.submit(ready) for _ in range(PROCESSES)]:
             started.result(60)

@@ -10,7 +10,7 @@ from pillarbox.core.relay.store import Span
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_harness import PARTITIONS, ManualRelay, event
-from tests.sql_outbox import SqlOutbox
+from tests.support.outbox.sql_outbox import SqlOutbox
 
 ALL_PARTITIONS = [Span(number, 0) for number in range(PARTITIONS)]
 

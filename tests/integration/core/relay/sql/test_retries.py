@@ -14,7 +14,7 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import DatabaseBusyError, DatabaseUnavailableError
 from pillarbox_lab.conformance.store_harness import event, park
 from services.access import DATABASES
-from tests.sql_outbox import SqlOutbox
+from tests.support.outbox.sql_outbox import SqlOutbox
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

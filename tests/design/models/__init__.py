@@ -1,0 +1,1 @@
+"""Models of the design, and the search that explores their states."""

@@ -1,0 +1,1 @@
+"""Run `pillarbox` commands against a sample application, and reproduce incidents for them to diagnose."""

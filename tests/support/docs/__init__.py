@@ -1,0 +1,1 @@
+"""Read the documentation, and follow its guides and runbooks."""

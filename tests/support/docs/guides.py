@@ -1,0 +1,38 @@
+"""Helpers for the tests that run the files and SQL statements of a guide."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.docs.code_blocks import blocks
+from tests.support.paths import ROOT
+
+GUIDES = ROOT / "docs" / "guides"
+
+
+def write_files(guide: str, folder: Path) -> None:
+    """Write the guide's ``<!-- file: NAME -->`` blocks into the folder."""
+    for directive, code in blocks(GUIDES / f"{guide}.md"):
+        if directive.startswith("file: "):
+            (folder / directive.removeprefix("file: ")).write_text(code)
+
+
+def sql_blocks(guide: str) -> list[str]:
+    return re.findall(r"^```sql\n(.*?)^```$", (GUIDES / f"{guide}.md").read_text(encoding="utf-8"), re.M | re.S)
+
+
+def run_python(folder: Path, *arguments: str) -> str:
+    environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
+    result = subprocess.run(
+        [sys.executable, *arguments],
+        cwd=folder,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout[-3000:] + result.stderr[-3000:]
+    return result.stdout + result.stderr

@@ -1,0 +1,1 @@
+"""Sample results of the fault lab, and assertions about real ones."""

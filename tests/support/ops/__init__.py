@@ -1,0 +1,1 @@
+"""Helpers for the tests of the operators' tools: the dashboard, the doctor, repairs, Debezium and monitoring."""

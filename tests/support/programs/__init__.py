@@ -1,0 +1,1 @@
+"""Programs that run in child processes, and from which tests also import."""

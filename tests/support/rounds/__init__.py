@@ -1,0 +1,1 @@
+"""Rounds of writers, relays and random faults, which check the order of events."""
