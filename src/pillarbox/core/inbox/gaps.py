@@ -53,15 +53,15 @@ def read_open(connection: Connection, database: str) -> list[OpenGaps]:
     """Return the open gaps, if this database has an inbox. This uses the index on ``action``."""
     if not has_table(connection, inbox_audit.name):
         return []
-    entry, found = inbox_audit.c, []
+    entry, gaps = inbox_audit.c, []
     groups = select(entry.acted_by, entry.subject, func.min(entry.acted_at), func.max(entry.acted_at))
     groups = groups.where(IS_OPEN_GAP).group_by(entry.acted_by, entry.subject).order_by(func.max(entry.acted_at).desc())
     for consumer, source, first_at, last_at in connection.execute(groups.limit(_MAX_SOURCES)).all():
         query = select(entry.detail, entry.reason).where(IS_OPEN_GAP, entry.acted_by == consumer)
         query = query.where(entry.subject == source).order_by(entry.acted_at.desc()).limit(_MAX_DESCRIPTIONS)
         descriptions = [*dict.fromkeys(text for row in connection.execute(query) for text in row)][:_MAX_DESCRIPTIONS]
-        found.append(OpenGaps(consumer, source, clock.aware(first_at), clock.aware(last_at), descriptions, database))
-    return found
+        gaps.append(OpenGaps(consumer, source, clock.aware(first_at), clock.aware(last_at), descriptions, database))
+    return gaps
 
 
 def read_positions(connection: Connection, consumer: str, source: str) -> dict[str, int]:
