@@ -14,6 +14,7 @@ from pillarbox.brokers.rabbitmq.publisher import RabbitPublisher
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.brokers.registry import make_publisher, open_publisher, registered_schemes, scheme_of
 from pillarbox.errors import InvalidUrlError, MissingDependencyError
+from tests.support.brokers.missing_clients import hide_client
 from tests.support.servers.certificates import Authority
 
 
@@ -77,9 +78,7 @@ def test_missing_client_error_includes_the_install_command(monkeypatch: pytest.M
     """PB-003 for each broker, with the client's package hidden."""
     kafka, rabbitmq = ("kafka://h", "confluent_kafka", "kafka"), ("amqps://h", "pika", "rabbitmq")
     for url, client, extra in (kafka, rabbitmq, ("nats://h", "nats", "nats"), ("sqs://eu-west-1", "boto3", "sqs")):
-        for name in [module for module in sys.modules if module.startswith("pillarbox.brokers.") and extra in module]:
-            monkeypatch.delitem(sys.modules, name)
-        monkeypatch.setitem(sys.modules, client, None)
+        hide_client(monkeypatch, client, extra)
         with pytest.raises(MissingDependencyError) as caught:
             make_publisher(url)
         assert f"pip install 'pillarbox[{extra}]'" in str(caught.value)
