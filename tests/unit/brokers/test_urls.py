@@ -193,3 +193,19 @@ def test_PB_002_password_file_requires_a_user_and_excludes_an_inline_password(tm
     for url in ("amqp://h?password_file=x", "kafka://u:p@h?password_file=x", f"nats://u@h?password_file={tmp_path}/no"):
         with pytest.raises(InvalidUrlError, match="password"):
             make_publisher(url)
+
+
+def test_threads_can_import_the_components_of_one_adapter_at_the_same_time() -> None:
+    """``pillarbox run`` does so. The client must not be imported yet, so this needs a new process."""
+    code = """
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pillarbox.brokers.registry import get_adapter, load_component
+
+get_adapter("nats")
+sys.setswitchinterval(1e-5)
+with ThreadPoolExecutor() as pool:
+    list(pool.map(partial(load_component, "nats://h"), ["source", "subscriptions", "publisher", "topic_reader"]))
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
