@@ -18,7 +18,7 @@ from tests.support.docs.broker_tools import connect_to_kafka, copy_offsets, open
 from tests.support.docs.code_blocks import blocks
 from tests.support.docs.guides import GUIDES, run_python
 from tests.support.docs.procedures import Page
-from tests.support.docs.workload import Database, Workload, ledger, runs_on
+from tests.support.docs.workload import Database, Service, Workload, ledger, runs_on
 
 
 def finish_all_events(workload: Workload, page: Page) -> None:
@@ -88,6 +88,13 @@ def test_a_move_into_other_tables_leaves_no_event_behind(
     page.run("reconcile", "--grace", "0")
 
 
+def retire_old_name(workload: Workload, page: Page, service: Service) -> list[str]:
+    """Carry out the last step of a renaming, and return the queues that `retire` says to delete."""
+    page.says("Start the consumer with its new name")
+    with workload.running(service):
+        return re.findall(r"delete_queue -p \S+ (\S+)", page.run("retire").out)
+
+
 @runs_on("database", "kafka", "mysql+database", in_ci="database")
 def test_renamed_consumers_run_their_unfinished_events_and_repeat_nothing(workload: Workload) -> None:
     workload.start()
@@ -102,7 +109,7 @@ def test_renamed_consumers_run_their_unfinished_events_and_repeat_nothing(worklo
         if workload.broker != "database":
             page.says("create the new consumer group at the old one's position")
             copy_offsets(workload.broker, old_name, service.name)
-        page.run("retire")
+        retire_old_name(workload, page, service)
 
     workload.finish()
     workload.assert_applied_once_in_order()
@@ -127,9 +134,25 @@ def test_consumers_that_are_renamed_on_rabbitmq_lose_and_repeat_nothing(workload
         workload.publish()  # Only the new name handles these events.
         service.name = new_name
         page.execute_all("UPDATE")
-        assert re.findall(r"delete_queue -p \S+ (\S+)", page.run("retire").out) == [f"{old_name}.orders"]
+        assert retire_old_name(workload, page, service) == [f"{old_name}.orders"]
         with open_channel(workload.broker) as channel:
             channel.queue_delete(f"{old_name}.orders")
+
+    workload.finish()
+    workload.assert_applied_once_in_order()
+
+
+@runs_on("rabbitmq")
+def test_a_renamed_consumer_keeps_the_existing_queue_that_it_reads(workload: Workload) -> None:
+    stock, old_name = workload.stock, workload.stock.name
+    stock.sources = [f"queue:{old_name}.orders"]
+    workload.start()
+
+    stock.name = unique("renamed")
+    page = Page("rename-consumer", workload, OLD=old_name, NEW=stock.name)
+    page.says("Skip this step for `queue:` sources")
+    page.execute_all("UPDATE")
+    assert retire_old_name(workload, page, stock) == []
 
     workload.finish()
     workload.assert_applied_once_in_order()
