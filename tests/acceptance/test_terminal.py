@@ -65,6 +65,16 @@ def test_status_wraps_its_prose_but_not_its_commands(inline: Inline, shop: Shop,
     assert find_long_lines(text) == commands != []
 
 
+def test_reconcile_wraps_its_advice_around_a_whole_command(inline: Inline, shop: Shop) -> None:
+    shop.add_events(1)
+    shop.send_all()
+    inline.run("init", env=shop.env)
+    arguments = ("reconcile", "--consumer", "stock=orders", "--grace", "0", "--out", "found.jsonl")
+    text = run_on_terminal(inline, *arguments, env=shop.env).out
+    assert "`pillarbox requeue --include-unapplied --file found.jsonl`" in text
+    assert find_long_lines(text) == []
+
+
 def test_an_error_wraps_at_words_only_on_a_terminal(inline: Inline, shop: Shop) -> None:
     arguments = ("failures", "show", "0197c2a4-7a5e-7c1b-9d3e-0f6a1b2c3d4e")
     wrapped, piped = run_on_terminal(inline, *arguments, env=shop.env).err, inline.run(*arguments, env=shop.env).err

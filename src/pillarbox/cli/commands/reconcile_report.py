@@ -6,9 +6,7 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from pillarbox.cli.commands.trace import (
-    render_gaps,
-)
+from pillarbox.cli.commands.trace import render_gaps
 from pillarbox.cli.output import wrap
 from pillarbox.support.text.wording import adapt_commands, counted
 
@@ -19,9 +17,9 @@ if TYPE_CHECKING:
 _DISCREPANCIES: Final = {
     "no_event": ("a business row has no event", "add the event from the application"),
     "no_business_row": ("an event has no business row", "check that both are written in one transaction"),
-    "orphan": ("the event is not queued and has no receipt", "pillarbox requeue --file {file}"),
-    "dead": ("a relay dead-lettered the event", "pillarbox failures replay --file {file}"),
-    "lost": ("the event has a receipt, but is not in the broker", "pillarbox requeue --file {file}"),
+    "orphan": ("the event is not queued and has no receipt", "run `pillarbox requeue --file {file}`"),
+    "dead": ("a relay dead-lettered the event", "run `pillarbox failures replay --file {file}`"),
+    "lost": ("the event has a receipt, but is not in the broker", "run `pillarbox requeue --file {file}`"),
     "ghost": (
         "the broker or a consumer has an event that is in no outbox",
         "repeat the change in the application, or undo it downstream",
@@ -29,22 +27,22 @@ _DISCREPANCIES: Final = {
     "duplicate": ("the event is in the broker more than once", "no action is needed if the consumers use an inbox"),
     "consumer_dead_letter": (
         "a consumer dead-lettered the event",
-        "pillarbox trace {event} prints the command that replays it",
+        "`pillarbox trace {event}` prints the command that replays it",
     ),
-    "consumer_waiting": ("the event is retrying, held or pending in a consumer", "pillarbox status shows the error"),
+    "consumer_waiting": ("the event is retrying, held or pending in a consumer", "`pillarbox status` shows the error"),
     "behind": (
         "a consumer has not reached the event yet",
-        "start the consumer; if it is idle: pillarbox requeue --include-unapplied --file {file}",
+        "start the consumer; if it is idle, run `pillarbox requeue --include-unapplied --file {file}`",
     ),
     "not_applied": (
         "a consumer has passed the event, but has no inbox record of it",
-        "pillarbox requeue --include-unapplied --file {file}",
+        "run `pillarbox requeue --include-unapplied --file {file}`",
     ),
     "applied_twice": (
         "a consumer has handled the event more than once",
         "undo the duplicate, and check that the handler uses the inbox",
     ),
-    "in_doubt": ("the outcome of an external effect is unknown", "pillarbox effects list"),
+    "in_doubt": ("the outcome of an external effect is unknown", "run `pillarbox effects list`"),
 }
 # The reasons why an event can be missing from a system without counting as a discrepancy.
 _BENIGN_REASONS: Final = {
@@ -72,10 +70,8 @@ def render_report(report: Report, out: Path | None) -> list[str]:
         lines += ["", *wrap(f"{kind}: {meaning}", f"{count:,} ")]
         for example in examples:
             lines += wrap(f"{example.where}  {example.evidence}", f"  {example.event_id}  ")
-        lines.append(
-            "  next: "
-            + adapt_commands(next_step.format(file=shlex.quote(str(out or "FILE")), event=examples[0].event_id))
-        )
+        next_step = next_step.format(file=shlex.quote(str(out or "FILE")), event=examples[0].event_id)
+        lines += wrap(adapt_commands(next_step), "  next: ")
     if report.found:
         lines += ["", f"The full list is in {out}." if out else "Run again with --out FILE to get the full list."]
     lines += render_gaps([*report.unchecked, *report.gaps])
