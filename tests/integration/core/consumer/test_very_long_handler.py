@@ -8,6 +8,7 @@ import pytest
 from pillarbox import Consumer, Received, install
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing
+from services.access import unique
 from services.waiting import wait_until
 from tests.support.brokers.any_broker import open_broker
 from tests.support.brokers.database import DatabaseUnderTest
@@ -22,7 +23,8 @@ class Deployment:
     def __init__(self, harness: ConsumerHarness) -> None:
         self.harness = harness
         self.log: list[str] = []
-        self.members: list[Consumer] = [harness.consumer(f"export-{harness.source}") for _ in range(2)]
+        name = unique("export")
+        self.members: list[Consumer] = [harness.consumer(name) for _ in range(2)]
         for member in self.members:
             member.on("thing.happened")(self.handle)
 
