@@ -179,7 +179,7 @@ def run_java(program: str, version: str, coordinates: list[str], *arguments: str
 def test_messages_from_spring_amqp(harness: ConsumerHarness, broker: RawRabbit) -> None:
     spring = f"org.springframework.amqp:spring-rabbit:{SPRING_VERSION}"
     libraries = [spring, "com.fasterxml.jackson.core:jackson-databind:2.18.3"]
-    run_java("SpringProducer", SPRING_VERSION, libraries, broker.broker.partition("?")[0], harness.source)
+    run_java("SpringProducer", SPRING_VERSION, libraries, broker.broker.partition("?")[0], queue_name(harness.source))
     consume(harness, consumer := harness.recording_consumer(), 6)
     assert sorted(producer_ids(harness.effects())) == ["bytes", "object", "text"]
 
