@@ -65,8 +65,9 @@ def test_the_document_lists_destinations_and_says_what_is_missing(cli: Cli) -> N
         {"name": "scales"},
     )
     assert [messages[key]["name"] for key in channels["scales.eu"]["messages"]] == ["contract/已称重"]
-    assert {messages[key]["name"] for key in channels["orders"]["messages"]} == {"contract.placed", "payment.received"}
-    assert result.json["operations"]["receive.stock.orders"]["action"] == "receive"
+    received = {messages[key]["name"] for key in channels["stock.orders"]["messages"]}
+    assert received == {"contract.placed", "payment.received"}
+    assert result.json["operations"]["receive.stock.stock.orders"]["action"] == "receive"
     assert "contract.unrouted.v1" in messages
 
 
