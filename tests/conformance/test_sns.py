@@ -19,7 +19,12 @@ from tests.support.brokers.sqs import Sns, SqsBroker
 from tests.support.ops.doctor import DoctorHarness
 from tests.support.servers.sqs_server import own_server
 
-pytestmark = [pytest.mark.long, pytest.mark.services, pytest.mark.usefixtures("aws_credentials")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.services,
+    pytest.mark.usefixtures("aws_credentials"),
+    pytest.mark.timeout(func_only=True),  # The first fixture may install moto, which has its own time limit.
+]
 too_slow = pytest.mark.skip(reason="moto needs minutes for this many messages. The SQS publisher runs the same code.")
 
 
