@@ -165,7 +165,11 @@ class Consuming(TransactionTestCase):
             finally:
                 together.wait(30)
 
-        level = 4 if connection.vendor == "postgresql" else "serializable"  # 4 is psycopg's SERIALIZABLE.
+        level = "serializable"
+        if connection.vendor == "postgresql":
+            from django.db.backends.postgresql.psycopg_any import IsolationLevel
+
+            level = IsolationLevel.SERIALIZABLE  # Its number differs between psycopg and psycopg2.
         with mock.patch.dict(connection.settings_dict["OPTIONS"], isolation_level=level):
             assert "conflicted" in self.consume(*[read_both_reservations] * 2, workers=2, attempts=1)
 
