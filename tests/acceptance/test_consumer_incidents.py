@@ -13,7 +13,13 @@ from typing import Any
 import pytest
 
 from services.waiting import wait_until
-from tests.support.cli.consumer_incidents import INCIDENTS, LOSING_EVENTS, ConsumerDeployment, read_only_inbox
+from tests.support.cli.consumer_incidents import (
+    GAPS_ON_KAFKA,
+    INCIDENTS,
+    LOSING_EVENTS,
+    ConsumerDeployment,
+    read_only_inbox,
+)
 from tests.support.cli.endpoints import HTTP_ON_ANY_PORT, get
 from tests.support.cli.incidents import Incident
 from tests.support.cli.processes import Cli, Inline
@@ -33,6 +39,7 @@ def test_incident_is_diagnosed_alerted_and_resolved(
     inline: Inline,
 ) -> None:
     log: list[str] = []  # printed at the end, because each command discards the captured output
+    has_gap = broker == "kafka" and cause_incident in GAPS_ON_KAFKA
 
     def run(*arguments: str) -> Any:
         return inline.run(*arguments, env=deployment.shop.env)
@@ -42,7 +49,7 @@ def test_incident_is_diagnosed_alerted_and_resolved(
         reported = run("status", "--json", *deployment.options).json["findings"]
         if (line := f"findings: {[(item['title'], item['evidence'][:1]) for item in reported]}") not in log[-1:]:
             log.append(line)
-        if cause_incident not in LOSING_EVENTS:
+        if cause_incident not in LOSING_EVENTS and not has_gap:
             assert "consumer-missed-events" not in str(reported), reported
         return [item for item in reported if cause in ("", item["cause"]) and text in json.dumps(item)]
 
@@ -80,4 +87,7 @@ def test_incident_is_diagnosed_alerted_and_resolved(
             incident.fix()
             follow(findings(incident.then)[0] if incident.then else finding)
         deployment.add(5)
+        if has_gap:  # It is reported even after the repair, until an operator runs the runbook's last step.
+            wait_until(lambda: findings(text="may have missed") and deployment.is_all_handled(), 90, "gap", interval=1)
+            assert run("ack", "consumer-missed-events", "--resolved", "--reason", "repaired").code == 0
         wait_until(lambda: not findings() and deployment.is_all_handled(), 90, "recovery", interval=1)

@@ -320,3 +320,4 @@ INCIDENTS = (
     *(source_deleted_under_the_consumer, event_type_without_a_handler, read_only_inbox),
 )
 LOSING_EVENTS = (messages_expire_while_the_consumer_is_stopped, staging_shares_the_consumer)
+GAPS_ON_KAFKA = (messages_expire_while_the_consumer_is_stopped, source_deleted_under_the_consumer)
