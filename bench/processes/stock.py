@@ -20,8 +20,9 @@ RECORD = text("INSERT INTO effect VALUES (:number, :process, :ended_at)")
 
 def main(config: ChildConfig) -> None:
     app = Pillarbox(create_engine(config["database"]), broker=config["broker"])
-    source = config["destination"]
-    consumer = app.consumer(source, sources=[source], settings=ConsumerSettings(**config["settings"]))
+    name = config["destination"]
+    source = f"queue:{name}" if config["broker"].startswith("amqp") else name  # `fresh_broker` has declared the queue.
+    consumer = app.consumer(name, sources=[source], settings=ConsumerSettings(**config["settings"]))
     consumer.message_parser(lambda _: ParsedMessage(type="warm-up"))  # for the first records in a Kafka topic
     consumer.ignore("warm-up")
     if config["handler"] == "reserve_sorted":
