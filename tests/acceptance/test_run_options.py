@@ -77,7 +77,8 @@ def test_each_option_has_a_test(command: str) -> None:
 
 
 @proves("--workers", "--config", "--until-empty", "--json")
-@pytest.mark.parametrize("source", ["option", pytest.param("variable", marks=pytest.mark.long), "file"])
+@pytest.mark.long
+@pytest.mark.parametrize("source", ["option", "variable", "file"])
 def test_an_operator_can_add_workers(cli: Cli, shop: Shop, source: str) -> None:
     prepare(cli, shop, "eight_handlers.wait()", events=8)
     (cli.folder / "incident.toml").write_text("consumer.workers = 8\nrelay.id = 'from-the-file'")
@@ -91,6 +92,7 @@ def test_an_operator_can_add_workers(cli: Cli, shop: Shop, source: str) -> None:
 
 
 @proves("--handler-timeout", "--log-level")
+@pytest.mark.long
 def test_a_slow_handler_is_interrupted_and_only_errors_are_logged(cli: Cli, shop: Shop) -> None:
     prepare(cli, shop, HANG, settings=f"handler_timeout={FOREVER}")
     result = cli.run("run", "--until-empty", "--handler-timeout", "0.2", "--log-level", "error", env=ENV)
@@ -107,6 +109,7 @@ def test_the_shutdown_timeout_applies_to_the_handlers_and_the_relay(cli: Cli, sh
     result.assert_stderr("finishing the work in flight, for at most 125 s")  # This includes 5 seconds to disconnect.
 
 
+@pytest.mark.long
 def test_the_shutdown_waits_for_the_consumer_with_the_longest_timeout(cli: Cli, shop: Shop) -> None:
     mail = "pillarbox.consumer('mail', sources=['mails'], settings=ConsumerSettings(shutdown_timeout=1))"
     prepare(cli, shop, "press_ctrl_c()", settings="shutdown_timeout=120", more=f"{mail}.on('mail.sent')(handle)")
@@ -114,12 +117,14 @@ def test_the_shutdown_waits_for_the_consumer_with_the_longest_timeout(cli: Cli, 
 
 
 @proves("--timeout")
+@pytest.mark.long
 def test_a_scheduled_run_gives_up_after_its_timeout(cli: Cli, shop: Shop) -> None:
     prepare(cli, shop, more="stock.pause()")
     assert cli.run("run", "--until-empty", "--timeout", "1", env=ENV).assert_stderr("stopped after 1 s").code == 4
 
 
 @proves("--scheduled-every", "--log-json")
+@pytest.mark.long
 def test_the_relay_and_the_consumer_record_the_interval_and_log_json(cli: Cli, shop: Shop) -> None:
     prepare(cli, shop)
     result = cli.run("run", "--until-empty", "--scheduled-every", "300", "--log-json", env=ENV)
