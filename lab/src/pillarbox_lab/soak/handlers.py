@@ -21,6 +21,7 @@ HANDLER_RETRY: Final = RetryPolicy(base=0.2, cap=1.0, max_attempts=4)
 """So few attempts that an outage of the simulated service also creates dead letters."""
 
 _FAILS_UNTIL_REPLAYED: Final = 0.003  # the fraction of events
+_FIRST_FAILS_UNTIL_REPLAYED: Final = 0.1  # the fraction of the keys' first events, so that a short run also has some
 _FAILS_TWICE: Final = 0.01
 _OUTAGE_INTERVAL: Final = 20  # seconds
 _OUTAGE_SECONDS: Final = 3
@@ -84,7 +85,8 @@ def _fail_sometimes(event: Received[NumberedAlarm], connection: Connection) -> N
     alarm = event.payload
     choice = Random(f"{alarm.device} {alarm.number}").random()
     was_replayed = select(exists().where(inbox_repair.c.event_id == event.id))
-    if choice < _FAILS_UNTIL_REPLAYED and not connection.scalar(was_replayed):
+    fraction = _FIRST_FAILS_UNTIL_REPLAYED if alarm.number == 1 else _FAILS_UNTIL_REPLAYED
+    if choice < fraction and not connection.scalar(was_replayed):
         raise IntentionalHandlerError("This event fails until it is replayed.")
     if choice < _FAILS_TWICE and event.attempt <= 2:
         raise IntentionalHandlerError("This event fails twice.")
