@@ -24,6 +24,7 @@ from pillarbox.db.connections.network_timeouts import copy_engine_with_timeouts
 from pillarbox.errors import ConfigError
 from pillarbox.ops.debezium.manager import identify_connector
 from pillarbox.ops.debezium.settings import ConnectorOptions, connector_settings
+from services.access import wait_for_removals
 from services.own_postgres import own_postgres
 from services.versions import get_version
 from tests.support.databases.tls import certificates as certificates
@@ -199,6 +200,7 @@ def record_reply(listener: socket.socket, greeting: bytes) -> bytes:
 
 @pytest.mark.parametrize("database_name", ["mysql57"], indirect=True)
 def test_a_server_without_tls_is_asked_for_it_only_once(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    wait_for_removals()  # Otherwise the spy could also see the connection that drops the previous test's database.
     spy = Mock(wraps=pymysql.connect)
     monkeypatch.setattr(pymysql, "connect", spy)
     engine = relay_engine(database_url)

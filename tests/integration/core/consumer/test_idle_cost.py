@@ -16,6 +16,7 @@ from pillarbox.core.consumer.handling import connection_pool
 from pillarbox.core.consumer.parking import claiming
 from pillarbox.core.inbox import parking
 from pillarbox.db.connections import sharing
+from services.access import wait_for_removals
 from services.waiting import wait_until
 
 OTHER_CONNECTIONS = (
@@ -79,6 +80,7 @@ def recording_statements(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple
 
         return record
 
+    wait_for_removals()  # The statements that drop the previous test's database must not be recorded.
     with monkeypatch.context() as patch:
         patch.setattr(psycopg.Cursor, "execute", recorded(psycopg.Cursor.execute))
         patch.setattr(psycopg.Connection, "_exec_command", recorded(psycopg.Connection._exec_command))
