@@ -121,6 +121,9 @@ class _PsycopgAdapter(_PostgresAdapter):
             return Result(row_count=cursor.rowcount)
         return Result([column.name for column in columns], self._wait(cursor.fetchall()), cursor.rowcount)
 
+    def disconnect(self) -> None:
+        self.connection.pgconn.finish()  # close() can return the connection to its pool, which would roll back.
+
     def _wait(self, result: Any) -> Any:
         return result
 
@@ -196,6 +199,9 @@ class _AsyncpgAdapter(_PostgresAdapter):
         if not self.connection.is_in_transaction():
             raise _no_transaction_error("in one `async with connection.transaction():` block")
 
+    def disconnect(self) -> None:
+        self.connection.terminate()
+
     def run(self, sql: str, parameters: Sequence[Any] | None = None) -> Result:
         from asyncpg import Record
 
@@ -243,6 +249,10 @@ class _PyMySQLAdapter(PlainConnection):
         self.run("SAVEPOINT pillarbox_call")
         if self.connection.get_autocommit() and not self.connection.server_status & _MYSQL_STATUS_IN_TRANS:
             raise _no_transaction_error("between connection.begin() and connection.commit()")
+
+    def disconnect(self) -> None:
+        if self.connection.open:
+            self.connection.close()
 
     def undo_failed_call(self) -> None:
         import pymysql

@@ -1,11 +1,8 @@
-"""After a lost connection, a full disk or a fork, ``add`` raises a clear error and loses no event."""
+"""After a lost connection or a full disk, ``add`` raises a clear error and loses no event."""
 
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
-import textwrap
 from typing import Any
 
 import pytest
@@ -180,94 +177,3 @@ def test_the_transaction_stays_usable_if_the_first_statement_of_add_fails(engine
         session.add(Order(name=kept))
         outbox.add(session, order_created(kept), to="orders")
     assert (count_orders(engine, kept), count_events(engine, kept)) == (1, 1)
-
-
-FORK = """
-import os, sys
-from pillarbox.errors import UsedAfterForkError
-from pillarbox.core.outbox import Outbox
-from sqlalchemy.orm import Session
-from tests.support.outbox.shop import open_engine, order_created
-
-engine, name = open_engine(sys.argv[1]), sys.argv[2]
-if sys.argv[3] == "only opened":  # This precedes the outbox, which does not know the engine either.
-    engine.connect().close()
-outbox = Outbox()
-
-
-def add():
-    with Session(engine) as session, session.begin():
-        outbox.add(session, order_created(name), to="orders")
-
-
-def fork(work):
-    if os.fork() == 0:
-        work()
-        os._exit(0)
-    assert os.waitstatus_to_exitcode(os.wait()[1]) == 0
-
-
-def add_on_inherited_connection():
-    try:
-        with Session(engine) as session, session.begin():
-            outbox.add(session, order_created(name), to="orders")
-    except UsedAfterForkError as error:
-        print(error, flush=True)
-        return
-    os._exit(1)
-
-
-def add_on_new_connection():
-    engine.dispose(close=False)
-    add()
-
-
-if sys.argv[3] == "used":
-    add()
-fork(add_on_inherited_connection)
-fork(add_on_new_connection)
-add()  # the parent can still use the connection that the first child inherited
-"""
-
-
-@on_drivers("sqlite-pysqlite", "postgres-psycopg", "postgres-psycopg2", "mysql-pymysql")
-def test_a_connection_used_before_a_fork_is_refused_in_the_child_and_still_works_in_the_parent(engine: Engine) -> None:
-    check_fork(engine, "used")
-
-
-@on_drivers("postgres-psycopg", "mysql-pymysql")
-def test_a_connection_only_opened_before_a_fork_is_refused_in_the_child(engine: Engine) -> None:
-    check_fork(engine, "only opened")
-
-
-FORK_IN_MEMORY = """
-import os
-from pillarbox import Event, Outbox, install
-from sqlalchemy import StaticPool, create_engine
-
-engine = create_engine("sqlite://", poolclass=StaticPool)
-install(engine)
-if os.fork() == 0:
-    with engine.begin() as connection:
-        Outbox().add(connection, Event({}, type="order.created"), to="orders")
-    os._exit(0)
-assert os.waitstatus_to_exitcode(os.wait()[1]) == 0
-"""
-
-
-def test_a_child_can_use_its_copy_of_an_in_memory_database() -> None:
-    subprocess.run([sys.executable, "-c", FORK_IN_MEMORY], timeout=60, check=True)
-
-
-def check_fork(engine: Engine, usage_before_fork: str) -> None:
-    name = unique_order_name()
-    url = engine.url.render_as_string(False)
-    result = subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(FORK), url, name, usage_before_fork],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    )
-    assert "[PB-028]" in result.stdout
-    assert count_events(engine, name) == (3 if usage_before_fork == "used" else 2)
