@@ -41,6 +41,7 @@ class ParkedEvent(NamedTuple):
         fingerprint: The fingerprint of its latest `Failure`.
         seconds_early: For an early try, the seconds until the regular retry. Otherwise 0.
         is_partly_committed: True if the event's inbox record is unfinished, so that it must not run.
+        seconds_conflicting: For how long all of its retries have ended in a conflict.
     """
 
     event_id: str
@@ -57,6 +58,7 @@ class ParkedEvent(NamedTuple):
     fingerprint: int | None = None
     seconds_early: float = 0.0
     is_partly_committed: bool = False
+    seconds_conflicting: float = 0.0
 
     @property
     def is_retry(self) -> bool:
@@ -260,7 +262,8 @@ class Claimant:
             f" {dialect_of(connection).seconds_since('p.parked_at')},"
             " (SELECT e.applied_at IS NOT NULL FROM pillarbox_inbox_event AS e"
             " WHERE e.consumer = p.consumer AND e.event_id = p.event_id),"
-            f" p.succeeded_handlers, p.fingerprint, {dialect_of(connection).seconds_since('p.regular_retry_at')}"
+            f" p.succeeded_handlers, p.fingerprint, {dialect_of(connection).seconds_since('p.regular_retry_at')},"
+            f" {dialect_of(connection).seconds_since('p.conflicting_since')}"
         )
 
     def renew(self, connection: Connection, hashes: Collection[int]) -> tuple[set[int], set[int]]:
@@ -336,7 +339,8 @@ def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, 
 
 
 def _to_event(row: Sequence[Any]) -> ParkedEvent:
-    event_id, source, origin, key, headers, body, state, attempts, age, is_recorded, handlers, fingerprint, late = row
+    event_id, source, origin, key, headers, body, state, attempts, age, is_recorded, *retry_columns = row
+    handlers, fingerprint, late, seconds_conflicting = retry_columns
     return ParkedEvent(
         event_id=event_id,
         source=source,
@@ -347,6 +351,7 @@ def _to_event(row: Sequence[Any]) -> ParkedEvent:
         state=state,
         attempts=attempts,
         age=float(age),
+        seconds_conflicting=float(seconds_conflicting or 0),
         is_recorded=bool(is_recorded),
         is_partly_committed=is_recorded is not None and not is_recorded,  # The value is NULL without a record.
         succeeded_handlers=decode_json(handlers) if handlers else (),

@@ -67,7 +67,8 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
         error = "" if action == "erase" else row.error
         execute(connection, sql, consumer, row.event_id, action, by.name, sanitize_text(by.reason), row.attempts, error)
         if action == "replay":
-            sql = f"UPDATE pillarbox_inbox_parked SET state = 'RETRY', attempts = 0 WHERE {ONE_EVENT}"
+            values = "state = 'RETRY', attempts = 0, conflicting_since = NULL"
+            sql = f"UPDATE pillarbox_inbox_parked SET {values} WHERE {ONE_EVENT}"
             execute(connection, sql, row.event_id, consumer)
         elif action == "release":
             own_hash = hash_event_id(row.event_id)

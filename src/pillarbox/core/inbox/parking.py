@@ -85,6 +85,7 @@ class Failure(NamedTuple):
         cause: The kind of failure, if `pillarbox status` has specific advice for it.
         fingerprint: A hash that is equal for events that have failed in the same way.
         min_delay: The seconds after which the event may be tried early, or None if it must wait for ``delay``.
+        is_conflict: Whether the error is a deadlock or a serialization failure.
     """
 
     error: str
@@ -96,6 +97,7 @@ class Failure(NamedTuple):
     cause: FailureCause | None = None
     fingerprint: int | None = None
     min_delay: int | None = None
+    is_conflict: bool = False
 
     @property
     def state(self) -> ParkedState:
@@ -347,10 +349,12 @@ def record_failure(
         return False
     if new_hash != key_hash:
         insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})
+    now = dialect_of(connection).now
+    conflicting_since = f"COALESCE(conflicting_since, {now})" if failure.is_conflict else "NULL"
     sql = (
         f"UPDATE pillarbox_inbox_parked SET key_hash = {new_hash:d}, state = '{failure.state}', cause = ?, error = ?,"
-        f" traceback = ?, attempts = {min(failure.attempts, MAX_ATTEMPTS):d}, failed_at = {dialect_of(connection).now},"
-        f" fingerprint = ?, min_delay = ?, regular_retry_at = NULL WHERE {ONE_EVENT}"
+        f" traceback = ?, attempts = {min(failure.attempts, MAX_ATTEMPTS):d}, failed_at = {now}, fingerprint = ?,"
+        f" min_delay = ?, regular_retry_at = NULL, conflicting_since = {conflicting_since} WHERE {ONE_EVENT}"
     )
     errors = _format_errors(failure, ascii_only)
     execute(connection, sql, *errors, failure.fingerprint, failure.min_delay, event_id, consumer)

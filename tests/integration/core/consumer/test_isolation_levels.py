@@ -15,8 +15,10 @@ from sqlalchemy.util import await_only
 
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.parking import failure_handling
 from pillarbox.core.consumer.parking.failure_handling import QUICK_CONFLICT_RETRIES
 from pillarbox.core.inbox.deduplication_sql import insert_record
+from pillarbox.support.config import retry
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, write_effect
 from tests.support.consumer import any_driver
 from tests.support.consumer.any_driver import Service
@@ -338,18 +340,63 @@ def test_event_that_keeps_conflicting_is_parked_without_an_attempt_and_holds_its
 
 
 @on_drivers("postgres+psycopg", "mysql+pymysql")
-def test_conflict_in_a_handler_without_a_transaction_is_retried(service: Service, database: Engine) -> None:
-    consumer, attempts = service.harness.consumer(**DROP_AT_ONCE), list[int]()
+@pytest.mark.matrix("each_case_and_database")
+def test_conflict_without_a_transaction_uses_an_attempt_and_is_not_dropped(service: Service, database: Engine) -> None:
+    consumer, attempts = service.harness.consumer(on_error={Exception: "drop"}), list[int]()
 
     @consumer.on("thing.happened")
     def handle(received: Received[Thing]) -> None:
         attempts.append(received.attempt)
-        if len(attempts) == 1:
+        if len(attempts) <= 3:
             with database.begin() as connection:
                 connection.exec_driver_sql(RAISE_CONFLICT[database.name])
 
-    assert_no_failures(service.consume(consumer))
-    assert attempts == [1, 1]
+    service.consume(consumer)
+    assert (attempts, consumer.stats.dead, consumer.stats.dropped) == ([1, 2, 3], 1, 0)
+
+
+def move_back(database: Engine, consumer: Consumer, column: str, minutes: int) -> bool:
+    """Make a time of the consumer's parked event earlier. Return False if that time is not set."""
+    sql = (
+        f"UPDATE pillarbox_inbox_parked SET {column} = {column} - INTERVAL '{minutes}' MINUTE"
+        f" WHERE consumer = :name AND {column} IS NOT NULL"
+    )
+    with database.connect().execution_options(isolation_level="READ COMMITTED") as connection, connection.begin():
+        return connection.execute(text(sql), {"name": consumer.name}).rowcount > 0
+
+
+@on_drivers("postgres+psycopg", "mysql+pymysql")
+@pytest.mark.matrix("each_case_and_database")
+def test_conflicts_use_attempts_after_15_minutes_of_conflicts_until_the_event_is_replayed(
+    service: Service, database: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retry, "OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.01))
+    monkeypatch.setattr(failure_handling, "QUICK_CONFLICT_RETRIES", 0)
+    harness, attempts = service.harness, list[int]()
+
+    def work(session: Session, received: Received[Thing]) -> None:
+        attempts.append(received.attempt)
+        session.connection().exec_driver_sql(RAISE_CONFLICT[database.name])
+
+    def assert_retries_use_no_attempt() -> None:
+        attempts.clear()
+        running.wait_until(lambda: len(attempts) >= 3, WAIT)
+        assert set(attempts) == {1}
+
+    consumer = service.consumer(work, on_error={Exception: "drop"})
+    harness.send(message := harness.message(0))
+    with consumer.start() as running:
+        running.wait_until(lambda: move_back(database, consumer, "parked_at", 60), WAIT)  # As behind a dead letter.
+        running.wait_until(lambda: move_back(database, consumer, "conflicting_since", 13), WAIT)
+        assert_retries_use_no_attempt()
+
+        move_back(database, consumer, "conflicting_since", 2)
+        running.wait_until(lambda: consumer.stats.dead == 1, WAIT)
+        assert attempts[-3:] == [1, 2, 3]
+
+        harness.act(consumer, "replay", message.event_id)
+        assert_retries_use_no_attempt()
+    assert consumer.stats.dropped == 0
 
 
 @on_drivers("postgres+psycopg", "mysql+pymysql")

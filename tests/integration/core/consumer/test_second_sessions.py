@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import NullPool, create_engine, select, text
+from sqlalchemy import NullPool, StaticPool, create_engine, select, text
 from sqlalchemy.event import listen
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, close_all_sessions, scoped_session
@@ -137,14 +137,14 @@ WRITES: dict[str, Callable[[Any, Any], object]] = {
 
 @on_sync_servers
 @pytest.mark.parametrize("write", WRITES)
-def test_write_is_noticed_in_a_transaction_that_an_earlier_event_has_begun(
+def test_write_is_noticed_in_a_session_that_an_earlier_event_has_used(
     service: Service, scoped: Any, write: str
 ) -> None:
     rows = []
 
     def work(event: Received[Thing]) -> None:
         if event.payload.n == 0:
-            rows.append(save(scoped, "saved"))  # Its refresh() begins the next transaction.
+            rows.append(save(scoped, "saved"))
         elif event.attempt == 1:
             WRITES[write](scoped, rows[0])
         else:
@@ -229,7 +229,7 @@ def test_async_write_that_nobody_commits_is_rolled_back(service: Service, atomic
         await scoped().run_sync(write_effect, event.id)
 
     assert list_codes(service, service.consume(consumer)) == ["PB-061"]
-    assert [session.in_transaction() for session in sessions] == [False] * 3
+    assert [session.in_transaction() for session in sessions] == [False] * (3 if atomic else 1)
 
 
 @on_async_drivers
@@ -243,7 +243,120 @@ def test_concurrent_handlers_that_write_to_one_session_both_fail(service: Servic
             shared.add(Note(event_id="", note="lost"))
             await asyncio.wait_for(barrier.wait(), WAIT)
 
-    assert (service.consume(consumer, 2).stats.retried, list(shared.new)) == (2, [])
+    assert (service.consume(consumer, 2).stats.dead, list(shared.new)) == (2, [])
+
+
+@on_sync_servers
+@on_each_database
+@pytest.mark.parametrize("batched", [False, True], ids=["single", "batch"])
+def test_finished_handler_without_a_transaction_is_not_repeated(service: Service, scoped: Any, batched: bool) -> None:
+    consumer, emails = service.harness.consumer(database=service.sessions, workers=1), list[int]()
+
+    def send(event: Received[Thing]) -> None:
+        emails.append(event.payload.n)
+        write_effect(scoped, event.id)
+
+    def send_all(events: list[Received[Thing]]) -> None:
+        for event in events:
+            send(event)
+
+    if batched:
+        consumer.on_batch("thing.happened")(send_all)
+    else:
+        consumer.on("thing.happened")(send)
+    service.consume(consumer, 5)
+    assert (sorted(emails), list_codes(service, consumer)) == ([0, 1, 2, 3, 4], ["PB-061"] * 5)
+    error = service.harness.dead_letters(consumer)[0].error
+    assert all(text in error for text in ("has finished", "a replay repeats", "CALL or WITH", "commit() or close()"))
+
+
+@on_sync_servers
+def test_statement_of_an_after_begin_listener_is_not_a_write_of_the_handler(service: Service, scoped: Any) -> None:
+    prepare = "RESET ROLE" if service.engine.name == "postgresql" else "DO 1"
+    listen(service.sessions, "after_begin", lambda _session, _transaction, bind: bind.exec_driver_sql(prepare))
+    consumer = create_consumer(service, lambda _: scoped.execute(select(Note)), atomic=False)
+    assert service.consume(consumer, 2).stats.applied == 2
+
+
+# Transactions that have only read
+
+
+@on_sync_servers
+@on_each_database
+@pytest.mark.parametrize("ending", ["return", "error", "open savepoint"])
+def test_next_event_does_not_inherit_a_snapshot_or_a_connection(service: Service, ending: str) -> None:
+    engine: Any = create_engine(service.engine.url, isolation_level="REPEATABLE READ")
+    second, seen = Session(engine), []
+
+    def work(event: Received[Thing]) -> None:
+        if ending == "open savepoint":
+            second.begin_nested()
+        seen.append((engine.pool.checkedout(), len(second.scalars(select(Note)).all())))
+        with service.sessions() as other:
+            save(other, "new price")
+        if ending == "error":
+            raise TimeoutError
+
+    try:
+        service.consume(create_consumer(service, work, atomic=False), 1 if ending == "error" else 3)
+        assert (seen, second.in_nested_transaction()) == ([(0, 0), (0, 1), (0, 2)], False)
+    finally:
+        second.close()
+        engine.dispose()
+
+
+@on_sync_servers
+def test_row_lock_ends_with_the_handler_and_a_cached_object_can_still_be_changed(service: Service) -> None:
+    rows: list[Any] = []
+    with service.sessions() as second, service.sessions() as other:
+        save(other, "old")
+        lock = select(Note).with_for_update(nowait=True)
+        service.consume(create_consumer(service, lambda _: rows.extend(second.scalars(lock)), atomic=False))
+        other.execute(lock)
+        other.rollback()
+        rows[0].note = "new"
+        second.commit()
+    assert service.harness.notes() == ["new"]
+
+
+@on_async_drivers
+@on_each_database
+def test_async_transaction_ends_without_expiring_a_cached_object(service: Service) -> None:
+    second, rows, seen = service.sessions(), list[Any](), []
+    consumer = service.harness.consumer(database=service.sessions, workers=1)
+
+    @consumer.on("thing.happened")
+    async def handle(event: Received[Thing]) -> None:
+        if rows:
+            seen.append((second.in_transaction(), rows[0].note))
+            await second.close()
+        else:
+            rows.append(await second.run_sync(save, "cached"))
+
+    service.consume(consumer, 2)
+    assert seen == [(False, "cached")]
+
+
+@on_sync_servers
+def test_read_on_a_connection_that_all_sessions_share_does_not_roll_back_their_writes(service: Service) -> None:
+    engine = create_engine(service.engine.url, poolclass=StaticPool)
+    with Session(engine) as writer, Session(engine) as reader:
+        write_effect(writer, "", "saved")
+        service.consume(create_consumer(service, lambda _: reader.execute(select(Note)), atomic=False))
+        writer.commit()
+    engine.dispose()
+    assert service.harness.notes() == ["saved"]
+
+
+@on_sync_servers
+def test_thread_that_also_reads_keeps_the_transaction(service: Service) -> None:
+    def work(event: Received[Thing]) -> None:
+        second.execute(select(Note))
+        pool.submit(second.execute, select(Note)).result()
+
+    with ThreadPoolExecutor() as pool, service.sessions() as second:
+        service.consume(create_consumer(service, work, atomic=False))
+        assert second.in_transaction()
 
 
 # Sessions of other threads, tasks and tests
