@@ -58,7 +58,7 @@ def _record_process(_dbapi_connection: object, entry: ConnectionPoolEntry) -> No
 def _replace_inherited(dbapi_connection: object, entry: ConnectionPoolEntry, proxy: PoolProxiedConnection) -> None:
     if _get_opening_process(entry.info) != os.getpid() and _is_server_connection(dbapi_connection):
         _forget_connection(entry)
-        proxy.dbapi_connection = None
+        proxy.dbapi_connection = None  # type: ignore[misc]
         raise DisconnectionError("Another process opened this connection.")  # The pool then connects again.
 
 
@@ -79,7 +79,7 @@ if hasattr(os, "register_at_fork"):  # Windows cannot fork.
 def _forget_connection(entry: ConnectionPoolEntry) -> None:
     """Take a connection away from its pool without closing it."""
     _inherited_connections.append(entry.dbapi_connection)
-    entry.dbapi_connection = None
+    entry.dbapi_connection = None  # type: ignore[misc]
 
 
 def _is_server_connection(dbapi_connection: object) -> bool:
