@@ -6,6 +6,7 @@ application's pool: handlers that hold all of its connections would each wait fo
 
 from __future__ import annotations
 
+import asyncio
 import os
 import weakref
 from collections.abc import Callable, Hashable
@@ -13,6 +14,7 @@ from typing import Final, TypeVar
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry
+from sqlalchemy.util.concurrency import await_only, in_greenlet
 
 from pillarbox.db.application.borrowing import is_borrowing
 from pillarbox.db.application.database_argument import ApplicationDatabase, call_if_function, database_of
@@ -66,9 +68,13 @@ class EffectDatabase:
         self._pool: _Pool | None = None  # This reference keeps the pool open between transactions.
 
     def read(self, work: Callable[[Connection], T]) -> T:
+        if in_greenlet():  # The caller is async, and its event loop must keep running.
+            return await_only(asyncio.to_thread(self.read, work))
         return self._choose_transactions(self._resolve()).read(work)
 
     def write(self, work: Callable[[Connection], T]) -> T:
+        if in_greenlet():
+            return await_only(asyncio.to_thread(self.write, work))
         database = self._resolve()
         try:
             return self._choose_transactions(database).write(work)

@@ -37,7 +37,7 @@ class OuterTransaction:
         if _find_running_loop() is self.loop:
             raise ConfigError(
                 "This call would block the event loop that the test's transaction needs.",
-                fix="In an async handler, await asyncio.to_thread(effects.call, …).",
+                fix="In an async handler, use `await effects.call_async(…)` and `async with effects.steps(…)`.",
             )
         future = asyncio.run_coroutine_threadsafe(greenlet_spawn(work, connection), self.loop)
         return future.result(_LOOP_TIMEOUT_SECONDS)
