@@ -45,7 +45,7 @@ def record(connection: Connection, consumer: str, source: str, description: str)
     sql = (
         "INSERT INTO pillarbox_inbox_audit (action_id, action, outcome, acted_at, acted_by, subject, reason, detail)"
         f" VALUES (?, 'gap', 'open', {now}, ?, ?, ?, ?)"
-    ) + dialect_of(connection).on_conflict_update("action_id", ("outcome", "acted_at", "detail"))
+    ) + dialect_of(connection).on_conflict_update(connection, "action_id", ("outcome", "acted_at", "detail"))
     execute(connection, sql, entry_id, consumer, source, description, description)
 
 

@@ -206,7 +206,8 @@ def insert_holds(connection: Connection, consumer: str, holds: Mapping[int, tupl
     dialect = dialect_of(connection)
     columns = "key_hash, consumer, source, claim, missing_handler, is_retry, due_at, crashes, since, scheduled_at"
     insert = f"INSERT INTO pillarbox_inbox_hold ({columns})"
-    new_values, lock = f"0, {dialect.now}, {dialect.now}", dialect.on_conflict_update("key_hash, consumer", ["source"])
+    new_values = f"0, {dialect.now}, {dialect.now}"
+    lock = dialect.on_conflict_update(connection, "key_hash, consumer", ["source"])
     if dialect is POSTGRES:
         records = [{"key_hash": key, "source": holds[key][0], **holds[key][1]._asdict()} for key in sorted(holds)]
         sql = (

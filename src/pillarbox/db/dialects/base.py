@@ -177,8 +177,8 @@ class Dialect(ABC):
         """
         return " ON CONFLICT DO NOTHING"
 
-    def on_conflict_update(self, key: str, columns: Iterable[str]) -> str:
-        """Return the clause that makes an INSERT overwrite ``columns`` in rows whose ``key`` exists."""
+    def on_conflict_update(self, connection: Connection, key: str, columns: Iterable[str]) -> str:
+        """Return the clause that makes an INSERT ... VALUES overwrite ``columns`` in rows whose ``key`` exists."""
         return f" ON CONFLICT ({key}) DO UPDATE SET " + ", ".join(f"{name} = excluded.{name}" for name in columns)
 
     @abstractmethod

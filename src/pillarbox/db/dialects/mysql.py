@@ -53,7 +53,11 @@ class MysqlDialect(Dialect):
         # This update changes nothing. INSERT IGNORE is not used because it also hides errors other than duplicate keys.
         return f" ON DUPLICATE KEY UPDATE {any_column} = {any_column}"
 
-    def on_conflict_update(self, key: str, columns: Iterable[str]) -> str:
+    def on_conflict_update(self, connection: Connection, key: str, columns: Iterable[str]) -> str:
+        # Since 8.0.20, MySQL warns about each use of VALUES(). MySQL 5.7 and MariaDB have no row alias to replace it.
+        server = connection.dialect
+        if not getattr(server, "is_mariadb", False) and (server.server_version_info or ()) >= (8, 0, 20):
+            return " AS new ON DUPLICATE KEY UPDATE " + ", ".join(f"{name} = new.{name}" for name in columns)
         return " ON DUPLICATE KEY UPDATE " + ", ".join(f"{name} = VALUES({name})" for name in columns)
 
     def upsert(self, table: Table, rows: Sequence[Mapping[str, Any]], merge: Merge) -> Executable:

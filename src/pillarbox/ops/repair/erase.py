@@ -262,7 +262,7 @@ def _erase_audit_texts(connection: Connection, table: Table, event_ids: Collecti
 def _record_erasure(connection: Connection, event_ids: Sequence[str]) -> None:
     dialect = dialect_of(connection)
     rows = ", ".join([f"(?, {dialect.now})"] * len(event_ids))
-    on_conflict = dialect.on_conflict_update("event_id", ["erased_at"])
+    on_conflict = dialect.on_conflict_update(connection, "event_id", ["erased_at"])
     execute(
         connection, f"INSERT INTO pillarbox_inbox_erasure (event_id, erased_at) VALUES {rows}{on_conflict}", *event_ids
     )

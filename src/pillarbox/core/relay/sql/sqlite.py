@@ -78,7 +78,8 @@ class SqliteStatements(Statements):
     def write_receipts(
         self, connection: Connection, relay_id: str, receipts: Sequence[Receipt], *, overwrite: bool
     ) -> None:
-        sql = f"{INSERT_RECEIPTS} VALUES (?, ?, {_NOW}, ?, ?, ?, ?){self.overwrite_receipts if overwrite else ''}"
+        sql = f"{INSERT_RECEIPTS} VALUES (?, ?, {_NOW}, ?, ?, ?, ?)"
+        sql += self.overwrite_receipts(connection) if overwrite else ""
         rows: list[tuple[Any, ...]] = [
             (row_id, destination_no, relay_id, token, partition, offset)
             for row_id, destination_no, token, partition, offset in receipts
@@ -86,11 +87,13 @@ class SqliteStatements(Statements):
         _execute_many(connection, sql, rows)
 
     def write_parked(self, connection: Connection, rows: Sequence[Parked]) -> None:
-        sql = f"{INSERT_PARKED} VALUES (?, ?, ?, ?, ?, {_NOW_PLUS}, ?, 0, ?, ?, ?, {_NOW}){self.overwrite_parked}"
+        sql = f"{INSERT_PARKED} VALUES (?, ?, ?, ?, ?, {_NOW_PLUS}, ?, 0, ?, ?, ?, {_NOW})"
+        sql += self.overwrite_parked(connection)
         _execute_many(connection, sql, [parked_values(row, _time_modifier(row.due_in)) for row in rows])
 
     def write_holds(self, connection: Connection, holds: Sequence[Hold]) -> None:
-        sql = f"{INSERT_HOLDS} VALUES (?, ?, ?, ?, ?, {_NOW_PLUS}, {_NOW}, ?, ?, ?){self.overwrite_holds}"
+        sql = f"{INSERT_HOLDS} VALUES (?, ?, ?, ?, ?, {_NOW_PLUS}, {_NOW}, ?, ?, ?)"
+        sql += self.overwrite_holds(connection)
         _execute_many(connection, sql, [hold_values(hold, _time_modifier(hold.due_in)) for hold in holds])
 
 
