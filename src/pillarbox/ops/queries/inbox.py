@@ -19,6 +19,7 @@ from pillarbox.db.clock import aware
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of, with_index
 from pillarbox.db.inspection import check_schema, has_table
 from pillarbox.db.schema import inbox_effect, inbox_event, inbox_hold, inbox_parked
+from pillarbox.effects.sql import WILL_BE_RETRIED
 from pillarbox.events.ids import is_uuid
 from pillarbox.ops.queries.snapshot import EffectsInDoubt
 
@@ -180,7 +181,7 @@ def _fetch_effects(connection: Connection, query: Any) -> list[EffectRow]:
 
 
 def summarize_effects(connection: Connection) -> list[EffectsInDoubt]:
-    """Count each consumer's effects in doubt, among the newest `_SAMPLE_SIZE` of each state."""
+    """Count each consumer's effects in doubt that need an operator, up to `_SAMPLE_SIZE` of each state."""
     if not has_table(connection, inbox_effect.name):  # the database has no inbox
         return []
     newest = select(_effect.consumer, _effect.started_at).order_by(_effect.started_at.desc()).limit(_SAMPLE_SIZE)
@@ -188,7 +189,7 @@ def summarize_effects(connection: Connection) -> list[EffectsInDoubt]:
     start_times: dict[str, list[datetime]] = defaultdict(list)
     is_exact = True
     for condition in (_effect.state == "unknown", is_interrupted):
-        rows = connection.execute(newest.where(condition)).all()
+        rows = connection.execute(newest.where(condition, ~WILL_BE_RETRIED)).all()
         is_exact &= len(rows) < _SAMPLE_SIZE
         for row in rows:
             start_times[row.consumer].append(aware(row.started_at))

@@ -82,7 +82,7 @@ def parked_events(context: CheckContext) -> Iterator[Evidence]:
 
 
 @check(
-    title=gettext("No call through Effects has an unknown outcome"),
+    title=gettext("No call through Effects needs an operator"),
     why=gettext("A rollback cannot undo a payment or an email. If the response was lost, an operator must check it."),
 )
 def external_effects(context: CheckContext) -> Iterator[Evidence]:
@@ -91,7 +91,7 @@ def external_effects(context: CheckContext) -> Iterator[Evidence]:
     for finding in findings:
         yield warned(finding.title, "pillarbox effects list")
     if not findings:
-        yield passed("no call through Effects has an unknown outcome; other calls are not checked")
+        yield passed("no call through Effects needs an operator; other calls are not checked")
 
 
 @check(
