@@ -20,6 +20,7 @@ from django.utils.module_loading import module_has_submodule
 from pillarbox.core.consumer import Broker, ConsumerSettings, FailurePolicy, Received
 from pillarbox.core.consumer.handling.handlers import UnknownTaskError
 from pillarbox.core.consumer.parking.failure_handling import choose_error_action
+from pillarbox.effects.tracking import has_unresolved_effects
 from pillarbox.errors import (
     DeserializationError,
     InvalidConsumerError,
@@ -162,7 +163,8 @@ class TaskConsumer(Consumer):
 
     def _will_retry(self, error: Exception, attempt: int) -> bool:
         policy = self._runtime.failures
-        return choose_error_action(error, policy.on_error) == "retry" and not policy.retry.exhausted(attempt)
+        action = choose_error_action(error, policy.on_error, has_effect_in_doubt=has_unresolved_effects())
+        return action == "retry" and not policy.retry.exhausted(attempt)
 
     def _is_signed(self, call: TaskCall) -> bool:
         try:
