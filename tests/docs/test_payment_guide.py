@@ -11,10 +11,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import httpx
 import pytest
 from sqlalchemy import select, text
+from sqlalchemy.ext.asyncio import async_sessionmaker
 
-from pillarbox import FailurePolicy, RetryPolicy, relay_for
+from pillarbox import FailurePolicy, Pillarbox, RetryPolicy, relay_for
 from pillarbox.brokers.database.source import DatabaseSource
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.db import clock
@@ -22,6 +24,7 @@ from pillarbox.support import faultpoints, test_mode
 from services.access import fresh_database
 from services.waiting import wait_until
 from tests.support.docs.guides import write_files
+from tests.support.outbox.shop import open_async_engine
 from tests.support.plugins.services_fixtures import require_server
 from tests.support.servers.payment_server import Bank, payment_server
 
@@ -207,3 +210,27 @@ def test_a_payment_after_the_timeout_is_refunded(checkout: Checkout) -> None:
         checkout.request_payment()
         checkout.wait_for("payment.unwanted")
     checkout.assert_result("canceled", ["refunded"])
+
+
+@pytest.mark.parametrize("checkout", ["with a session"], indirect=True)
+def test_the_async_handler_saves_a_decline_and_charges_once_after_a_timeout(
+    checkout: Checkout, database: str, tmp_path: Path
+) -> None:
+    shop, billing = checkout.shop, vars(sys.modules["billing"])
+    sessions = async_sessionmaker(open_async_engine(database.replace("pymysql", "asyncmy")))
+    pillarbox, failures = Pillarbox(sessions, broker="database"), runtime_of(billing["billing"]).failures
+    consumer = pillarbox.consumer("billing", sources=["orders"], failures=failures)
+
+    def forward(request: httpx.Request) -> httpx.Response:
+        response = shop.network.handle_request(request)
+        return httpx.Response(response.status_code, content=response.content)
+
+    provider = httpx.AsyncClient(base_url=checkout.bank.url, transport=httpx.MockTransport(forward))
+    billing.update(pillarbox=pillarbox, billing=consumer, provider=provider)
+    exec((tmp_path / "async_pay.py").read_text(), billing)
+    shop.network.faults = ("decline", "timeout", "down", "")
+    for _ in range(2):
+        checkout.request_payment()
+    with relay_for(shop.engine, "database").started(), consumer.start():
+        wait_until(lambda: consumer.stats.applied == 2, WAIT)
+    checkout.assert_result("paid", ["declined", "accepted"])

@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from sqlalchemy import Connection, Engine, create_engine, event, func, select
-from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
+from sqlalchemy import Connection, Engine, create_engine, event, func, make_url, select
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.pool import Pool
 
@@ -141,13 +141,14 @@ def test_an_async_test_that_rolls_back_leaves_no_record(
     @billing.on("order.placed")
     async def pay(event: Received[Any], session: AsyncSession) -> None:
         await asyncio.to_thread(effects.call, event, "charge", charge)
+        await effects.call_async(event, "notify", lambda key: asyncio.sleep(0))
 
     async def run_test() -> object:
         async with async_engine.connect() as connection, connection.begin() as outer:
             async with AsyncSession(connection, join_transaction_mode="create_savepoint") as session, session.begin():
                 queued = await pillarbox.add(session, Event({}, type="order.placed"), to="orders")
             await pillarbox_outbox.deliver_to_async(billing)
-            assert await connection.run_sync(count_records, queued.id) == 1
+            assert await connection.run_sync(count_records, queued.id) == 2
             await outer.rollback()
         return queued.id
 
@@ -173,4 +174,18 @@ def test_an_in_memory_database_in_a_transaction_is_rejected_with_advice() -> Non
         connection.execute(inbox_effect.delete())
         with pytest.raises(ConfigError, match="separate SQLite file"):
             Effects("billing", engine).call("e-1", "charge", charge)
+    engine.dispose()
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+def test_a_search_path_in_connect_args_applies_to_the_records(database_url: str) -> None:
+    install(database_url, ["inbox"])
+    engine = create_engine(database_url, connect_args={"options": "-csearch_path=shop"})
+    with engine.begin() as connection:
+        connection.exec_driver_sql("ALTER SCHEMA public RENAME TO shop")
+    async_url = make_url(database_url).set(drivername="postgresql+asyncpg")
+    async_engine = create_async_engine(async_url, connect_args={"server_settings": {"search_path": "shop"}})
+    for database in (engine, async_engine):
+        Effects("billing", database).call(event_id := unique_order_name(), "charge", charge)
+        assert count_committed_records(engine, event_id) == 1
     engine.dispose()

@@ -33,7 +33,7 @@ def test_async_function_is_rejected_before_the_effect_starts(effects: Effects) -
     async def charge(key: str) -> int:
         return 7
 
-    with pytest.raises(ConfigError, match=r"asyncio\.to_thread"):
+    with pytest.raises(ConfigError, match="call_async"):
         effects.call(EVENT, "charge", charge)
     assert effects.call(EVENT, "charge", lambda key: 7, in_doubt=MANUAL) == 7
     assert effects.call(EVENT, "charge", lambda key: 8, in_doubt=SAME_KEY) == 7
