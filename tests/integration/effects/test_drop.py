@@ -6,9 +6,8 @@ import asyncio
 import json
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextvars import Context
 from typing import Any
-from uuid import NAMESPACE_OID, uuid5
 
 import pytest
 from sqlalchemy import Connection, Engine
@@ -25,10 +24,6 @@ from tests.support.outbox.shop import Order, count_orders, on_drivers, unique_or
 
 on_postgres_and_mysql = on_drivers("postgres-psycopg", "mysql-pymysql")
 WAIT = 30.0
-
-
-def make_event_id(case: str) -> str:
-    return str(uuid5(NAMESPACE_OID, case))
 
 
 class Billing:
@@ -55,7 +50,7 @@ class Billing:
 
         self.consumer.on("order.placed")(handler)
         for case in cases:
-            headers = {"id": make_event_id(case), "eventType": "order.placed", "occurredAt": "2026-01-01T00:00:00Z"}
+            headers = {"id": case, "eventType": "order.placed", "occurredAt": "2026-01-01T00:00:00Z"}
             self.broker.publish("orders", json.dumps({"case": case}).encode(), headers)
         with self.consumer.start() as running:
             running.wait_until(lambda: sum(count_outcomes().values()) == len(cases), WAIT)
@@ -129,8 +124,7 @@ def test_only_an_entry_for_the_exact_error_drops_a_manual_effect(
 def test_an_event_is_still_dropped_if_its_own_calls_have_an_outcome(engine: Engine) -> None:
     billing = Billing(engine)
     errors = {"refused": EffectRefusedError("declined"), "not-done": EffectNotDoneError("down")}
-    with suppress(TimeoutError):
-        Effects("another consumer", engine).call(make_event_id("done"), "charge", billing.charge)
+    other_effects = Effects("another consumer", engine)
 
     def pay(event: Received[dict[str, str]]) -> None:
         def charge(_key: str) -> None:
@@ -138,8 +132,7 @@ def test_an_event_is_still_dropped_if_its_own_calls_have_an_outcome(engine: Engi
                 raise errors[event.payload["case"]]
 
         billing.effects.call(event, "charge", charge)
-        if event.id == make_event_id("done"):
-            raise ValueError("after the call")
+        Context().run(other_effects.call, event, "charge", billing.charge)  # It times out, outside this attempt.
 
     assert billing.run(pay, "done", *errors) == {"dropped": 3}
 
