@@ -15,7 +15,6 @@ from pillarbox.brokers.publishing import (
     Publisher,
     PublisherCapabilities,
 )
-from pillarbox.brokers.registry import make_publisher
 from pillarbox.core.relay import Relay, RelaySettings
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
@@ -23,6 +22,7 @@ from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.support.process.memory_limit import tuned_memory_management
+from pillarbox_lab.brokers import make_publisher
 
 RELAY_ID: Final = "bench"
 

@@ -12,6 +12,7 @@ from bench.fill import event_rows, payload_of, write
 from bench.processes.child import start_child
 from bench.servers import Broker
 from bench.topic_rate import WARM_UP_TYPE
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.schema import outbox_event
 from pillarbox.ops.debezium.connect import ConnectClient
@@ -59,7 +60,7 @@ def debezium(connect: str, url: str, broker: Broker, *, side: str) -> Iterator[S
     engine = relay_engine(url)
     manager = ConnectorManager(engine, ConnectClient(connect))
     try:
-        manager.register(broker.url, DEBEZIUM[side])
+        manager.register(ResolvedBroker.of(broker.url), DEBEZIUM[side])
         for row in event_rows(range(1, WARM_UP_EVENTS + 1), broker.destination, payload_of(300), 1):
             before = broker.arrived()
             with engine.begin() as connection:

@@ -26,13 +26,13 @@ from bench.raw import consumer as raw_consumer
 from bench.raw.consumer import Subscription
 from bench.servers import DATABASES, TOPIC_PARTITIONS, find_server, fresh_broker, fresh_database, log_progress
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.core.consumer import Consumer, ConsumerSettings, Received
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.codec import JSON
 from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.message import Message
+from pillarbox_lab.brokers import open_publisher
 from services import access
 
 BROKERS = ("kafka", "rabbitmq")

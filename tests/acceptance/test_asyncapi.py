@@ -11,6 +11,7 @@ import pytest
 from jsonschema import Draft7Validator
 
 from pillarbox import event_type
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.errors import DuplicateEventTypeError, SerializationError
 from pillarbox.ops.asyncapi import build_document
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
@@ -126,6 +127,6 @@ def test_PB_051_the_command_needs_an_application(inline: Inline) -> None:
 def test_an_ambiguous_class_and_a_class_without_a_schema_are_named() -> None:
     first, second = (event_type("contract.twice")(type(name, (), {})) for name in ("First", "Second"))
     with pytest.raises(DuplicateEventTypeError, match=r"First.*Second"):
-        build_document("Shop", "1", "database", {"contract.twice": "orders"}, [], [first, second])
+        build_document("Shop", "1", ResolvedBroker(), {"contract.twice": "orders"}, [], [first, second])
     with pytest.raises(SerializationError, match=r"Second.*has no JSON Schema"):
-        build_document("Shop", "1", "database", {second: "orders"}, [], [first, second])
+        build_document("Shop", "1", ResolvedBroker(), {second: "orders"}, [], [first, second])

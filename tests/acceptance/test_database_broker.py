@@ -10,7 +10,7 @@ from types import ModuleType
 import pytest
 
 from pillarbox import Consumer, FailurePolicy, Received, relay_for
-from pillarbox.brokers.registry import make_publisher, make_source
+from pillarbox_lab.brokers import make_publisher, make_source
 from services.waiting import wait_until
 from tests.support.cli.processes import Cli, Inline
 from tests.support.cli.shop import Shop

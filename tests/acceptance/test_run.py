@@ -7,7 +7,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from pillarbox import install, relay_for
-from pillarbox.wiring.brokers import install_broker
+from pillarbox.brokers.resolved import ResolvedBroker
 from tests.support.cli.endpoints import get
 from tests.support.cli.processes import Cli, Inline
 from tests.support.cli.shop import Shop
@@ -84,7 +84,7 @@ def test_run_without_consumers_is_refused(inline: Inline, shop: Shop) -> None:
 @pytest.mark.long
 def test_a_service_with_only_an_inbox_runs_without_a_relay(cli: Cli, shop: Shop) -> None:
     broker = f"database+sqlite:///{cli.folder / 'broker.db'}"
-    install_broker(broker)
+    ResolvedBroker.of(broker).install()
     install(f"sqlite:///{cli.folder / 'stock.db'}", ["inbox"])
     (cli.folder / "shop.py").write_text(APP.replace("shop.db", "stock.db").replace('"database"', repr(broker)))
     shop.add_events(2)

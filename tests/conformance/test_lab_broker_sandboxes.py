@@ -14,10 +14,10 @@ from confluent_kafka.admin import AdminClient
 
 from pillarbox import Event
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.brokers.registry import make_source, open_publisher
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.event import to_message
 from pillarbox_lab import sandboxes
+from pillarbox_lab.brokers import make_source, open_publisher
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.model import NotVisible
 from pillarbox_lab.ports import Address

@@ -6,10 +6,10 @@ from contextlib import closing
 import pytest
 
 from pillarbox.brokers.publishing import Confirmed, Rejected
-from pillarbox.brokers.registry import make_source, open_publisher
 from pillarbox.brokers.sqs.subscriptions import read_subscriptions
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import from_wire
+from pillarbox_lab.brokers import make_source, open_publisher
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order

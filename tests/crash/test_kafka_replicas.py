@@ -13,8 +13,8 @@ from confluent_kafka.admin import AdminClient
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.topics import observe_topics
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from services.faults import ended, killed

@@ -11,8 +11,8 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from pillarbox.brokers.publishing import Rejected
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from services.faults import killed, stopped

@@ -14,8 +14,8 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Rejected, Unknown
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Destination, Exchange, Topic
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from services.faults import killed, stopped
 from services.process import ServiceError

@@ -14,8 +14,8 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, ConsumerSettings, Received
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange
+from pillarbox_lab.brokers import open_publisher
 from services.rabbitmq import AMQP, MANAGEMENT
 from services.waiting import wait_until
 from tests.support.brokers.publisher_pump import OrderedPump

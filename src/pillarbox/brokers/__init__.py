@@ -5,7 +5,8 @@ To add a broker, subclass `Publisher` (to send), implement `Source` (to receive)
 subpackages of this package, and they are registered in the same way.
 
 The consuming side is provisional, so a minor release can change it without a deprecation period: `Broker`, `Source`,
-`HistorySource`, `IncomingMessage`, `Subscription`, `SubscriptionReport`, `TopicReader` and `StoredRecord`.
+`HistorySource`, `IncomingMessage`, `Subscription`, `SubscriptionReport`, `TopicReader`, `StoredRecord`, `ConsumerQueue`
+and `QueueReport`.
 """
 
 from pillarbox.brokers.consuming import HistorySource, IncomingMessage, Source, StoredRecord, TopicReader
@@ -21,6 +22,7 @@ from pillarbox.brokers.publishing import (
     Unknown,
     Withheld,
 )
+from pillarbox.brokers.queues import ConsumerQueue, QueueReport
 from pillarbox.brokers.registry import Broker, BrokerAdapter
 from pillarbox.brokers.subscriptions import Subscription, SubscriptionReport
 from pillarbox.events.message import Message
@@ -30,12 +32,14 @@ __all__ = [
     "BrokerAdapter",
     "BrokerIdentity",
     "Confirmed",
+    "ConsumerQueue",
     "HistorySource",
     "IncomingMessage",
     "Message",
     "Outcome",
     "Publisher",
     "PublisherCapabilities",
+    "QueueReport",
     "Rejected",
     "Source",
     "StoredRecord",

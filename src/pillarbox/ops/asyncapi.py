@@ -9,8 +9,7 @@ from typing import Any, Literal, NamedTuple
 from urllib.parse import parse_qs
 
 from pillarbox.brokers.kafka.url import CLOUDEVENTS_OPTION
-from pillarbox.brokers.rabbitmq.names import queue_of
-from pillarbox.brokers.registry import scheme_of
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.consumer.consumer import Consumer, runtime_of
 from pillarbox.core.outbox.drafts import Routes
 from pillarbox.errors import DuplicateEventTypeError, SerializationError
@@ -41,14 +40,19 @@ class _EventSchema(NamedTuple):
 
 
 def build_document(
-    title: str, version: str, broker: object, routes: Routes, consumers: Iterable[Consumer], classes: Collection[type]
+    title: str,
+    version: str,
+    broker: ResolvedBroker,
+    routes: Routes,
+    consumers: Iterable[Consumer],
+    classes: Collection[type],
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the document, and the names of the event types that have neither a route nor a handler.
 
     The document lists no servers, because their addresses differ between environments and can contain credentials.
 
     Args:
-        broker: The URL of the application's broker, or its publisher.
+        broker: The application's broker.
         classes: The application's ``@event_type`` classes.
 
     Raises:
@@ -56,8 +60,7 @@ def build_document(
         DuplicateEventTypeError: Two classes declare the same version of a routed event type (PB-053).
     """
     document = _Document()
-    scheme = scheme_of(broker) if broker and isinstance(broker, str) else ""
-    uses_cloudevents = scheme == "kafka" and CLOUDEVENTS_OPTION in parse_qs(str(broker).partition("?")[2])
+    uses_cloudevents = broker.scheme == "kafka" and CLOUDEVENTS_OPTION in parse_qs(broker.url.partition("?")[2])
     broker_format: _Format = "cloudevents" if uses_cloudevents else "plain"
     declared = [_EventSchema(declared_type(cls).name, cls) for cls in classes]
     declared.sort(key=lambda event: (event.name, event.version, repr(event.payload_type)))
@@ -66,7 +69,7 @@ def build_document(
     for name, to in routes_by_name.items():
         for event in _find_versions(name, declared, routes):
             for destination in destinations(to):
-                channel = document.add_channel(*_describe_destination(destination, name, scheme))
+                channel = document.add_channel(*_describe_destination(destination, name, broker.scheme))
                 message = document.add_message(event, broker_format)
                 document.add_operation("send", "send", channel, message)
 
@@ -111,8 +114,8 @@ def _add_consumer(document: _Document, consumer: Consumer) -> None:
     runtime = runtime_of(consumer)
     for source in consumer.sources:
         fields: dict[str, Any] = {"address": source}
-        if runtime.broker_scheme.startswith("amqp"):
-            queue = queue_of(consumer.name, source)
+        if runtime.broker.scheme.startswith("amqp"):
+            queue = runtime.broker.adapter.queue_name(consumer.name, source)
             fields = {"address": queue, "bindings": {"amqp": {"is": "queue", "queue": {"name": queue}}}}
         channel = document.add_channel(fields["address"], fields)
         for name in consumer.event_types:

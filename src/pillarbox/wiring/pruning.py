@@ -13,6 +13,7 @@ from pillarbox.errors import ObjectImportError
 from pillarbox.wiring.databases import open_checked_engine, resolve_database
 
 if TYPE_CHECKING:
+    from pillarbox.brokers.database.connection import Location
     from pillarbox.core.retention.background import BackgroundPruner
     from pillarbox.core.retention.pruner import ArchiveFunction, PruneSettings
     from pillarbox.support.config import Config
@@ -57,8 +58,8 @@ def prune_settings(config: Config, archive_function: ArchiveFunction | None = No
     )
 
 
-def create_pruner(config: Config, relay_id: str, database_broker: str | None) -> BackgroundPruner | None:
-    """Create a relay's pruner, unless the settings turn it off. ``database_broker`` is that broker's URL, if used."""
+def create_pruner(config: Config, relay_id: str, database_broker: Location | None) -> BackgroundPruner | None:
+    """Create a relay's pruner, unless the settings turn it off. It also prunes ``database_broker``, if given."""
     from pillarbox.brokers.database import maintenance
     from pillarbox.core.retention.background import BackgroundPruner
 

@@ -8,8 +8,8 @@ from confluent_kafka import Consumer, TopicPartition
 
 from pillarbox.brokers.ordering import partition_of_key
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message
 from services.access import bootstrap_of
 from tests.support.servers.kafka_java import java_produce

@@ -10,9 +10,9 @@ import pytest
 from pillarbox.brokers.kafka import source
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Topic
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from services.access import unique
 from tests.support.deadlines import FOREVER

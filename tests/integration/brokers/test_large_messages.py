@@ -9,15 +9,15 @@ import pika
 import pytest
 
 from pillarbox.brokers import Confirmed
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import messages
 from tests.support.servers.rabbitmq_broker import bind_queue
 
 SCRIPT = """
 import resource, sys
 from pillarbox.events.destination import Exchange, Topic
-from pillarbox.brokers.registry import open_publisher
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import messages
 
 url, name = sys.argv[1:]

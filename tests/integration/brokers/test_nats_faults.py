@@ -15,9 +15,9 @@ from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.brokers.nats.connection import connect
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.publishing import Confirmed, Publisher, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Exchange, Topic
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
 from services.waiting import wait_until

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange, Topic
+from pillarbox_lab.brokers import open_publisher
 from tests.support.brokers.forking import assert_refused_after_fork
 from tests.support.servers import redis_server
 from tests.support.servers.nats_server import Streams
@@ -34,7 +34,7 @@ def test_forked_child_of_a_kafka_publisher_exits_normally(kafka_url: str, make_t
     script = f"""
 import os, sys, threading, time
 from pillarbox.events.destination import Topic
-from pillarbox.brokers.registry import open_publisher
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message
 publisher = open_publisher({kafka_url!r}, timeout=10)
 publisher.publish([message(Topic({make_topic(1)!r}))])

@@ -9,8 +9,8 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from pillarbox.brokers.publishing import Confirmed, Unavailable
-from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
 from pillarbox.errors import BrokerUnavailableError
+from pillarbox_lab.brokers import make_publisher, make_source, open_publisher
 from pillarbox_lab.conformance.publisher_harness import message
 from services.waiting import wait_until
 from tests.support.servers.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker

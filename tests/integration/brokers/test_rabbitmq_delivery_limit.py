@@ -15,9 +15,9 @@ from pika.adapters.blocking_connection import BlockingChannel
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.rabbitmq.inspection import inspect
 from pillarbox.brokers.rabbitmq.source import RabbitSource
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Exchange, Topic
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message
 from services.waiting import wait_until
 from tests.support.servers.rabbitmq_management import Management, with_api

@@ -10,10 +10,10 @@ from sqlalchemy import make_url
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
 from pillarbox.brokers.rabbitmq.publisher import RabbitPublisher
-from pillarbox.brokers.registry import make_publisher, open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox.events.message import Message
+from pillarbox_lab.brokers import make_publisher, open_publisher
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from services.waiting import wait_until
 from tests.support.servers.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker

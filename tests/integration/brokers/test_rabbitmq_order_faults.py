@@ -9,9 +9,9 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox.events.message import Message
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, assert_key_blocked_at, resend
 from tests.support.servers.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker

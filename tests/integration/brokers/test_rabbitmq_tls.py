@@ -16,8 +16,8 @@ import pytest
 
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable
 from pillarbox.brokers.rabbitmq.source import RabbitSource
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import BrokerUnavailableError
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import Arrived, message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.conformance.source_harness import fetch

@@ -11,9 +11,9 @@ from sqlalchemy import make_url
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable
 from pillarbox.brokers.rabbitmq.inspection import DestinationInfo, inspect
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Destination, Exchange, Topic
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from tests.support.servers.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
 from tests.support.servers.rabbitmq_management import Management, with_api

@@ -13,7 +13,6 @@ from unittest.mock import patch
 import pytest
 
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
 from pillarbox.brokers.sqs import publisher as sqs_publisher
 from pillarbox.brokers.sqs import queues as sqs_queues
 from pillarbox.brokers.sqs import source as sqs_source
@@ -30,6 +29,7 @@ from pillarbox.errors import (
 from pillarbox.events.destination import Topic
 from pillarbox.ops.doctor import Options, examine
 from pillarbox.support.config import Config
+from pillarbox_lab.brokers import make_publisher, make_source, open_publisher
 from pillarbox_lab.conformance.publisher_harness import count_outcomes, message, messages
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 from services.waiting import wait_until

@@ -9,11 +9,13 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Pillarbox, Received, Topic, relay_for
-from pillarbox.brokers.registry import get_adapter, load_component, open_publisher, registered_schemes
+from pillarbox.brokers.registry import find_adapter, get_adapter, registered_schemes
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import InvalidUrlError, MissingDependencyError
-from pillarbox.wiring.brokers import import_consumer_broker
+from pillarbox.wiring.brokers import import_broker
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message
+from services.waiting import wait_until
 
 ENTRY_POINTS = """
 [pillarbox.brokers]
@@ -27,13 +29,16 @@ PACKAGE = """
 from pillarbox.brokers import BrokerAdapter
 
 ADAPTER = BrokerAdapter(
-    publisher="pigeon_client:PigeonPublisher", source="pigeon_client:create_source", connection_options=["login"]
+    publisher="pigeon_client:PigeonPublisher",
+    source="pigeon_client:create_source",
+    declare_queues="pigeon_client:declare_queues",
+    connection_options=["login"],
 )
 WITHOUT_CLIENT = BrokerAdapter(publisher="pigeon_sdk:Publisher", client_module="pigeon_sdk", requirement="pigeon[sdk]")
 """
 
 CLIENT = """
-from pillarbox.brokers import Confirmed, Publisher, PublisherCapabilities, publish_one_by_one
+from pillarbox.brokers import Confirmed, Publisher, PublisherCapabilities, QueueReport, publish_one_by_one
 from pillarbox.brokers.memory.source import MemoryBroker
 
 SERVER = MemoryBroker()
@@ -63,6 +68,11 @@ class PigeonBroker:
 def create_source(url, consumer, sources, **options):
     RECEIVED[consumer] = options
     return SERVER.source(consumer, sources)
+
+
+def declare_queues(queues):
+    RECEIVED["queues"] = [(queue.url, queue.options, queue.consumer, queue.source) for queue in queues]
+    return [QueueReport(queue.consumer, queue.source) for queue in queues]
 """
 
 
@@ -75,9 +85,9 @@ def installed_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
     (tmp_path / "pigeon_broker.py").write_text(PACKAGE)
     (tmp_path / "pigeon_client.py").write_text(CLIENT)
     monkeypatch.syspath_prepend(tmp_path)
-    get_adapter.cache_clear()
+    find_adapter.cache_clear()
     yield
-    get_adapter.cache_clear()
+    find_adapter.cache_clear()
     for module in ("pigeon_broker", "pigeon_client"):
         sys.modules.pop(module, None)
 
@@ -127,13 +137,23 @@ def test_consumers_inherit_only_the_connection_options_of_their_own_broker(engin
     }
 
 
+def test_an_adapter_declares_the_queues_of_all_consumers_together(engine: Engine) -> None:
+    options = {"login": "secret"}
+    pillarbox = Pillarbox(engine, broker="pigeon://loft", broker_options=options, run_relay=True, run_consumers=True)
+    for name in ("stock", "mail"):
+        pillarbox.consumer(name, sources=["orders"]).on("order.created")(lambda event: None)
+    with pillarbox.running():
+        queues = wait_until(lambda: sys.modules["pigeon_client"].RECEIVED.get("queues"))
+    assert queues == [("pigeon://loft", options, name, "orders") for name in ("stock", "mail")]
+
+
 def test_an_imported_url_keeps_its_options(engine: Engine) -> None:
     Pillarbox(engine, broker="pigeon_client:URL", broker_options={"login": "secret"}).publisher()
     assert sys.modules["pigeon_client"].RECEIVED["publisher"] == {"login": "secret"}
 
 
 def test_an_import_path_can_name_a_broker_object() -> None:
-    assert isinstance(import_consumer_broker("pigeon_client:PigeonBroker"), sys.modules["pigeon_client"].PigeonBroker)
+    assert import_broker("pigeon_client:PigeonBroker").source("stock", ["orders"])
 
 
 def test_the_client_is_not_imported_before_it_is_needed() -> None:
@@ -148,8 +168,8 @@ def test_a_missing_client_library_names_the_adapters_requirement() -> None:
 
 
 def test_a_component_that_the_adapter_omits_is_reported() -> None:
-    with pytest.raises(InvalidUrlError, match="does not support listing consumers"):
-        load_component("pigeon:", "subscriptions")
+    with pytest.raises(InvalidUrlError, match="has no `subscriptions`"):
+        import_broker("pigeon:").load("subscriptions")
 
 
 def test_an_entry_point_must_refer_to_an_adapter() -> None:

@@ -17,13 +17,14 @@ from sqlalchemy import Engine, create_engine, exc, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import install
-from pillarbox.brokers.options import with_options
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.network_timeouts import copy_engine_with_timeouts
 from pillarbox.errors import ConfigError
 from pillarbox.ops.debezium.manager import identify_connector
 from pillarbox.ops.debezium.settings import ConnectorOptions, connector_settings
+from pillarbox.support.config.locations import with_options
 from services.access import wait_for_removals
 from services.own_postgres import own_postgres
 from services.versions import get_version
@@ -63,7 +64,7 @@ def settings_for(database: Engine | str, broker: str = "kafka://host", **overrid
     with engine.connect() as connection:
         table, name = identify_connector(connection, None)
     engine.dispose()
-    return connector_settings(name, table, engine.url, broker, ConnectorOptions(overrides=overrides))
+    return connector_settings(name, table, engine.url, ResolvedBroker.of(broker), ConnectorOptions(overrides=overrides))
 
 
 @pytest.mark.parametrize(

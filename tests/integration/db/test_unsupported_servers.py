@@ -11,7 +11,6 @@ import pytest
 from sqlalchemy import Engine, create_engine, event, make_url, text
 
 from pillarbox import Event, Outbox, install
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.db.connections import persistent_connection as relay_connection
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
@@ -24,6 +23,7 @@ from pillarbox.errors import (
 )
 from pillarbox.ops.doctor import Options, Verdict, examine
 from pillarbox.support.config import Config
+from pillarbox_lab.brokers import open_publisher
 from services.waiting import wait_until
 from tests.support.relay.outbox_harness import open_outbox_harness
 

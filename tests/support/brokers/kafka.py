@@ -9,8 +9,8 @@ from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine
 
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities
 from services.access import bootstrap_of
 from tests.support.consumer.shared_database import shared_database

@@ -8,8 +8,8 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.publishing import Publisher
-from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Topic
+from pillarbox_lab.brokers import make_publisher
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from services.access import bootstrap_of, unique
 

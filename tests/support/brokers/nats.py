@@ -6,8 +6,8 @@ import pytest
 
 from pillarbox.brokers.nats.url import durable_name
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities
 from tests.support.servers.nats_server import Streams
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 import pytest
 
 from pillarbox.brokers.publishing import Publisher
-from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Topic
+from pillarbox_lab.brokers import make_publisher
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from services.access import unique
 from tests.support.servers.nats_server import Streams

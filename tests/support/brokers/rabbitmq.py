@@ -7,8 +7,8 @@ import pika
 import pytest
 
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities
 from tests.support.servers.rabbitmq_broker import queue_name
 

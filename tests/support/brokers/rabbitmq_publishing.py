@@ -5,8 +5,8 @@ import time
 import pika
 
 from pillarbox.brokers.publishing import Publisher
-from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Exchange
+from pillarbox_lab.brokers import make_publisher
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from services.access import unique
 

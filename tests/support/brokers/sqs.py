@@ -8,9 +8,9 @@ from functools import cached_property
 import pytest
 
 from pillarbox.brokers.publishing import Confirmed, Publisher
-from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message
+from pillarbox_lab.brokers import make_publisher
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.conformance.publisher_outages import Proxied

@@ -34,7 +34,7 @@ APPLICATION = """
 import os, signal
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
 from pillarbox.brokers import Publisher
-from pillarbox.brokers.registry import make_publisher
+from pillarbox_lab.brokers import make_publisher
 
 consumer = Consumer(
     "stock", database={database!r}, broker={broker!r}, sources=[{to!r}],

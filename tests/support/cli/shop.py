@@ -10,11 +10,11 @@ from datetime import datetime
 from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.core.inbox import parking
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import FailureCause
 from pillarbox.db.connections.engines import relay_engine
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.store_harness import ManualRelay, park
 
 

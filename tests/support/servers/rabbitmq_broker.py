@@ -9,8 +9,8 @@ import pika
 from sqlalchemy import make_url
 
 from pillarbox.brokers.publishing import Publisher
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.proxy import FaultProxy
 

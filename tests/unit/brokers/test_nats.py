@@ -18,7 +18,7 @@ from pillarbox.brokers.nats.url import (
 )
 from pillarbox.brokers.ordering import QueuedBatch, QueuedMessage, SendQueue
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.registry import may_reach
+from pillarbox.brokers.registry import get_adapter
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import messages
@@ -73,6 +73,10 @@ def test_subject_patterns_match_as_on_the_server(pattern: str, subject: str, mat
 @pytest.mark.parametrize("subject", ["", "$SYS.x", "a b", "a\tb", "a\n", "a..b", ".a", "a.", "*", "a.>", "x" * 1_001])
 def test_invalid_subject_is_detected(subject: str) -> None:
     assert publish_subject_error(subject)
+
+
+def may_reach(url: str, destination: str, sources: list[str]) -> bool:
+    return any(get_adapter(url.partition(":")[0]).may_route(destination, source) for source in sources)
 
 
 def test_may_reach_rules_out_subjects_that_cannot_match() -> None:

@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pillarbox.brokers.registry import make_publisher
 from pillarbox.brokers.sqs.client import parse_aws_url
 from pillarbox.brokers.sqs.encoding import decode, encode
 from pillarbox.brokers.sqs.queues import owner_queue_name
@@ -15,6 +14,7 @@ from pillarbox.core.relay.sql.broker_registry import BrokerRecord, check_broker
 from pillarbox.errors import BrokerMismatchError, InvalidUrlError
 from pillarbox.events.message import RESERVED_HEADERS
 from pillarbox.support.text.masking import mask_whole_url
+from pillarbox_lab.brokers import make_publisher
 
 
 @pytest.mark.parametrize(

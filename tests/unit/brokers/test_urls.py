@@ -12,8 +12,10 @@ from hypothesis import strategies as st
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.rabbitmq.publisher import RabbitPublisher
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
-from pillarbox.brokers.registry import make_publisher, open_publisher, registered_schemes, scheme_of
+from pillarbox.brokers.registry import registered_schemes
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.errors import InvalidUrlError, MissingDependencyError
+from pillarbox_lab.brokers import make_publisher, open_publisher
 from tests.support.brokers.missing_clients import hide_client
 from tests.support.servers.certificates import Authority
 
@@ -27,13 +29,13 @@ def test_PB_002_an_unknown_scheme_lists_the_known_ones() -> None:
 
 def test_PB_002_a_database_url_points_to_the_database_broker() -> None:
     with pytest.raises(InvalidUrlError, match=r"write database\+ before its URL"):
-        scheme_of("postgresql+psycopg://app@db/shop")
+        ResolvedBroker.of("postgresql+psycopg://app@db/shop")
 
 
-@pytest.mark.parametrize("invalid", ["", "s3cret", "no colon here", 5, None])
+@pytest.mark.parametrize("invalid", ["", "s3cret", "no colon here"])
 def test_PB_002_text_without_a_scheme_is_not_echoed_in_the_error(invalid: str) -> None:
     with pytest.raises(InvalidUrlError) as caught:
-        scheme_of(invalid)
+        ResolvedBroker.of(invalid)
     assert "s3cret" not in str(caught.value)
 
 
@@ -201,11 +203,11 @@ def test_threads_can_import_the_components_of_one_adapter_at_the_same_time() -> 
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pillarbox.brokers.registry import get_adapter, load_component
+from pillarbox.brokers.resolved import ResolvedBroker
 
-get_adapter("nats")
+broker = ResolvedBroker.of("nats://h")
 sys.setswitchinterval(1e-5)
 with ThreadPoolExecutor() as pool:
-    list(pool.map(partial(load_component, "nats://h"), ["source", "subscriptions", "publisher", "topic_reader"]))
+    list(pool.map(broker.load, ["source", "subscriptions", "publisher", "topic_reader"]))
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

@@ -22,6 +22,6 @@ def check_database(url: str) -> str:
 
 def check_broker(url: str) -> None:
     """Open and close a publisher. Raises if the URL is invalid or the broker is unreachable."""
-    from pillarbox.brokers.registry import open_publisher
+    from pillarbox_lab.brokers import open_publisher
 
     open_publisher(url).close()

@@ -18,10 +18,10 @@ from urllib.parse import urlsplit
 import pytest
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
-from pillarbox.brokers.registry import make_publisher
 from pillarbox.errors import BrokerError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
+from pillarbox_lab.brokers import make_publisher
 from pillarbox_lab.conformance.publisher_harness import Arrived, PublisherUnderTest, message
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, confirmed_ids
 from pillarbox_lab.proxy import FaultProxy

@@ -10,8 +10,8 @@ from typing import Any
 from uuid import uuid4
 
 from pillarbox.brokers.consuming import IncomingMessage, Source
-from pillarbox.brokers.registry import make_source
 from pillarbox.events.message import ID, Message
+from pillarbox_lab.brokers import make_source
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, make_message
 
 

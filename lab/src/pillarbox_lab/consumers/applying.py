@@ -18,11 +18,11 @@ from sqlalchemy import Engine, exists, insert, select
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.registry import make_source
 from pillarbox.core.consumer import Received
 from pillarbox.support.faultpoints import reach
 from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.alarms import AlarmRaised, create_plain_engine, lab_notification
+from pillarbox_lab.brokers import make_source
 from pillarbox_lab.consumers.strategy import ConsumerConfig, ConsumerStrategy
 from pillarbox_lab.model import Freeze, Impossible, Kill, Outcome
 from pillarbox_lab.plans import planned

@@ -16,9 +16,7 @@ from decimal import Decimal
 from sqlalchemy import Engine, String, insert
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from pillarbox.brokers.options import with_options
 from pillarbox.brokers.publishing import Confirmed, Publisher
-from pillarbox.brokers.registry import make_source, open_publisher
 from pillarbox.core.consumer import ConsumerSettings, Received
 from pillarbox.core.outbox import Outbox
 from pillarbox.core.relay import RelaySettings
@@ -28,7 +26,9 @@ from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.types import event_type
 from pillarbox.support import faultpoints
 from pillarbox.support.config import Config
+from pillarbox.support.config.locations import with_options
 from pillarbox.wiring.relays import create_embedded_relay
+from pillarbox_lab.brokers import make_source, open_publisher
 from pillarbox_lab.demo.options import Strategy
 from pillarbox_lab.demo.servers import create_demo_engine
 from pillarbox_lab.isolated_consumer import IsolatedConsumer

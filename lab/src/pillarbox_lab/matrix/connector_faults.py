@@ -17,7 +17,7 @@ from typing import Final
 
 from sqlalchemy import Engine
 
-from pillarbox.brokers.registry import load_topic_reader_factory
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.debezium.connect import PLUGIN_CLASS, ConnectClient, Connector
@@ -108,7 +108,7 @@ class _Workers:
         connect = self.connector.connect
         options = ConnectorOptions(plugin=PLUGIN_CLASS in connect.plugins(), overrides=overrides)
         manager = ConnectorManager(engine, connect, self.connector.name)
-        manager.register(self._cell.broker.url, options)
+        manager.register(ResolvedBroker.of(self._cell.broker.url), options)
         settings = {"version": connect.plugins()[manager.table.kind.connector_class], **NO_LOSS, **_WORKER_CONFIG}
         self._cell.connector_settings = {f"connector.{name}": value for name, value in settings.items()}
         read_from_snapshot, read_from_log, after_restart = warm_up
@@ -120,10 +120,8 @@ class _Workers:
 
     def record_receipts(self, engine: Engine) -> None:
         """Record the events that are in Kafka as sent in the outbox, as `pillarbox debezium confirm` does."""
-        url, transactions = self._cell.broker.url, Transactions(engine)
-        reader_factory = load_topic_reader_factory(url)
-        assert reader_factory is not None
-        with closing(reader_factory(url)) as reader:
+        transactions = Transactions(engine)
+        with closing(ResolvedBroker.of(self._cell.broker.url).load("topic_reader")()) as reader:
             write_receipts(transactions, reader)
 
     def deliver(self, alarms: Sequence[ScheduledAlarm]) -> None:

@@ -17,7 +17,7 @@ from multiprocessing.connection import Client, Listener
 from pathlib import Path
 from typing import IO, Any
 
-from pillarbox.brokers.registry import get_adapter, is_registered
+from pillarbox.brokers.registry import find_adapter
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.processes.child import Task
@@ -187,7 +187,6 @@ def modules_to_preload(database: str | None, broker: str | None) -> list[str]:
     dialect = relay_engine(database or "sqlite:///unused.db").dialect
     scheme = "database" if broker is None else broker.partition(":")[0].partition("+")[0].lower()
     modules = [type(dialect).__module__, dialect.import_dbapi().__name__]
-    if is_registered(scheme):
-        adapter = get_adapter(scheme)
+    if adapter := find_adapter(scheme):
         modules += [path.partition(":")[0] for path in (adapter.publisher, adapter.source) if isinstance(path, str)]
     return modules

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, contextmanager
 from importlib import import_module
 from typing import Any, Final
 
-from pillarbox.brokers.database.connection import is_database_broker
+from pillarbox.brokers.database.connection import SCHEME
 from pillarbox.errors import InvalidUrlError
 from pillarbox.support.text.logs import get_logger
 from pillarbox_lab.errors import LabError
@@ -140,7 +140,7 @@ def remove_leftovers(database_url: str | None, broker_url: str | None) -> list[s
 
 def _broker_name(url: str) -> str:
     scheme = url.partition(":")[0].lower()
-    if is_database_broker(url):
+    if url.lower().partition("+")[0] == SCHEME:
         raise InvalidUrlError("The lab creates its own database broker.", fix="Omit --broker, or give a server's URL.")
     if scheme == "rocketmq":  # Omitted from BROKER_BY_SCHEME because this URL comes from --rocketmq, not --broker.
         return scheme

@@ -15,7 +15,7 @@ from uuid import uuid4
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
-from pillarbox.brokers.rabbitmq.names import QUEUE_PREFIX
+from pillarbox.brokers.queues import QUEUE_PREFIX
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.brokers.url import URL_PATTERN
 from pillarbox.errors import BrokerUnavailableError

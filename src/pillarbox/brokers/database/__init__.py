@@ -7,4 +7,5 @@ ADAPTER = BrokerAdapter(
     source="pillarbox.brokers.database.source:DatabaseSource",
     topic_reader="pillarbox.brokers.database.topics:Topics",
     subscriptions="pillarbox.brokers.database.topics:read_subscriptions",
+    install="pillarbox.brokers.database.connection:install_tables",
 )

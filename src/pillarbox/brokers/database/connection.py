@@ -10,14 +10,14 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, Final, TypeGuard, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from sqlalchemy import Connection, event
 from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.schema import CreateIndex, CreateTable
 
-from pillarbox.db.connections.credentials import Database, url_of
+from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.sharing import SharedPool, shared_pool, timeouts_within
 from pillarbox.db.connections.transactions import Transactions
@@ -33,7 +33,6 @@ from pillarbox.errors import (
     DatabaseBusyError,
     DatabaseError,
     DatabaseUnavailableError,
-    InvalidUrlError,
 )
 
 T = TypeVar("T")
@@ -41,47 +40,31 @@ T = TypeVar("T")
 SCHEME: Final = "database"
 
 
-class BoundUrl(str):
-    """The URL ``database``, together with the database that it means. Broker adapters receive only a URL."""
+class OutboxDatabase(NamedTuple):
+    """The database that the URL ``database`` means."""
 
     database: Database
     table_prefix: str
 
 
-def bind(broker: T, get_database: Callable[[], Database], table_prefix: str = "") -> T | str:
-    """If ``broker`` is the URL ``database``, return it as a `BoundUrl`. Return any other broker unchanged."""
-    if broker != SCHEME or isinstance(broker, BoundUrl):
-        return broker
-    url = BoundUrl(SCHEME)
-    url.database, url.table_prefix = get_database(), table_prefix
-    return url
+Location = str | OutboxDatabase
+"""A broker URL, or the outbox's database in place of the URL ``database``."""
 
 
-def is_database_broker(broker: object) -> TypeGuard[str]:
-    return broker == SCHEME or has_separate_database(broker)
-
-
-def has_separate_database(broker: object) -> TypeGuard[str]:
-    return isinstance(broker, str) and broker.lower().startswith(f"{SCHEME}+")
-
-
-def locate(url: str) -> tuple[Database, str]:
-    """Return the database and the table prefix of a broker URL. Raise InvalidUrlError (PB-002) if it is invalid."""
-    if isinstance(url, BoundUrl):
-        return url.database, url.table_prefix
-    if not has_separate_database(url):
-        raise InvalidUrlError(
-            "The broker URL does not say which database to use.",
-            fix="Write database+ and the database's URL, such as database+postgresql://app@db/shop. The single word"
-            " `database` works wherever Pillarbox also has the outbox's database.",
-        )
-    parsed = parse_url(url.partition("+")[2])
+def locate(location: Location) -> tuple[Database, str]:
+    """Return the broker's database and table prefix. Raise InvalidUrlError (PB-002) if its URL is invalid."""
+    if isinstance(location, OutboxDatabase):
+        return location
+    parsed = parse_url(location.partition("+")[2])
     return parsed.difference_update_query(["table_prefix"]), str(parsed.query.get("table_prefix", ""))
 
 
-def location_key(url: str) -> object:
-    """Return a hashable value that distinguishes the URL ``database`` of one outbox from that of another."""
-    return (url_of(url.database), url.table_prefix) if isinstance(url, BoundUrl) else url
+def install_tables(url: str) -> list[str]:
+    """Create or migrate the tables of a separate database."""
+    from pillarbox.db.migrations.install import install
+
+    database, table_prefix = locate(url)
+    return [f"In the broker's database: {done}" for done in install(database, ["outbox"], table_prefix=table_prefix)]
 
 
 def query(connection: Connection, sql: str, *parameters: object) -> Sequence[tuple[Any, ...]]:
@@ -107,14 +90,14 @@ class BrokerDatabase:
     """Runs statements on the broker's tables. It connects on first use, and reports failures as a BrokerError.
 
     Args:
-        url: The broker URL.
+        location: The broker's database.
         timeout: The limit for each statement, in seconds.
         tries: How often to try a transaction after a lock conflict or a lost connection.
         shared: Use the process's `SharedPool`, and try everything once. On SQLite, this has no effect.
     """
 
-    def __init__(self, url: str, timeout: float, *, tries: int = 3, shared: bool = False) -> None:
-        database, table_prefix = locate(url)
+    def __init__(self, location: Location, timeout: float, *, tries: int = 3, shared: bool = False) -> None:
+        database, table_prefix = locate(location)
         self.engine = relay_engine(database, pool_size=2, timeouts=timeouts_within(timeout), table_prefix=table_prefix)
         self.dialect = dialect_of(self.engine)
         self._transactions = Transactions(self.engine, tries=tries)
@@ -124,7 +107,7 @@ class BrokerDatabase:
         self._stack = ExitStack()
         self._generation: object = None
         self._reports_failovers = False
-        self._is_separate_file = has_separate_database(url) and not self.dialect.has_server
+        self.is_separate = not isinstance(location, OutboxDatabase)
         self._may_create_file = False
         if not self.dialect.has_server:
             self._path = os.path.abspath(self.engine.url.database or "")  # The working directory may change later.
@@ -154,7 +137,7 @@ class BrokerDatabase:
 
     def create_file(self) -> None:
         """If the broker has a SQLite file of its own, create the file and the tables unless they exist."""
-        if self._is_separate_file:
+        if self.is_separate and not self.dialect.has_server:
             self._may_create_file = True
             try:
                 if not self.query("SELECT 1 FROM sqlite_master WHERE name = 'pillarbox_broker_partition'"):

@@ -12,7 +12,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers.database.connection import BrokerDatabase, execute, query
+from pillarbox.brokers.database.connection import BrokerDatabase, Location, execute, query
 from pillarbox.brokers.database.topics import lease_expired_sql, list_subscriptions
 from pillarbox.db.connections.sharing import POOL_TIMEOUT
 from pillarbox.db.dialects import dialect_of
@@ -30,20 +30,20 @@ _FIRST_NEEDED_OFFSET: Final = (
 )
 
 
-def prune(url: str, keep: float, batch: int) -> Iterator[int]:
+def prune(location: Location, keep: float, batch: int) -> Iterator[int]:
     """Delete the messages that are older than ``keep`` seconds and that every consumer has acknowledged.
 
     Yield the number of deleted messages after each transaction, which deletes at most ``batch``.
     """
     # Usually not even the oldest message of any partition has expired. One statement finds that out.
-    with closing(BrokerDatabase(url, POOL_TIMEOUT, shared=True)) as database:
+    with closing(BrokerDatabase(location, POOL_TIMEOUT, shared=True)) as database:
         oldest_age = (
             f"SELECT {database.dialect.seconds_since('published_at')} FROM pillarbox_broker_message m"
             " WHERE m.partition_id = p.id AND m.message_offset >= p.first_offset ORDER BY m.message_offset LIMIT 1"
         )
         sql = f"SELECT p.id, p.first_offset, {_FIRST_NEEDED_OFFSET} FROM pillarbox_broker_partition p"
         partitions = database.query(f"{sql} WHERE ({oldest_age}) >= ?", keep, periodic=True)
-    with closing(BrokerDatabase(url, _TIMEOUT)) as database:
+    with closing(BrokerDatabase(location, _TIMEOUT)) as database:
         for partition_id, first, needed in partitions:
             while first < needed and (end := _find_expired(database, partition_id, needed, keep, first, batch)):
                 yield database.write(partial(_delete_messages, partition_id=partition_id, first=first, end=end))
@@ -74,9 +74,9 @@ def _delete_messages(connection: Connection, partition_id: int, first: int, end:
     return execute(connection, sql, partition_id, first, end)
 
 
-def describe_consumer(url: str, name: str) -> dict[str, int | None]:
+def describe_consumer(location: Location, name: str) -> dict[str, int | None]:
     """Return the number of waiting messages per topic, or None while the consumer runs."""
-    with closing(BrokerDatabase(url, _TIMEOUT)) as database:
+    with closing(BrokerDatabase(location, _TIMEOUT)) as database:
         return {
             topic: None if members else waiting
             for consumer, topic, members, waiting, *_ in database.read(list_subscriptions)
@@ -84,7 +84,7 @@ def describe_consumer(url: str, name: str) -> dict[str, int | None]:
         }
 
 
-def retire(url: str, name: str, keep: Collection[str] = ()) -> list[str]:
+def retire(location: Location, name: str, keep: Collection[str] = ()) -> list[str]:
     """Stop keeping messages for a consumer, or for the first consumer of a topic. Return the affected topics.
 
     A consumer loses its offsets, except on the topics in ``keep`` and those that it reads.
@@ -103,13 +103,13 @@ def retire(url: str, name: str, keep: Collection[str] = ()) -> list[str]:
         execute(connection, f"DELETE FROM pillarbox_broker_member WHERE consumer = ? AND {is_expired}", name)
         return stopped
 
-    with closing(BrokerDatabase(url, _TIMEOUT)) as database:
+    with closing(BrokerDatabase(location, _TIMEOUT)) as database:
         is_expired = lease_expired_sql(database.dialect)
         sql = "UPDATE pillarbox_broker_partition SET awaits_consumer = false WHERE topic = ? AND awaits_consumer"
         return database.write(delete_subscriptions) + ([name] if database.execute(sql, name) else [])
 
 
-def erase(url: str, aggregate_type: str, aggregate_id: str, *, dry_run: bool = False) -> set[str]:
+def erase(location: Location, aggregate_type: str, aggregate_id: str, *, dry_run: bool = False) -> set[str]:
     """Erase the payloads and headers of an aggregate's messages. Return their event IDs.
 
     The search does not use the outbox, because the broker can keep an event longer than the outbox does.
@@ -120,7 +120,7 @@ def erase(url: str, aggregate_type: str, aggregate_id: str, *, dry_run: bool = F
     where = "WHERE partition_id = ? AND message_offset"
     select = f"SELECT message_offset, headers FROM pillarbox_broker_message {where} BETWEEN ? AND ? AND headers LIKE ?"
     update = f"UPDATE pillarbox_broker_message SET headers = ?, payload = ? {where} = ?"
-    with closing(BrokerDatabase(url, _TIMEOUT)) as database:
+    with closing(BrokerDatabase(location, _TIMEOUT)) as database:
         for id_, first, end in database.query("SELECT id, first_offset, next_offset FROM pillarbox_broker_partition"):
             for low in range(first, end, _SCAN_SIZE):
                 for offset, text in database.query(select, id_, low, low + _SCAN_SIZE - 1, pattern):

@@ -9,9 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 
-from pillarbox.brokers.database.connection import SCHEME, BrokerDatabase, has_separate_database, is_lock_conflict, query
+from pillarbox.brokers.database.connection import SCHEME, BrokerDatabase, Location, is_lock_conflict, query
 from pillarbox.brokers.database.restores import RestoreDetector
 from pillarbox.brokers.database.topics import NewRecord, append, append_in_one_statement
 from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
@@ -46,27 +46,27 @@ class DatabasePublisher(Publisher):
     """Implements `pillarbox.brokers.Publisher`. A message is confirmed when its transaction has committed.
 
     Args:
-        url: The broker URL.
+        location: The broker's database.
         timeout: The limit for waiting for the database, in seconds. Each statement may take half of it.
         max_record_bytes: Larger messages are rejected. On MySQL and MariaDB, ``max_allowed_packet`` can lower this.
     """
 
     capabilities = PublisherCapabilities(scheme=SCHEME, positions=True, headers=True)
 
-    def __init__(self, url: str, *, timeout: float = 20.0, max_record_bytes: int = 64 * 1_048_576) -> None:
-        self.url = url
+    def __init__(self, location: Location, *, timeout: float = 20.0, max_record_bytes: int = 64 * 1_048_576) -> None:
+        self.location = location
         self._timeout = timeout
-        self._database = BrokerDatabase(url, timeout / 2, tries=1, shared=True)
-        self._identity = _identify(url, self._database.engine)
+        self._database = BrokerDatabase(location, timeout / 2, tries=1, shared=True)
+        self._identity = _identify(self._database)
         self._configured_max_bytes = self._max_bytes = max_record_bytes
         self._is_checked = False
         self._restores: RestoreDetector | None = None
 
-    def detect_restores(self, outbox_url: str, relay_id: str) -> None:
-        """Report in the outbox when a separate database loses messages. ``outbox_url`` comes from `bind`."""
-        if has_separate_database(self.url):
-            outbox = BrokerDatabase(outbox_url, min(self._timeout, 5.0), tries=2)
-            self._restores = RestoreDetector(self._database, str(self._identity), outbox, relay_id)
+    def detect_restores(self, outbox: Location, relay_id: str) -> None:
+        """Report in the outbox when a separate database loses messages."""
+        if self._database.is_separate:
+            database = BrokerDatabase(outbox, min(self._timeout, 5.0), tries=2)
+            self._restores = RestoreDetector(self._database, str(self._identity), database, relay_id)
 
     def open(self) -> None:
         self._database.create_file()
@@ -80,10 +80,10 @@ class DatabasePublisher(Publisher):
     def _check_server(self, connection: Connection) -> None:
         query(connection, "SELECT 1 FROM pillarbox_broker_partition WHERE id = 0")
         refuse_outdated_tables(connection, "outbox")
-        if self._database.dialect is POSTGRES and has_separate_database(self.url):
+        if self._database.dialect is POSTGRES and self._database.is_separate:
             # Only the server knows the schema, because the role or the database can set the search_path too.
             ((schema,),) = query(connection, _SELECT_SCHEMA)
-            self._identity = _identify(self.url, self._database.engine, schema)
+            self._identity = _identify(self._database, schema)
         if self._database.dialect is MYSQL:
             # The server drops the connection after a larger statement, which would look like an outage that never ends.
             # Escaping can double the size of a payload.
@@ -169,16 +169,16 @@ class DatabasePublisher(Publisher):
         return None
 
 
-def _identify(url: str, engine: Engine, schema: str = "") -> BrokerIdentity:
-    if not has_separate_database(url):  # It has no address, because it moves with the outbox.
+def _identify(database: BrokerDatabase, schema: str = "") -> BrokerIdentity:
+    if not database.is_separate:  # It has no address, because it moves with the outbox.
         return BrokerIdentity(SCHEME, namespace="the outbox's database")
-    location, prefix = engine.url, naming_of(engine).prefix
-    if engine.dialect.name == "sqlite":  # The same path on another host is a different file.
-        address, name = f"{socket.gethostname()}:{Path(location.database or '').resolve()}", "SQLite"
+    url, prefix = database.engine.url, naming_of(database.engine).prefix
+    if not database.dialect.has_server:  # The same path on another host is a different file.
+        address, name = f"{socket.gethostname()}:{Path(url.database or '').resolve()}", "SQLite"
     else:
-        options = location.query  # Drivers also accept the address as options, which a Unix socket requires.
-        host = options.get("unix_socket") or options.get("host") or location.host or "localhost"
-        address = f"{host}:{options.get('port') or location.port or 'default'}".lower()
-        name = str(options.get("dbname") or location.database)
+        options = url.query  # Drivers also accept the address as options, which a Unix socket requires.
+        host = options.get("unix_socket") or options.get("host") or url.host or "localhost"
+        address = f"{host}:{options.get('port') or url.port or 'default'}".lower()
+        name = str(options.get("dbname") or url.database)
     details = (name, prefix and f"table prefix {prefix}", schema and f"schema {schema}")
     return BrokerIdentity(SCHEME, (address,), namespace=", ".join(filter(None, details)))

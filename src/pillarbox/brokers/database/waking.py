@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager
 from math import inf
 from typing import Any, Final
 
-from pillarbox.brokers.database.connection import BrokerDatabase, locate
+from pillarbox.brokers.database.connection import BrokerDatabase, Location, locate
 from pillarbox.brokers.database.group import GroupMember
 from pillarbox.brokers.database.topics import CHANNEL_SQL, NEW_MEMBER, lease_expired_sql
 from pillarbox.db.connections import listener
@@ -191,9 +191,9 @@ _monitors: Final = Registry[GroupMonitor]()
 
 
 @contextmanager
-def monitor_member(url: str, member: GroupMember) -> Iterator[GroupMonitor]:
-    """Add a member to this process's monitor for a broker URL, until the block ends."""
-    database, prefix = locate(url)
+def monitor_member(location: Location, member: GroupMember) -> Iterator[GroupMonitor]:
+    """Add a member to this process's monitor for the broker's database, until the block ends."""
+    database, prefix = locate(location)
     with (
         _monitors.use((database_key(database), prefix), lambda: GroupMonitor(database, prefix)) as monitor,
         monitor.watching(member),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator
 from shlex import join
-from typing import Final, NamedTuple
+from typing import Final
 
 from pillarbox.brokers.rabbitmq.declaring import matches_everything
 from pillarbox.brokers.rabbitmq.inspection import ManagementApi
@@ -16,15 +16,10 @@ from pillarbox.errors import PillarboxError
 _TIMEOUT_SECONDS: Final = 10.0
 
 
-class AbandonedQueues(NamedTuple):
-    """The command that deletes each queue, and what to know before running those commands."""
-
-    commands: list[str]
-    warnings: list[str]
-
-
-def find_abandoned_queues(url: str, consumer: str, known: Collection[str], in_use: Collection[str]) -> AbandonedQueues:
-    """Return the consumer's queues that exist and that nobody reads. A failure becomes a warning.
+def find_abandoned_queues(
+    url: str, consumer: str, known: Collection[str], in_use: Collection[str]
+) -> tuple[list[str], list[str]]:
+    """Return the commands that delete the consumer's queues that nobody reads, and warnings. A failure is a warning.
 
     Args:
         url: The broker's URL.
@@ -44,14 +39,14 @@ def find_abandoned_queues(url: str, consumer: str, known: Collection[str], in_us
             warnings.append(f"Not all queues were checked: {problem}.")
         queues = {queue for queue, (consumers, _) in counts.items() if not consumers}
     except PillarboxError as error:
-        return AbandonedQueues([], [f"The consumer's queues could not be listed: {error.message}"])
+        return [], [f"The consumer's queues could not be listed: {error.message}"]
     try:
         warnings += _warn_about_last_queues(ManagementApi(parsed, time.monotonic() + _TIMEOUT_SECONDS), queues)
     except PillarboxError as error:
         warnings.append(f"If you delete an exchange's last queue, its events wait in the outbox: {error.message}")
     virtual_host = parsed.nodes.virtual_host
     commands = [join(["rabbitmqctl", "delete_queue", "-p", virtual_host, queue]) for queue in sorted(queues)]
-    return AbandonedQueues(commands, warnings)
+    return commands, warnings
 
 
 def _list_own_queues(api: ManagementApi, consumer: str) -> Iterator[str]:

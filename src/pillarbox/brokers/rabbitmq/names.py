@@ -7,12 +7,14 @@ The source ``queue:invoices`` is the existing queue ``invoices``.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import combinations
 from typing import Final
 
+from pillarbox.brokers.queues import QUEUE_PREFIX, ConsumerQueue
+from pillarbox.brokers.url import parse_broker_url
 from pillarbox.errors import InvalidConsumerError
 
 SCHEMES: Final = ("amqp", "amqps")
-QUEUE_PREFIX: Final = "queue:"
 _MAX_NAME_BYTES: Final = 255  # AMQP 0-9-1 encodes a queue's name as a short string
 
 
@@ -46,6 +48,28 @@ def map_queues(consumer: str, sources: Sequence[str]) -> dict[str, str]:
                 fix="Remove one of them.",
             )
     return sources_by_queue
+
+
+def check_queues(queues: Sequence[ConsumerQueue]) -> None:
+    """Raise InvalidConsumerError (PB-041) if a name is unusable, or if two different consumers read one queue."""
+    for consumer in {queue.consumer for queue in queues}:
+        map_queues(consumer, [queue.source for queue in queues if queue.consumer == consumer])
+    for first, second in combinations(queues, 2):
+        name = queue_of(first.consumer, first.source)
+        is_shared = first.consumer != second.consumer and name == queue_of(second.consumer, second.source)
+        if is_shared and _virtual_hosts_of(first.url) & _virtual_hosts_of(second.url):
+            raise InvalidConsumerError(
+                f"The consumers {first.consumer!r} and {second.consumer!r} both read the queue {name!r}, so each event"
+                " would reach only one of them.",
+                fix="Give each consumer its own queue. To have it created, list the exchange's name in `sources`."
+                " If both already do, rename one of the consumers.",
+            )
+
+
+def _virtual_hosts_of(url: str) -> set[tuple[str, int, str]]:
+    default_port = 5671 if url.lower().startswith("amqps:") else 5672
+    parsed = parse_broker_url(url, example="amqp://host/vhost", default_port=default_port)
+    return {(host.lower(), port, parsed.path or "/") for host, port in parsed.hosts}
 
 
 def may_route(destination: str, source: str) -> bool:

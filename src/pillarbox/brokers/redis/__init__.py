@@ -6,6 +6,7 @@ ADAPTER = BrokerAdapter(
     publisher="pillarbox.brokers.redis.publisher:RedisPublisher",
     source="pillarbox.brokers.redis.source:RedisSource",
     subscriptions="pillarbox.brokers.redis.inspection:read_subscriptions",
+    oldest_message_age="pillarbox.brokers.redis.inspection:read_oldest_entry_age",
     client_module="redis",
     requirement="pillarbox[redis]",
 )

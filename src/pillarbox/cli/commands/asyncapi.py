@@ -23,13 +23,14 @@ def asyncapi(
     """
     from pillarbox.events.types import list_declared_classes
     from pillarbox.ops.asyncapi import build_document
+    from pillarbox.wiring.brokers import import_broker
 
     if (application := context.application) is None:
         raise ObjectImportError(
             "There is no application to describe.", fix="Run `pillarbox --app MODULE:PILLARBOX asyncapi`."
         )
     consumers = application.consumers().values()  # In Django, this imports the modules that declare event types.
-    broker, classes = application.settings.get("broker"), list_declared_classes()
+    broker, classes = import_broker(application.settings["broker"]), list_declared_classes()
     document, unrouted = build_document(title, api_version, broker, application.routes, consumers, classes)
     if not context.json:
         print(json.dumps(document, indent=2))

@@ -144,7 +144,7 @@ def erase(
 
     def erase_in_broker(config: Config, *, dry_run: bool) -> set[str]:
         erase_in = partial(maintenance.erase, aggregate_type=aggregate_type, aggregate_id=aggregate_id, dry_run=dry_run)
-        return set[str]().union(*map(erase_in, list_database_brokers(config)))
+        return set[str]().union(*(erase_in(broker.location) for broker in list_database_brokers(config)))
 
     # An erasure must be complete, so nothing is changed if one outbox refuses or is unavailable.
     outcomes = map_outboxes(configs, find)

@@ -100,13 +100,9 @@ def _parse_applied(values: list[str]) -> dict[str, str]:
 
 def _group_by_broker(outboxes: Mapping[str, Config]) -> list[list[str]]:
     """Outboxes on one broker may share topics and consumers. They are checked together, so that each is read once."""
+    from pillarbox.wiring.brokers import resolve_broker
+
     groups: dict[object, list[str]] = {}
     for name, config in outboxes.items():
-        if config.broker == "database":
-            key: object = ("database", name)  # Each outbox has its own database broker.
-        elif isinstance(config.broker, str):
-            key = config.broker
-        else:
-            key = id(config.broker)  # A publisher object may not be hashable.
-        groups.setdefault(key, []).append(name)
+        groups.setdefault(resolve_broker(config).key, []).append(name)
     return list(groups.values())

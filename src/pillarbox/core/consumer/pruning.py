@@ -184,7 +184,7 @@ class _Scan:
         beats = self._database.read(partial(heartbeats.read, consumer=self._name))
         sources = set(self._runtime.sources)
         for beat in beats:
-            if beat.report.broker == self._runtime.broker_scheme:
+            if beat.report.broker == self._runtime.broker.scheme:
                 sources.update(beat.report.sources)
             elif beat.age < self._settings.keep:
                 return f"Its process {beat.instance} reads another broker ({beat.report.broker})."
@@ -219,7 +219,7 @@ class _Scan:
             if (seconds := event_age(message, datetime.now(UTC))) > received_ages.get(message.source, 0.0):
                 received_ages[message.source] = seconds
         at_least = self._settings.keep - self._requeue_window
-        return read_oldest_message_age(runtime.broker_url(), self._name, sources, received_ages, at_least)
+        return read_oldest_message_age(runtime.broker, self._name, sources, received_ages, at_least)
 
     def _save_position(self, pause: float) -> None:
         self._database.write(partial(save_position, consumer=self._name, position=self._position, pause=pause))

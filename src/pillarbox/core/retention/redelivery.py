@@ -11,9 +11,8 @@ from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from pillarbox.brokers import redis
 from pillarbox.brokers.consuming import TopicReader
-from pillarbox.brokers.registry import get_adapter, load_component, load_topic_reader_factory, scheme_of
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.errors import BrokerUnavailableError, SourceMissingError
 from pillarbox.events.destination import Topic
 
@@ -22,12 +21,12 @@ _SEARCH_FACTOR: Final = 1.1
 
 
 def read_oldest_message_age(
-    url: str, consumer: str, sources: Sequence[str], received_ages: Mapping[str, float], at_least: float
+    broker: ResolvedBroker, consumer: str, sources: Sequence[str], received_ages: Mapping[str, float], at_least: float
 ) -> float:
     """Return an age in seconds that no message in the sources exceeds.
 
     Args:
-        url: The broker's URL.
+        broker: The consumer's broker.
         consumer: The consumer's name.
         sources: Its topics or queues.
         received_ages: For each source, the age of the oldest message that this process has not acknowledged yet.
@@ -36,18 +35,16 @@ def read_oldest_message_age(
     Raises:
         PillarboxError: The age is unknown.
     """
-    if (create_reader := load_topic_reader_factory(url)) is not None:
+    if broker.adapter.topic_reader:
         age = at_least
-        with closing(create_reader(url, timeout=_TIMEOUT)) as reader:
+        with closing(broker.load("topic_reader")(timeout=_TIMEOUT)) as reader:
             for source in sources:
                 while age < time.time() and has_older_messages(reader, reader.topic_of(Topic(source)), age):
                     age *= _SEARCH_FACTOR
         return min(age, time.time())
-    if get_adapter(scheme_of(url)) is redis.ADAPTER:
-        from pillarbox.brokers.redis.inspection import read_oldest_entry_age  # redis-py is an optional dependency.
-
-        return max(at_least, read_oldest_entry_age(url, sources, _TIMEOUT))
-    return max(at_least, _read_age_in_queues(url, consumer, sources, received_ages))
+    if broker.adapter.oldest_message_age:
+        return max(at_least, float(broker.load("oldest_message_age")(sources, timeout=_TIMEOUT)))
+    return max(at_least, _read_age_in_queues(broker, consumer, sources, received_ages))
 
 
 def has_older_messages(reader: TopicReader, topic: str, age: float) -> bool:
@@ -60,9 +57,11 @@ def has_older_messages(reader: TopicReader, topic: str, age: float) -> bool:
     return any(offsets and recent[number].start > offsets.start for number, offsets in stored.items())
 
 
-def _read_age_in_queues(url: str, consumer: str, queues: Sequence[str], received_ages: Mapping[str, float]) -> float:
+def _read_age_in_queues(
+    broker: ResolvedBroker, consumer: str, queues: Sequence[str], received_ages: Mapping[str, float]
+) -> float:
     """A queue keeps a duplicate for as long as its consumer is stopped. It delivers the oldest messages first."""
-    report = load_component(url, "subscriptions")(url, (), [(consumer, queue) for queue in queues], timeout=_TIMEOUT)
+    report = broker.load("subscriptions")((), [(consumer, queue) for queue in queues], timeout=_TIMEOUT)
     waiting = {item.source: item.waiting for item in report.subscriptions if item.consumer in (consumer, "")}
     for queue in queues:
         if queue not in waiting or (waiting[queue] and queue not in received_ages):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextvars import ContextVar
+from copy import copy
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
@@ -19,7 +20,6 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu import Queue, compression, serialization
 from kombu.exceptions import EncodeError
 
-from pillarbox.brokers.options import with_options
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
@@ -34,7 +34,7 @@ from pillarbox.brokers.publishing import (
     is_interrupted,
     to_unavailable,
 )
-from pillarbox.brokers.registry import make_publisher
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.brokers.router import Router
 from pillarbox.core.outbox.outbox import OutgoingEvent
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, ConfigError, SerializationError
@@ -42,6 +42,7 @@ from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.event import Event
 from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.message import CORRELATION_ID, PROPERTIES, AmqpProperties, Message
+from pillarbox.support.config.locations import with_options
 
 QUEUE_HEADER: Final = "celeryQueue"
 """The header with the name of the queue that Celery would have declared before sending."""
@@ -182,10 +183,30 @@ class CeleryPublisher(Publisher):
         broker_options: Mapping[str, Any] | None = None,
         timeout: float = 5.0,
     ) -> None:
-        self.events = with_options(events, broker_options)
+        self.event_broker = ResolvedBroker.of(with_options(events, broker_options)) if events else None
+        self._timeout = timeout
         self._tasks = _TaskPublisher(app, timeout)
-        self._events = _LazyPublisher(make_publisher(self.events, timeout=2 * timeout)) if self.events else None
-        self._publisher = Router(self._tasks, self._events, _find_events) if self._events else self._tasks
+        self._events: _LazyPublisher | None = None
+        self._publisher: Publisher = self._tasks
+        if self.event_broker and not self.event_broker.is_outbox_database:
+            self._pass_events_to(self.event_broker)
+
+    def with_event_broker(self, broker: ResolvedBroker) -> Publisher:
+        """Return a copy for one outbox. The relay calls this if ``events`` is ``"database"``.
+
+        Args:
+            broker: The database broker in that outbox's database.
+
+        Returns:
+            A publisher that is not connected yet.
+        """
+        publisher = copy(self)
+        publisher._pass_events_to(broker)
+        return publisher
+
+    def _pass_events_to(self, broker: ResolvedBroker) -> None:
+        self._events = _LazyPublisher(broker.publisher(2 * self._timeout))
+        self._publisher = Router(self._tasks, self._events, _find_events)
 
     @property
     def event_publisher(self) -> Publisher:
@@ -200,7 +221,7 @@ class CeleryPublisher(Publisher):
         """
         if self._events is None:
             self._tasks.open()
-        elif str(self.events).lower().startswith("database+postgres"):
+        elif self.event_broker and self.event_broker.url.lower().startswith("database+postgres"):
             self._events.open()
 
     def identity(self) -> BrokerIdentity:

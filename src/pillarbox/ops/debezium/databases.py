@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from sqlalchemy import URL, Connection
 
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db.connections.tls import Tls
 from pillarbox.errors import ConfigError
 
@@ -73,7 +74,7 @@ class DatabaseKind(ABC):
         """Return the settings for reading this database. ``bootstrap`` lists the Kafka brokers."""
 
     @abstractmethod
-    def tls_settings(self, tls: Tls | None, broker: str, overrides: Mapping[str, str]) -> dict[str, str]:
+    def tls_settings(self, tls: Tls | None, broker: ResolvedBroker, overrides: Mapping[str, str]) -> dict[str, str]:
         """Translate the application's TLS options, so that the connector never uses weaker TLS by default.
 
         Raises:

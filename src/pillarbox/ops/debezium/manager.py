@@ -14,6 +14,7 @@ from typing import Final
 from sqlalchemy import Connection, Engine
 
 from pillarbox.brokers.consuming import TopicReader
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db import clock
 from pillarbox.db.connections.tls import read_connection_tls
 from pillarbox.db.connections.transactions import Transactions
@@ -98,13 +99,13 @@ class ConnectorManager:
         self.table, self.name = self._transactions.read(partial(identify_connector, name=name))
         self.connector = Connector(connect, self.name)
 
-    def register(self, broker: str, options: ConnectorOptions, *, snapshot: bool = False) -> None:
+    def register(self, broker: ResolvedBroker, options: ConnectorOptions, *, snapshot: bool = False) -> None:
         """Switch the outbox from the relays to the connector, or restart the connector.
 
         If the switch fails, the relays continue.
 
         Args:
-            broker: The URL of the Kafka cluster.
+            broker: The Kafka cluster.
             options: Options for the connector's configuration.
             snapshot: Discard the connector's offset, and start with all events that have no receipt.
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from sqlalchemy import URL, Connection, exc
 
-from pillarbox.brokers.options import options_of
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.brokers.url import parse_broker_url
 from pillarbox.db.connections.tls import MYSQL_MODES, Tls
 from pillarbox.db.dialects import is_mariadb
@@ -65,7 +65,7 @@ class Mysql(DatabaseKind):
             "schema.history.internal.store.only.captured.databases.ddl": "true",
         }
 
-    def tls_settings(self, tls: Tls | None, broker: str, overrides: Mapping[str, str]) -> dict[str, str]:
+    def tls_settings(self, tls: Tls | None, broker: ResolvedBroker, overrides: Mapping[str, str]) -> dict[str, str]:
         # Only the mode can be translated, because Java reads key stores instead of PEM files.
         require_overrides(UNKNOWN_TLS_OPTIONS if tls is None else tls.options, ["database.ssl.mode"], overrides)
         mode = None if tls is None or tls.mode == "prefer" else self._translate_tls_mode(tls.mode)
@@ -108,11 +108,11 @@ class Mariadb(Mysql):
         return {"disable": "disable", "require": "trust", "verify-ca": mode, "verify-full": mode}.get(mode)
 
 
-def _schema_history_tls_settings(broker: str, overrides: Mapping[str, str]) -> dict[str, str]:
+def _schema_history_tls_settings(broker: ResolvedBroker, overrides: Mapping[str, str]) -> dict[str, str]:
     """Translate the broker URL's TLS options for the Kafka clients that store Debezium's schema history."""
-    url = parse_broker_url(broker, example="kafka://host:9092", default_port=9092)
+    url = parse_broker_url(broker.url, example="kafka://host:9092", default_port=9092)
     settings = [f"schema.history.internal.{client}.security.protocol" for client in ("producer", "consumer")]
-    options = {**url.options, **(options_of(broker).get("config") or {})}
+    options = {**url.options, **(broker.options.get("config") or {})}
     require_overrides([name for name in options if "ssl." in name], settings, overrides)
     protocol = options.get("security.protocol", "" if url.user is None else "SASL_SSL").upper()
     return dict.fromkeys(settings, protocol) if protocol else {}

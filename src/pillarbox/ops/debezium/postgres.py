@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from sqlalchemy import URL, Connection
 
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db.connections.tls import Tls
 from pillarbox.db.inspection import can_be_synchronous
 from pillarbox.db.raw_sql import fetch
@@ -78,7 +79,7 @@ class Postgres(DatabaseKind):
             "message.prefix.exclude.list": ".*",
         }
 
-    def tls_settings(self, tls: Tls | None, broker: str, overrides: Mapping[str, str]) -> dict[str, str]:
+    def tls_settings(self, tls: Tls | None, broker: ResolvedBroker, overrides: Mapping[str, str]) -> dict[str, str]:
         mode_setting, supported = "database.sslmode", ("sslrootcert", "sslcert", "sslkey", "sslpassword")
         if tls is None:
             require_overrides(UNKNOWN_TLS_OPTIONS, [mode_setting], overrides)

@@ -10,6 +10,7 @@ from typing import Final
 
 from sqlalchemy import URL
 
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.events import message
 from pillarbox.ops.debezium.connect import PLUGIN_CLASS
@@ -141,7 +142,7 @@ def connector_name(table: CapturedTable, url: URL, name: str | None = None) -> s
 
 
 def connector_settings(
-    name: str, table: CapturedTable, url: URL, broker: str, options: ConnectorOptions
+    name: str, table: CapturedTable, url: URL, broker: ResolvedBroker, options: ConnectorOptions
 ) -> dict[str, str]:
     """Return the complete configuration for the database at ``url`` and the Kafka cluster at ``broker``.
 
@@ -149,7 +150,7 @@ def connector_settings(
         ConfigError: An override changes a required setting, or a TLS option cannot be translated (PB-001).
         InvalidUrlError: Debezium cannot publish to this broker URL (PB-002).
     """
-    required, bootstrap, overrides = required_settings(name, table), bootstrap_servers(broker), options.overrides
+    required, bootstrap, overrides = required_settings(name, table), bootstrap_servers(broker.url), options.overrides
     if conflicts := sorted(key for key, value in overrides.items() if required.get(key, value) != value):
         raise ConfigError(
             f"Changing {conflicts[0]} could alter or lose records.", fix="Remove it from the --set options."

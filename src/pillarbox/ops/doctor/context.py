@@ -11,11 +11,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Final, Literal, TypeVar, TypeVarTuple, cast
+from typing import Final, Literal, TypeVar, TypeVarTuple
 
 from sqlalchemy import URL, Connection, Engine, exc
 
-from pillarbox.brokers.registry import load_component, scheme_of
 from pillarbox.db import modes
 from pillarbox.db.connections.credentials import Database as DatabaseArgument
 from pillarbox.db.connections.engines import BEGIN_OPTION
@@ -38,7 +37,7 @@ from pillarbox.ops.doctor.sql import server, tables
 from pillarbox.ops.queries.facts import read_mode
 from pillarbox.ops.status.monitor import Monitor, Status, name_inbox_part
 from pillarbox.support.config import Config
-from pillarbox.wiring.brokers import resolve_consumer_broker
+from pillarbox.wiring.brokers import resolve_broker
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -277,31 +276,30 @@ class CheckContext:
         self.inbox = inbox
         self.failures = failures
         self._statuses: dict[URL, Status] = {}  # by the URL of the database whose inbox they include
-        self._broker_url = resolve_consumer_broker(config) if config.broker else None
-        self._scheme = scheme_of(self._broker_url) if isinstance(self._broker_url, str) else ""
-        if self._scheme:  # Fail early if the scheme is unknown or the broker's client is not installed.
-            load_component(str(self._broker_url), "publisher")
+        self.broker = resolve_broker(config)
+        if self.broker.url:  # Fail early if the broker's client is not installed.
+            self.broker.load("publisher")
 
     @property
     def broker_scheme(self) -> str:
         """The scheme of the broker URL, such as `kafka`. A scheme for TLS, such as `amqps`, loses its `s`."""
-        if not self._scheme:
+        if not self.broker.url:
             raise CannotCheckError("no broker URL is configured", "pillarbox doctor --broker URL")
-        return self._scheme.replace("amqps", "amqp").replace("rediss", "redis")
+        return self.broker.scheme.replace("amqps", "amqp").replace("rediss", "redis")
 
     def query_broker(self, function: Callable[[str, list[Destination]], T], *, needs_destinations: bool = True) -> T:
         """Call `function` with the broker URL and the destinations to check, and return its result."""
         destinations = self._destinations[:_MAX_DESTINATIONS] if needs_destinations else []
-        self.failures.raise_if_unavailable_or_timed_out(self._broker_url)
+        self.failures.raise_if_unavailable_or_timed_out(self.broker)
         try:
-            return function(cast("str", self._broker_url), destinations)
+            return function(self.broker.url, destinations)
         except AccessDeniedError as error:
             if self.broker_scheme == "amqp":
                 # The denial came from RabbitMQ's management API. Relays do not use that API, so record no error.
                 raise CannotCheckError(error.message, error.fix) from error
-            raise self.failures.record_unavailable(self._broker_url, error) from error
+            raise self.failures.record_unavailable(self.broker, error) from error
         except BrokerError as error:
-            raise self.failures.record_unavailable(self._broker_url, error) from error
+            raise self.failures.record_unavailable(self.broker, error) from error
 
     def report_unchecked_destinations(self) -> Iterator[Evidence]:
         """Yield a note if there are more destinations than `query_broker` checks."""

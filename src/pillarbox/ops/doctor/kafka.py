@@ -15,7 +15,7 @@ from pillarbox.brokers.kafka.client import FetchSettings, KafkaClients, create_c
 from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, TopicReplication, build_replication
 from pillarbox.brokers.kafka.url import KafkaUrl, parse_kafka_url
-from pillarbox.brokers.options import options_of
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import ID
@@ -53,10 +53,10 @@ def acl_command(operation: str, topic: str) -> str:
     return f"{command} --operation {operation} --topic {topic}"
 
 
-def describe_topics(url: str, destinations: Sequence[Destination]) -> dict[str, TopicDescription | None]:
+def describe_topics(broker: ResolvedBroker, destinations: Sequence[Destination]) -> dict[str, TopicDescription | None]:
     """Describe each topic. The value is None if the topic does not exist or the user is not allowed to see it."""
     descriptions: dict[str, TopicDescription | None] = dict.fromkeys(destination.name for destination in destinations)
-    with _connect(url, destinations) as (admin, metadata):
+    with _connect(broker, destinations) as (admin, metadata):
         resources = [ConfigResource(ResourceType.TOPIC, name) for name in metadata]
         futures = admin.describe_configs(resources, request_timeout=REQUEST_TIMEOUT) if resources else {}
         for topic, future in futures.items():
@@ -67,9 +67,9 @@ def describe_topics(url: str, destinations: Sequence[Destination]) -> dict[str, 
     return descriptions
 
 
-def sample_topics(url: str, destinations: Sequence[Destination]) -> dict[str, TopicSample]:
+def sample_topics(broker: ResolvedBroker, destinations: Sequence[Destination]) -> dict[str, TopicSample]:
     """Read about 1,000 of the newest records of each topic, or as many as arrive within a few seconds."""
-    with _connect(url, destinations) as (admin, metadata):
+    with _connect(broker, destinations) as (admin, metadata):
         partitions = [TopicPartition(name, number) for name, topic in metadata.items() for number in topic.partitions]
         if not partitions:
             return {}
@@ -81,7 +81,7 @@ def sample_topics(url: str, destinations: Sequence[Destination]) -> dict[str, To
             offset = max(0, future.result(REQUEST_TIMEOUT + 1).offset - count)
             starts.append(TopicPartition(partition.topic, partition.partition, offset))
         overrides = {"enable.partition.eof": True, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50}
-        with closing(create_consumer(_parse_url(url), _GROUP_ID, FetchSettings(), overrides)) as consumer:
+        with closing(create_consumer(_parse_url(broker), _GROUP_ID, FetchSettings(), overrides)) as consumer:
             return _read_to_end(consumer, starts)
 
 
@@ -109,14 +109,16 @@ def _read_to_end(consumer: Consumer, starts: list[TopicPartition]) -> dict[str, 
     return samples
 
 
-def _parse_url(url: str) -> KafkaUrl:
-    return parse_kafka_url(url, timeout=REQUEST_TIMEOUT, config=options_of(url).get("config") or {})
+def _parse_url(broker: ResolvedBroker) -> KafkaUrl:
+    return parse_kafka_url(broker.url, timeout=REQUEST_TIMEOUT, config=broker.options.get("config") or {})
 
 
 @contextmanager
-def _connect(url: str, destinations: Sequence[Destination]) -> Iterator[tuple[AdminClient, dict[str, Any]]]:
+def _connect(
+    broker: ResolvedBroker, destinations: Sequence[Destination]
+) -> Iterator[tuple[AdminClient, dict[str, Any]]]:
     """Yield an admin client, and the metadata of each destination that exists."""
-    parsed_url = _parse_url(url)
+    parsed_url = _parse_url(broker)
     with closing(KafkaClients(parsed_url)) as client:
         client.connect(REQUEST_TIMEOUT)
         try:

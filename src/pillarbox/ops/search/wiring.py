@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 
-from pillarbox.brokers.registry import load_topic_reader_factory
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.engines import Timeouts
 from pillarbox.db.connections.transactions import Transactions
@@ -14,7 +13,7 @@ from pillarbox.errors import DatabaseError
 from pillarbox.ops.queries.systems import BrokerAccess, Gap, InboxAccess, OutboxAccess, Systems
 from pillarbox.support.config import Config
 from pillarbox.support.process.concurrency import map_concurrently
-from pillarbox.wiring.brokers import resolve_consumer_broker
+from pillarbox.wiring.brokers import resolve_broker
 from pillarbox.wiring.databases import check_database_responds, open_engine, open_installation
 
 
@@ -82,7 +81,8 @@ def _check_outbox(config: Config) -> None:
 def _broker_access(config: Config, timeout: int) -> BrokerAccess | None:
     if config.broker is None:
         return None
-    url = resolve_consumer_broker(config)
-    reader_factory = load_topic_reader_factory(url)
-    open_reader = None if reader_factory is None else lambda: closing(reader_factory(url, timeout=timeout))
-    return BrokerAccess(open_reader)
+    broker = resolve_broker(config)
+    if not broker.adapter.topic_reader:
+        return BrokerAccess(None)
+    create_reader = broker.load("topic_reader")
+    return BrokerAccess(lambda: closing(create_reader(timeout=timeout)))

@@ -14,8 +14,9 @@ from datetime import datetime, timedelta
 from functools import lru_cache, partial
 from typing import Final
 
-from pillarbox.brokers.database.connection import BrokerDatabase, has_separate_database, location_key
-from pillarbox.brokers.registry import connection_options_of, get_adapter, is_registered, load_component, scheme_of
+from pillarbox.brokers.database.connection import BrokerDatabase
+from pillarbox.brokers.registry import find_adapter
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, SubscriptionReport
 from pillarbox.core.inbox.heartbeats import Heartbeat
 from pillarbox.db.migrations.revision import find_outdated_tables
@@ -40,7 +41,7 @@ def add_consumers(
     facts: Facts,
     first_seen: Mapping[Destination, datetime],
     read_heartbeats: Callable[[], list[Heartbeat]],
-    resolve_broker: Callable[[], object],
+    resolve_broker: Callable[[], ResolvedBroker],
 ) -> Facts:
     """Return the facts with each consumer's state. `first_seen` is a sample of the outbox's destinations."""
     since: dict[str, datetime] = {}
@@ -75,15 +76,15 @@ def add_consumers(
     )
 
 
-def add_outdated_broker(facts: Facts, resolve_broker: Callable[[], object]) -> Facts:
+def add_outdated_broker(facts: Facts, resolve_broker: Callable[[], ResolvedBroker]) -> Facts:
     """Check the revision of the broker's tables, if they are in a separate database."""
     # Relays report old tables as an outage. After any other problem, another request would probably time out too.
     if facts.broker_problem and not _is_down_for_all_relays(facts):
         return facts
     try:
-        if not has_separate_database(url := resolve_broker()):
+        if not (broker := resolve_broker()).is_separate_database:
             return facts
-        with closing(BrokerDatabase(url, _REVISION_TIMEOUT_SECONDS, tries=1)) as database:
+        with closing(BrokerDatabase(broker.url, _REVISION_TIMEOUT_SECONDS, tries=1)) as database:
             outdated = database.read(partial(find_outdated_tables, part="outbox"))
     except PillarboxError as error:
         return replace(facts, broker_problem=facts.broker_problem or f"[{error.code}] {error.message}")
@@ -109,50 +110,48 @@ def _is_retired(consumer: ConsumerFacts, retired_at: datetime | None, facts: Fac
 
 
 def _ask_broker(
-    facts: Facts, destinations: Destinations, heartbeats: list[Heartbeat], resolve_broker: Callable[[], object]
+    facts: Facts, destinations: Destinations, heartbeats: list[Heartbeat], resolve_broker: Callable[[], ResolvedBroker]
 ) -> tuple[SubscriptionReport, set[str]]:
     """Return the broker's report, and the URL schemes in the heartbeats that belong to this kind of broker."""
     try:
-        url = resolve_broker()
-        if not isinstance(url, str):
+        broker = resolve_broker()
+        if not broker.url:
             return SubscriptionReport(problem=gettext("no broker URL is configured (--broker URL)")), set()
-        adapter = get_adapter(scheme_of(url))
     except PillarboxError as error:
         return SubscriptionReport(problem=f"[{error.code}] {error.message}"), set()
-    schemes = {beat.report.broker for beat in heartbeats}
-    schemes = {scheme for scheme in schemes if is_registered(scheme) and get_adapter(scheme) is adapter}
+    schemes = {beat.report.broker for beat in heartbeats if find_adapter(beat.report.broker) is broker.adapter}
     if _is_down_for_all_relays(facts):
         return SubscriptionReport(problem=gettext("the relays cannot reach the broker")), schemes
     known = sorted(group_by_source([beat for beat in heartbeats if beat.report.broker in schemes]))
     if not destinations and not known:
         return SubscriptionReport(), schemes
-    report = _get_query(url, tuple(destinations[:_MAX_DESTINATIONS]), tuple(known), _connection_key(url)).result()
+    report = _get_query(tuple(destinations[:_MAX_DESTINATIONS]), tuple(known), _connection_key(broker)).result(broker)
     if len(destinations) > _MAX_DESTINATIONS:
         report = report._replace(problem=gettext("only {count} destinations were examined", count=_MAX_DESTINATIONS))
     return report, schemes
 
 
-def _connection_key(url: str) -> object:
+def _connection_key(broker: ResolvedBroker) -> object:
     """Distinguish equal URLs that have different databases or credentials. Options may not be hashable."""
-    return location_key(url), tuple((name, id(value)) for name, value in connection_options_of(url).items())
+    return broker.key, tuple((name, id(value)) for name, value in broker.connection_options.items())
 
 
 class _Query:
     """One question to a broker. Concurrent callers, such as the shards of an outbox, share one answer."""
 
-    def __init__(self, url: str, destinations: Destinations, consumers: KnownConsumers, _cache_key: object) -> None:
-        self._url = url
+    def __init__(self, destinations: Destinations, consumers: KnownConsumers, _cache_key: object) -> None:
+        self._broker: ResolvedBroker | None = None  # It keeps the IDs in the cache key from being reused.
         self._arguments = destinations, consumers
         self._lock = threading.Lock()
         self._report = SubscriptionReport()
         self._fresh_until = float("-inf")
 
-    def result(self) -> SubscriptionReport:
+    def result(self, broker: ResolvedBroker) -> SubscriptionReport:
         with self._lock:
+            self._broker = self._broker or broker
             if time.monotonic() >= self._fresh_until:
                 try:
-                    read = load_component(self._url, "subscriptions")
-                    self._report = read(self._url, *self._arguments, timeout=TIMEOUT_SECONDS)
+                    self._report = broker.load("subscriptions")(*self._arguments, timeout=TIMEOUT_SECONDS)
                     self._fresh_until = time.monotonic() + CACHE_SECONDS
                 except PillarboxError as error:
                     self._report = SubscriptionReport(problem=f"[{error.code}] {error.message}")

@@ -10,7 +10,7 @@ from pillarbox.db.connections.credentials import Database, url_of
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.errors import require_sqlite_file
 from pillarbox.errors import DatabaseError
-from pillarbox.wiring.brokers import resolve_consumer_broker
+from pillarbox.wiring.brokers import resolve_broker
 from pillarbox.wiring.databases import open_engine, resolve_database
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
         for inbox_engine in inbox_engines:
             stack.callback(inbox_engine.dispose)
             require_sqlite_file(inbox_engine.url)
-        yield Monitor(engine, inbox_engines, lambda: config.broker and resolve_consumer_broker(config))
+        yield Monitor(engine, inbox_engines, lambda: resolve_broker(config))
 
 
 def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:

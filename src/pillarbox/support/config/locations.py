@@ -2,12 +2,46 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import date, time
-from typing import Annotated, Any
+from typing import Annotated, Any, Protocol
 
-from pydantic import AfterValidator, Field, WithJsonSchema
+from pydantic import AfterValidator, Field, PlainValidator, WithJsonSchema
 
+from pillarbox.errors import ConfigError
 from pillarbox.support.text.masking import mask_whole_url
+
+
+class PublisherObject(Protocol):
+    """A `pillarbox.brokers.Publisher`, which the settings cannot import."""
+
+    def publish(self, messages: Any) -> object: ...
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class BrokerWithOptions:
+    """A URL or an import path with its ``broker_options``. They are one setting, so that ``--broker`` replaces both."""
+
+    url: str
+    options: Mapping[str, Any]
+
+
+BrokerValue = str | BrokerWithOptions | PublisherObject
+
+
+def with_options(broker: str | PublisherObject, options: Mapping[str, Any] | None) -> BrokerValue:
+    """Combine the arguments ``broker`` and ``broker_options``. Raise ConfigError (PB-001) if they do not fit."""
+    if not options:
+        return broker
+    if not isinstance(options, Mapping):
+        raise ConfigError(f"broker_options is a {type(options).__name__}.", fix="Pass a dictionary.")
+    if not isinstance(broker, str):
+        raise ConfigError(
+            f"The broker is a {type(broker).__name__}, but broker_options can only be used with a broker URL.",
+            fix="Remove broker_options, and configure that object instead.",
+        )
+    return BrokerWithOptions(broker, dict(options))
 
 
 def is_database(value: object) -> bool:
@@ -47,5 +81,5 @@ _TEXT = WithJsonSchema({"type": "string"})
 DatabaseSetting = Annotated[object, Field(repr=False), AfterValidator(_check_database), _TEXT]
 """A URL, an import path, an engine, or a function that returns a URL or an engine."""
 
-BrokerSetting = Annotated[object, Field(repr=False), AfterValidator(_check_broker), _TEXT]
-"""A URL or an import path (both may have options), a publisher, or a consumer's broker object."""
+BrokerSetting = Annotated[BrokerValue | None, Field(repr=False), PlainValidator(_check_broker), _TEXT]
+"""A URL, an import path or a publisher. `pillarbox.wiring.brokers.resolve_broker` turns each into the same object."""

@@ -19,8 +19,8 @@ from pillarbox.brokers import Confirmed
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.kafka import topics as topic_ids
 from pillarbox.brokers.kafka.source import KafkaSource
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.source_harness import SourceHarness
 from services.waiting import wait_until
 from tests.support.brokers.kafka import Kafka

@@ -20,12 +20,12 @@ from pillarbox.brokers.consuming import Source
 from pillarbox.brokers.nats import source as nats_source
 from pillarbox.brokers.nats.subscriptions import read_subscriptions
 from pillarbox.brokers.nats.url import durable_name
-from pillarbox.brokers.registry import make_source
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
 from pillarbox.events.destination import Topic
+from pillarbox_lab.brokers import make_source
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, make_message, write_effect
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 from tests.support.brokers.nats import Nats
@@ -195,7 +195,7 @@ def test_messages_of_a_killed_process_are_redelivered_after_the_ack_wait(nats: N
     sent = source_harness.send(*[source_harness.message(n) for n in range(3)])
     script = f"""
         import os, signal
-        from pillarbox.brokers.registry import make_source
+        from pillarbox_lab.brokers import make_source
         arguments = {nats.broker!r}, {source_harness.consumer!r}, [{source_harness.source!r}]
         member = make_source(*arguments, {{"ack_wait": 1.0}})
         member.open()

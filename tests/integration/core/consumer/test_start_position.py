@@ -12,10 +12,10 @@ from sqlalchemy import Engine
 from pillarbox import Consumer, install
 from pillarbox.brokers import HistorySource
 from pillarbox.brokers.database import maintenance
-from pillarbox.brokers.registry import make_source
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.errors import InvalidConsumerError
+from pillarbox_lab.brokers import make_source
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from services.access import bootstrap_of, unique

@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 import pytest
 
-from pillarbox.brokers.registry import make_publisher
 from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay import Relay
 from pillarbox.core.relay.batch import Batch
 from pillarbox.core.relay.sender import Sender
+from pillarbox_lab.brokers import make_publisher
 from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.proxy import FaultProxy
 from services.access import unique

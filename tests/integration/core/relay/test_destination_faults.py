@@ -8,10 +8,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from pillarbox.brokers.registry import make_publisher
 from pillarbox.core.outbox.sql import insert
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox.support.config.retry import RetryPolicy
+from pillarbox_lab.brokers import make_publisher
 from pillarbox_lab.conformance.store_harness import event
 from services.access import unique
 from services.waiting import wait_until

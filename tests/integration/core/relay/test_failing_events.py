@@ -15,13 +15,13 @@ from celery import Celery
 from dramatiq.brokers.redis import RedisBroker
 
 from pillarbox.brokers.publishing import Publisher
-from pillarbox.brokers.registry import make_publisher
 from pillarbox.core.outbox.sql import insert
 from pillarbox.events.event import to_message
 from pillarbox.events.message import Message
 from pillarbox.frameworks.celery.publisher import CeleryPublisher, capture_events
 from pillarbox.frameworks.dramatiq import DramatiqPublisher
 from pillarbox.support.config.retry import RetryPolicy
+from pillarbox_lab.brokers import make_publisher
 from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.proxy import Endpoint, FaultProxy
 from services.moto import Moto

@@ -13,6 +13,7 @@ from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine
 
 from pillarbox import relay_for
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.outbox.sql.insert import ConnectionExecutor, build_row, insert_with
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
@@ -56,7 +57,9 @@ def publishing_outbox(
         if source.startswith("debezium"):
             with connector_manager(engine, connect, kafka) as manager:
                 customized = source == "debezium"
-                manager.register(kafka, ConnectorOptions(tuned=customized, plugin=customized, overrides=NO_LOCK))
+                manager.register(
+                    ResolvedBroker.of(kafka), ConnectorOptions(tuned=customized, plugin=customized, overrides=NO_LOCK)
+                )
                 yield engine
         else:
             with relay_for(url, kafka).started():

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.errors import LogMisconfiguredError
 from pillarbox.ops.debezium.checks import find_problems
@@ -61,7 +62,7 @@ def test_debezium_is_refused_where_it_would_be_a_synchronous_standby(
             doctor.assert_verdict("replicas", "warn", "logical replication client")
             assert "synchronous-standby" in {problem.cause for problem in find_problems(manager.status())}
             with pytest.raises(LogMisconfiguredError, match="synchronous_standby_names"):
-                manager.register("kafka://127.0.0.1:9", ConnectorOptions())
+                manager.register(ResolvedBroker.of("kafka://127.0.0.1:9"), ConnectorOptions())
         with standby_names(harness, "FIRST 1 (a, b)"):
             assert "synchronous-standby" not in {problem.cause for problem in find_problems(manager.status())}
         doctor.assert_verdict("replicas", "pass")

@@ -7,6 +7,7 @@ import pytest
 from sqlalchemy import Connection, create_engine
 
 from pillarbox import ConsumerSettings, Event, Pillarbox, Received, relay_for
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.inbox import heartbeats
 from pillarbox.ops.queries.snapshot import Finding
 from pillarbox.ops.status import subscriptions
@@ -55,7 +56,7 @@ class Exporter:
                 return any(beat.report.handling_seconds > after_seconds for beat in heartbeats.read(connection))
 
         wait_until(is_running, 30)
-        status = Monitor(self.engine, resolve_broker=lambda: self.broker).status()
+        status = Monitor(self.engine, resolve_broker=lambda: ResolvedBroker.of(self.broker)).status()
         return [*consumers.check_consumer_health(status.facts)]
 
 

@@ -10,7 +10,6 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox.brokers.registry import make_source
 from pillarbox.core.consumer import Consumer, Received
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.errors import (
@@ -21,6 +20,7 @@ from pillarbox.errors import (
     UndeclaredEventTypeError,
 )
 from pillarbox.events.types import event_type
+from pillarbox_lab.brokers import make_source
 
 if TYPE_CHECKING:
     from nowhere import OnlyForTypeCheckers

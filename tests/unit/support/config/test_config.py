@@ -7,9 +7,9 @@ import pytest
 from sqlalchemy import create_engine
 
 from pillarbox import RelaySettings
-from pillarbox.brokers.options import with_options
 from pillarbox.errors import ConfigError
 from pillarbox.support.config.loading import LoadedConfig, load, setting_keys
+from pillarbox.support.config.locations import with_options
 from pillarbox.support.config.models import Config, environment_variable
 from pillarbox.wiring.relays import new_relay_id
 

@@ -259,7 +259,7 @@ def privileges(context: CheckContext) -> Iterator[Evidence]:
         if outbox.is_inbox_only:
             for role in sorted(set(roles) - {"consumer", "operator"}):
                 yield unknown(f"the role {role} is checked only on an outbox", "pillarbox doctor --database OUTBOX_URL")
-        elif outbox_roles := [role for role in roles if role != "consumer" or context.config.broker == "database"]:
+        elif outbox_roles := [role for role in roles if role != "consumer" or context.broker.is_outbox_database]:
             yield from _check_table_privileges(outbox, user, outbox_roles, server.TABLES["outbox"])
         elif inbox.url == outbox.url and outbox.query(has_table, "pillarbox_event"):
             yield from _check_table_privileges(outbox, user, ["consumer"], ["pillarbox_event"])

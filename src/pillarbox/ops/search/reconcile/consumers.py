@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
 
-from pillarbox.brokers.registry import is_registered, may_reach
+from pillarbox.brokers.registry import find_adapter
 from pillarbox.core.inbox.heartbeats import Heartbeat, Report
 from pillarbox.ops.queries.consumer_health import is_running
 from pillarbox.ops.search.reconcile.scratch import Route
@@ -95,13 +95,11 @@ class ConsumerScope:
     def _may_read(self, topic: str) -> bool:
         if not self._latest_reports:
             return self._uses_outbox
-        return self._has_unknown_broker or any(
-            may_reach(f"{report.broker}://", topic, report.sources) for report in self._latest_reports
-        )
-
-    @cached_property
-    def _has_unknown_broker(self) -> bool:
-        return not all(is_registered(report.broker) for report in self._latest_reports)
+        for report in self._latest_reports:
+            adapter = find_adapter(report.broker)
+            if adapter is None or any(adapter.may_route(topic, source) for source in report.sources):
+                return True
+        return False
 
     @property
     def _uses_outbox(self) -> bool:

@@ -1,0 +1,169 @@
+"""The one object through which the rest of Pillarbox uses a broker, in whatever form the application has named it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from importlib import import_module
+from pkgutil import resolve_name
+from typing import Any, Protocol, cast, runtime_checkable
+
+from pillarbox.brokers.consuming import Source
+from pillarbox.brokers.database.connection import SCHEME, Location, OutboxDatabase
+from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.registry import (
+    Broker,
+    BrokerAdapter,
+    Factory,
+    Hook,
+    explain_missing_module,
+    get_adapter,
+    scheme_of,
+)
+from pillarbox.db.connections.credentials import url_of
+from pillarbox.errors import ConfigError, InvalidConsumerError, InvalidUrlError
+from pillarbox.support.config.locations import BrokerValue, BrokerWithOptions
+from pillarbox.support.text.masking import mask_whole_url
+
+
+@runtime_checkable
+class HasEventBroker(Protocol):
+    """A publisher that can pass events to a second broker, from which consumers then read. Celery's does."""
+
+    event_broker: ResolvedBroker | None
+
+    def with_event_broker(self, broker: ResolvedBroker) -> Publisher: ...
+
+
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
+class ResolvedBroker:
+    """A broker's adapter, URL and options. Creating one neither connects nor imports the broker's client.
+
+    Without arguments, it stands for a missing broker, whose adapter has no functions.
+
+    Attributes:
+        url: Empty if the broker is an object. Such a broker cannot be asked for its lag or its messages.
+        options: The ``broker_options``, which can hold what a URL cannot, such as a callback.
+        custom_publisher: The application's own publisher, if any. The other attributes then describe the broker from
+            which consumers get its events.
+        find_outbox: Returns the database that the URL ``database`` means. It is called late, because an application
+            may create its engine after its consumers.
+    """
+
+    scheme: str = "other"
+    adapter: BrokerAdapter = field(default_factory=BrokerAdapter)
+    url: str = ""
+    options: Mapping[str, Any] = field(default_factory=dict)
+    custom_publisher: object = None
+    find_outbox: Callable[[], OutboxDatabase] | None = None
+
+    @classmethod
+    def of(cls, broker: BrokerValue | Broker) -> ResolvedBroker:
+        """Resolve a URL, a publisher or a `Broker`. Raise InvalidUrlError (PB-002) if the scheme is unknown."""
+        if isinstance(broker, ResolvedBroker):
+            return broker
+        if isinstance(broker, BrokerWithOptions):
+            return replace(cls.of(broker.url), options=broker.options)
+        if isinstance(broker, str):
+            scheme = scheme_of(broker)
+            return cls(scheme, get_adapter(scheme), broker)
+        if isinstance(broker, HasEventBroker) and broker.event_broker:
+            return replace(broker.event_broker, custom_publisher=broker)
+        if isinstance(broker, Broker):
+            create_source = broker.source
+            adapter = BrokerAdapter(source=lambda url, consumer, sources, **_: create_source(consumer, sources))
+            return cls(adapter=adapter, custom_publisher=broker)
+        return cls(custom_publisher=broker)
+
+    @property
+    def is_outbox_database(self) -> bool:
+        return self.url.lower() == SCHEME
+
+    @property
+    def is_separate_database(self) -> bool:
+        return self.scheme == SCHEME and not self.is_outbox_database
+
+    @property
+    def location(self) -> Location:
+        """The first argument of the adapter's functions."""
+        return self.find_outbox() if self.find_outbox and self.is_outbox_database else self.url
+
+    @property
+    def key(self) -> object:
+        """A value that is equal for outboxes that share this broker."""
+        if isinstance(location := self.location, OutboxDatabase):
+            return url_of(location.database), location.table_prefix
+        return self.url or type(self.custom_publisher)
+
+    @property
+    def connection_options(self) -> dict[str, Any]:
+        return {name: value for name, value in self.options.items() if name in self.adapter.connection_options}
+
+    def for_consumer(self, options: Mapping[str, Any]) -> ResolvedBroker:
+        """Keep only the connection options, and add a consumer's own. Options that are dictionaries are merged.
+
+        >>> broker = ResolvedBroker.of(BrokerWithOptions("kafka://host", {"config": {"sasl.username": "shop"}}))
+        >>> broker.for_consumer({"config": {"client.id": "stock"}}).options
+        {'config': {'sasl.username': 'shop', 'client.id': 'stock'}}
+        """
+        merged = {**self.connection_options, **options}
+        for name, inherited in self.connection_options.items():
+            if isinstance(inherited, Mapping) and isinstance(options.get(name), Mapping):
+                merged[name] = {**inherited, **options[name]}
+        return replace(self, options=merged)
+
+    def import_function(self, name: Factory | Hook) -> Callable[..., Any]:
+        """Return one of the adapter's functions.
+
+        Raises:
+            InvalidUrlError: The adapter does not have this function (PB-002).
+            MissingDependencyError: The client library is not installed (PB-003).
+        """
+        function, client = getattr(self.adapter, name), self.adapter.client_module
+        if function is None:
+            fix = "Use the URL of a broker that supports this, such as kafka:// or amqp://."
+            raise InvalidUrlError(f"The adapter for {self.scheme!r} URLs has no `{name}` function.", fix=fix)
+        with explain_missing_module(client, f"{self.scheme}://", self.adapter.requirement or client):
+            if client:
+                # Two threads that begin with different submodules of the client could each see it half initialized.
+                import_module(client)
+            return cast("Callable[..., Any]", resolve_name(function) if isinstance(function, str) else function)
+
+    def load(self, name: Factory | Hook) -> Callable[..., Any]:
+        """Like `import_function`, but bind the URL and the connection options to the function."""
+        return partial(self.import_function(name), self.location, **self.connection_options)
+
+    def publisher(self, timeout: float) -> Publisher:
+        """Return a publisher that is not connected. Raise ConfigError (PB-001) if it does not accept the options."""
+        if isinstance(self.custom_publisher, HasEventBroker) and self.is_outbox_database:
+            return self.custom_publisher.with_event_broker(replace(self, custom_publisher=None))
+        if self.custom_publisher is not None:
+            return cast("Publisher", self.custom_publisher)
+        try:
+            return cast("Publisher", self.load("publisher")(timeout=timeout, **self.options))
+        except TypeError as error:
+            if not self.options:
+                raise
+            raise ConfigError(
+                f"The options {', '.join(self.options)} are not valid for {mask_whole_url(self.url)}: {error}.",
+                fix="Remove them. Settings for the Kafka client belong in broker_options={'config': {...}}.",
+            ) from error
+
+    def source(self, consumer: str, sources: Sequence[str]) -> Source:
+        """Return a source that is not connected. Raise InvalidConsumerError (PB-041) if it refuses the options."""
+        try:
+            return cast("Source", self.load("source")(consumer, tuple(sources), **self.options))
+        except TypeError as error:
+            if not (self.url and self.options):
+                raise
+            raise InvalidConsumerError(
+                f"Consumer {consumer!r} has options ({', '.join(self.options)}) that are not valid for"
+                f" {self.scheme}://: {error}.",
+                fix="Each broker's page in docs/guides lists its options under 'Consumer options'.",
+            ) from error
+
+    def install(self) -> list[str]:
+        """Create what the broker needs before the first event, and return sentences that describe what was done."""
+        # The outbox's own database gets the broker's tables together with the outbox's.
+        return list(self.load("install")()) if self.adapter.install and not self.is_outbox_database else []
