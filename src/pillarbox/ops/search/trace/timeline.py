@@ -124,8 +124,9 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
             )
             yield Verdict("lost", summary, _reconcile_command(facts.outbox))
     for consumer in facts.consumers:
+        will_be_retried = consumer.parked is not None and consumer.parked.state != "DEAD"  # That can end the doubt.
         for effect in consumer.effects:
-            if effect.state in IN_DOUBT_STATES:
+            if effect.state in IN_DOUBT_STATES and not will_be_retried:
                 summary = gettext(
                     "{consumer} started {step!r}, and the outcome is unknown.", consumer=consumer.name, step=effect.step
                 )
