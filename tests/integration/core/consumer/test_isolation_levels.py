@@ -51,8 +51,9 @@ def at_level(service: Service, level: str) -> Service:
     return Service(service.harness, create(service.engine.url, poolclass=NullPool, isolation_level=level))
 
 
-def with_snapshot_isolation(service: Service, value: str) -> Service:
-    engine, sql = create_engine(service.engine.url, poolclass=NullPool), f"SET innodb_snapshot_isolation = {value}"
+def with_snapshot_isolation(service: Service, value: str, **engine_options: Any) -> Service:
+    engine = create_engine(service.engine.url, poolclass=NullPool, **engine_options)
+    sql = f"SET innodb_snapshot_isolation = {value}"
     event.listen(engine, "connect", lambda connection, _record: connection.cursor().execute(sql))
     return Service(service.harness, engine)
 
@@ -135,6 +136,25 @@ def test_level_that_allows_lost_updates_becomes_read_committed(service: Service,
 @on_mariadb
 def test_mariadb_without_snapshot_isolation_uses_read_committed(service: Service) -> None:
     assert find_handler_level(with_snapshot_isolation(service, "OFF")) == "READ COMMITTED"
+
+
+@on_mariadb
+def test_mariadb_with_snapshot_isolation_repeats_no_handler_if_the_engine_chooses_read_committed(
+    service: Service, account: Callable[[], list[int]]
+) -> None:
+    both_have_read, calls = threading.Barrier(2), list[int]()
+
+    def deposit(session: Session, received: Received[Thing]) -> None:
+        calls.append(received.payload.n)
+        session.execute(text("SELECT balance FROM account WHERE id = 1"))
+        if len(calls) <= 2:
+            wait_for_others(session, both_have_read)
+        balance = session.scalar(text("SELECT balance FROM account WHERE id = 0 FOR UPDATE"))
+        session.execute(text("UPDATE account SET balance = :new WHERE id = 0"), {"new": balance + 1})
+
+    service = with_snapshot_isolation(service, "ON", isolation_level="READ COMMITTED")
+    service.consume(service.consumer(deposit, workers=2), 2)
+    assert (sorted(calls), account()[0]) == ([0, 1], 2)
 
 
 @on_mariadb
