@@ -6,8 +6,9 @@ The source ``queue:invoices`` is the existing queue ``invoices``.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
-from itertools import combinations
+from itertools import combinations, groupby
 from typing import Final
 
 from pillarbox.brokers.queues import QUEUE_PREFIX, ConsumerQueue
@@ -52,18 +53,19 @@ def map_queues(consumer: str, sources: Sequence[str]) -> dict[str, str]:
 
 def check_queues(queues: Sequence[ConsumerQueue]) -> None:
     """Raise InvalidConsumerError (PB-041) if a name is unusable, or if two different consumers read one queue."""
-    for consumer in {queue.consumer for queue in queues}:
-        map_queues(consumer, [queue.source for queue in queues if queue.consumer == consumer])
-    for first, second in combinations(queues, 2):
-        name = queue_of(first.consumer, first.source)
-        is_shared = first.consumer != second.consumer and name == queue_of(second.consumer, second.source)
-        if is_shared and _virtual_hosts_of(first.url) & _virtual_hosts_of(second.url):
-            raise InvalidConsumerError(
-                f"The consumers {first.consumer!r} and {second.consumer!r} both read the queue {name!r}, so each event"
-                " would reach only one of them.",
-                fix="Give each consumer its own queue. To have it created, list the exchange's name in `sources`."
-                " If both already do, rename one of the consumers.",
-            )
+    readers = defaultdict[str, list[tuple[str, str]]](list)
+    for reader, own_queues in groupby(queues, lambda queue: (queue.consumer, queue.url)):
+        for name in map_queues(reader[0], [queue.source for queue in own_queues]):
+            readers[name].append(reader)
+    for name, group in readers.items():
+        for (first, first_url), (second, second_url) in combinations(group, 2):
+            if first != second and _virtual_hosts_of(first_url) & _virtual_hosts_of(second_url):
+                raise InvalidConsumerError(
+                    f"The consumers {first!r} and {second!r} both read the queue {name!r}, so each event would reach"
+                    " only one of them.",
+                    fix="Give each consumer its own queue. To have it created, list the exchange's name in `sources`."
+                    " If both already do, rename one of the consumers.",
+                )
 
 
 def _virtual_hosts_of(url: str) -> set[tuple[str, int, str]]:
