@@ -135,6 +135,13 @@ class KafkaBroker:
             binding = AclBinding(resource, name, "LITERAL", "User:alice", "*", operation, "ALLOW")
             admin.create_acls([binding])[binding].result(10)
 
+    def revoke_alice(self, resource: str, name: str, *operations: str) -> None:
+        """Undo `grant_alice`."""
+        admin = self.admin()
+        for operation in operations:
+            binding = AclBindingFilter(resource, name, "LITERAL", "User:alice", "*", operation, "ALLOW")
+            admin.delete_acls([binding])[binding].result(10)
+
     def allow_nothing(self) -> None:
         """Delete all ACLs, so that only super users have access."""
         everything = AclBindingFilter(

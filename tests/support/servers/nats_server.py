@@ -7,7 +7,7 @@ import signal
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -129,6 +129,11 @@ class OwnNats(Nats):
     def send(self, number: signal.Signals) -> None:
         """Send a signal to the server."""
         self.parts()[self.name].send(number)
+
+    def reload(self, extra: str) -> None:
+        """Replace ``extra`` in the configuration file, and tell the server to read it again."""
+        replace(self, extra=extra)._configuration()
+        self.send(signal.SIGHUP)
 
     def kill(self) -> None:
         """Kill the server and wait until it has exited."""

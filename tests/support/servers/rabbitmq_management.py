@@ -112,12 +112,13 @@ class Management:
         name, password = f"t_{uuid.uuid4().hex[:12]}", uuid.uuid4().hex
         self._call("PUT", f"/users/{name}", {"password": password, "tags": tags})
         try:
-            self._call(
-                "PUT", f"/permissions/{self._vhost}/{name}", {"configure": configure, "write": write, "read": read}
-            )
+            self.set_permissions(name, configure, write, read)
             yield name, password
         finally:
             self._call("DELETE", f"/users/{name}")
+
+    def set_permissions(self, user: str, configure: str, write: str, read: str) -> None:
+        self._call("PUT", f"/permissions/{self._vhost}/{user}", {"configure": configure, "write": write, "read": read})
 
     @property
     def _vhost(self) -> str:
