@@ -15,6 +15,7 @@ from pillarbox.brokers.loop_thread import connect_to_any
 from pillarbox.brokers.nats.errors import CLIENT_ERRORS, translate_connect_error
 from pillarbox.brokers.nats.private_nats import PatchedClient
 from pillarbox.brokers.nats.url import NatsUrl
+from pillarbox.errors import AccessDeniedError
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")
@@ -36,6 +37,7 @@ class Connection(PatchedClient):
         super().__init__()
         self.failure: BaseException | None = None
         self.violations: list[str] = []
+        self.denied = asyncio.Event()  # set by the first violation
         self.url = url
         self._on_violation = on_violation
 
@@ -78,6 +80,11 @@ class Connection(PatchedClient):
         response.data = _FRACTION_WEST_OF_UTC.sub(b"", response.data)
         return response
 
+    def raise_if_denied(self) -> None:
+        """Raise AccessDeniedError (PB-008) if the server has reported a violation. It keeps the connection open."""
+        if self.violations:
+            raise AccessDeniedError(f"NATS at {self.url.redacted}: {self.violations[0]}.")
+
     async def shut_down(self) -> None:
         """Close the connection gracefully, or abort it if the server does not respond."""
         with suppress(*CLIENT_ERRORS):
@@ -88,6 +95,7 @@ class Connection(PatchedClient):
     async def _on_error(self, error: Exception) -> None:
         if not self.is_connecting and "permissions violation" in str(error):
             self.violations.append(str(error).removeprefix("nats: "))
+            self.denied.set()
             self._on_violation(self.violations[-1])
         elif self.failure is None or not isinstance(error, nats.errors.NoServersError):
             self.failure = error
