@@ -1,5 +1,7 @@
 """Kafka for the consumer conformance suites, and the MySQL database that they use with it."""
 
+import socket
+import struct
 from collections.abc import Iterator, Sequence
 
 import pytest
@@ -13,6 +15,7 @@ from pillarbox.events.message import Message
 from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities
 from services.access import bootstrap_of
+from services.waiting import wait_until
 from tests.support.consumer.shared_database import shared_database
 from tests.support.plugins.services_fixtures import MakeTopic
 
@@ -49,6 +52,20 @@ class Kafka:
 
     def _client(self, group: str) -> Client:
         return Client({"bootstrap.servers": bootstrap_of(self.broker), "group.id": group, "log_level": 0})
+
+
+def reassign(admin: AdminClient, topic: str, partition: int, replicas: list[int]) -> None:
+    """Move a partition to these brokers, and wait for that. confluent-kafka lacks AlterPartitionReassignments."""
+    header = struct.pack(">hhihb", 45, 0, 1, 0, 0)  # API key, version, correlation ID, no client ID, no tags
+    # A compact array or string starts with its length plus one.
+    topics = struct.pack(">ibb", 30_000, 2, len(topic) + 1) + topic.encode()
+    partitions = struct.pack(f">bib{len(replicas)}i", 2, partition, len(replicas) + 1, *replicas)
+    request = header + topics + partitions + bytes(3)
+    broker = next(iter(admin.list_topics(timeout=30).brokers.values()))
+    with socket.create_connection((broker.host, broker.port), 60) as connection:
+        connection.sendall(struct.pack(">i", len(request)) + request)
+        connection.recv(1_000)
+    wait_until(lambda: {*admin.list_topics(topic, timeout=30).topics[topic].partitions[partition].isrs} == {*replicas})
 
 
 @pytest.fixture(scope="module")

@@ -113,7 +113,9 @@ def redis(revoked: str, request: pytest.FixtureRequest, inbox: Engine) -> Iterat
         grant = partial(server.client.execute_command, "ACL SETUSER shop on >secret allkeys +@all")
         revoke = partial(server.client.execute_command, f"ACL SETUSER shop {revoked}")
         grant()
-        yield Access(ConsumerHarness(broker, inbox), server.url.replace("//", "//shop:secret@"), "PB-008", revoke, grant)
+        yield Access(
+            ConsumerHarness(broker, inbox), server.url.replace("//", "//shop:secret@"), "PB-008", revoke, grant
+        )
 
 
 CASES: dict[str, OpenAccess] = {

@@ -8,19 +8,21 @@ from itertools import count, islice
 from pathlib import Path
 
 import pytest
-from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import AdminClient, NewTopic
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
-from pillarbox.brokers import IncomingMessage
+from pillarbox.brokers import Confirmed, IncomingMessage
 from pillarbox.brokers.kafka.source import KafkaSource
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
+from pillarbox.ops.status.monitor import Monitor
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from services.access import unique
 from services.waiting import wait_until
-from tests.support.brokers.kafka import Kafka
+from tests.support.brokers.kafka import Kafka, reassign
 from tests.support.plugins.services_fixtures import MakeTopic
 
 QUICK_GROUP = {"config": {"session.timeout.ms": 6000, "heartbeat.interval.ms": 500, "max.poll.interval.ms": 6000}}
@@ -134,6 +136,44 @@ def test_neither_a_retry_wait_nor_a_slow_handler_loses_the_partitions(harness: C
         assert (consumer.stats.revoked, consumer.stats.received, consumer.stats.duplicates) == (0, 3, 0)
         harness.assert_all_acknowledged(consumer)
     assert runs == [1, 2, 3]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_recreated_topic_is_read_and_reported_although_its_leaders_had_changed(
+    harness: ConsumerHarness, kafka_admin: AdminClient, make_topic: MakeTopic
+) -> None:
+    """The new topic has lower leader epochs. Events keep arriving in the consumer's other topic meanwhile."""
+    topic, brokers = make_topic(1), sorted(kafka_admin.list_topics(timeout=30).brokers)
+    for replicas in (brokers[:1], brokers[1:], brokers[:1]):
+        reassign(kafka_admin, topic, 0, replicas)
+    seen: dict[str | None, list[int]] = defaultdict(list)
+    consumer = harness.consumer(sources=[topic, harness.source], workers=1)
+    add_recording_handler(consumer, seen, pause=0.01)
+    numbers = count()
+
+    def send_to_topic(key: str) -> None:
+        harness.send(*[harness.message(n, key=key, destination=topic) for n in range(30)])
+
+    def is_read_again() -> bool:
+        harness.send(*[harness.message(n, key="other") for n in islice(numbers, 5)])
+        return len(seen["new"]) >= 30
+
+    send_to_topic("old")
+    with consumer.start() as running:
+        running.wait_until(lambda: len(seen["old"]) == 30, 60)
+        kafka_admin.delete_topics([topic])[topic].result(30)
+        new_topic = NewTopic(topic, 1, replica_assignment=[brokers[1:]])
+        wait_until(lambda: not kafka_admin.create_topics([new_topic])[topic].exception())
+        with closing(open_publisher(harness.under_test.broker)) as publisher:  # The brokers need a moment.
+            wait_until(lambda: isinstance(publisher.publish([harness.message(destination=topic)])[0], Confirmed))
+        send_to_topic("new")
+        wait_until(is_read_again, 60, "the new topic's events", interval=0.2)
+        sent = next(numbers)
+        running.wait_until(lambda: len(seen["other"]) >= sent, 60)
+    assert (seen["new"], seen["other"]) == ([*range(30)], [*range(sent)])
+    (gap,) = Monitor(harness.database).status().facts.gaps
+    assert (gap.source, "replaced" in gap.descriptions[0]) == (topic, True)
 
 
 def test_unavailable_cluster_is_reported_at_startup(sqlite_url: str) -> None:
