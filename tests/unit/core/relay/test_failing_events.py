@@ -151,6 +151,27 @@ def test_outage_uses_no_attempts_and_causes_few_retries(outage: Outcome, seed: i
     assert busy == sorted(busy)
 
 
+@pytest.mark.parametrize("seed", SEEDS)
+def test_full_queue_causes_few_retries_and_does_not_delay_the_recovery(seed: int) -> None:
+    """Some of the events have no key. The second relay has only the stored holds."""
+    simulation = Simulation(seed)
+    simulation.outage = Rejected("nack", scope="route")
+    waiting = simulation.add(300)
+
+    def script(*, recovers: bool) -> Iterator[int]:
+        yield 20
+        tries = simulation.tries["orders"]
+        yield 60
+        assert simulation.tries["orders"] - tries <= 4 * 60
+        if recovers:
+            simulation.outage = None
+            yield 20
+            assert waiting == set(simulation.accepted)
+
+    simulation.run(script(recovers=False), max_attempts=1)
+    simulation.run(script(recovers=True), max_attempts=1)
+
+
 def test_events_that_fail_in_a_short_outage_are_not_retried_behind_those_that_always_fail() -> None:
     simulation = Simulation(0)
 
