@@ -1,8 +1,9 @@
 """`status` reports consumers that are down, stuck or shared. No command claims more than it has checked."""
 
+import json
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -10,12 +11,14 @@ import pytest
 from sqlalchemy import Connection, NullPool, create_engine
 
 from pillarbox import Consumer, Received
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db.schema import inbox_consumer
 from pillarbox.errors import PillarboxError
 from pillarbox.ops.queries import consumer_health
 from pillarbox.ops.status import missed_events, subscriptions
 from pillarbox.ops.status.diagnose import consumers
+from pillarbox_lab.conformance.consumer_harness import make_message
 from services.waiting import wait_until
 from tests.support.cli.pipeline import KAFKA, PAIRS, RABBITMQ, Pipeline
 from tests.support.cli.processes import Inline
@@ -148,6 +151,39 @@ def test_a_consumer_with_a_misspelled_source_is_reported_with_its_error(pipeline
     with consuming(pipeline, pipeline.shop.database, source="queue:stok"):
         wait_for_causes(pipeline, "consumer-down", instances=1)
         wait_until(lambda: "PB-042" in pipeline.run("status").out, 60)
+
+
+@pytest.mark.parametrize("pipeline", [RABBITMQ], indirect=True)
+def test_a_source_that_has_received_nothing_is_reported_if_its_events_go_to_a_similar_name(pipeline: Pipeline) -> None:
+    """RabbitMQ creates the misspelled exchange, and another consumer's queue accepts the events."""
+    shop = Shop(pipeline.shop.database, pipeline.shop.broker.partition("?")[0] + "?declare=classic")
+    handlers = {
+        "stock": (["orders"], "order.created"),
+        "billing": (["order"], "order.created"),  # the only mistake
+        "reads-both": (["orders", "order"], "order.created"),
+        "other-type": (["border", "borders"], "border.crossed"),
+        "other-name": (["returns"], "order.created"),
+        "other-producer": (["Orders"], "order.created"),
+    }
+    with ExitStack() as stack:
+        for name, (sources, event_type) in handlers.items():
+            consumer = Consumer(name, database=shop.database, broker=shop.broker, sources=sources)
+            consumer.on(event_type)(lambda event: None)
+            stack.enter_context(consumer.start())
+        with closing(open_publisher(shop.broker)) as other:
+            other.publish([make_message("Orders", event_type="order.created")])
+        shop.add_events(3)
+        pipeline.relay()
+
+        def read_status_after_the_grace_period() -> Any:
+            reports = [json.loads(str(row[0])) for row in shop.rows("SELECT report FROM pillarbox_inbox_consumer")]
+            is_settled = sum(report["uptime"] > 2 and bool(report["history"]) for report in reports) == 3
+            return is_settled and min(report["uptime"] for report in reports) > 2 and pipeline.run("status", "--json")
+
+        findings = wait_until(read_status_after_the_grace_period).json["findings"]
+    (finding,) = (finding for finding in findings if finding["cause"] == "destination-unconsumed")
+    assert (finding["subject"], finding["severity"]) == ("billing", "warning")
+    assert "Did you mean 'orders'?" in str(finding)
 
 
 @pytest.mark.parametrize("pipeline", [PAIRS[0]], indirect=True)

@@ -34,7 +34,7 @@ Read = Callable[[Callable[[Connection], Any]], Any]
 def add_missed_events(facts: Facts, read_outbox: Read, inboxes: Mapping[str, Read]) -> Facts:
     """Return the facts with the result of the comparison. The keys of `inboxes` are the databases' names."""
     consumers = [consumer for consumer in facts.consumers if _has_no_lag(consumer, facts)]
-    if not (consumers and facts.has_outbox) or not (sample := read_outbox(partial(_read_sample, now=facts.now))):
+    if not (consumers and facts.has_outbox) or not (sample := read_outbox(partial(read_sample, now=facts.now))):
         return facts
     sent_between = facts.closed_at("consumer-missed-events"), facts.now - timedelta(seconds=GRACE_SECONDS)
     results = {
@@ -56,7 +56,7 @@ def _has_no_lag(consumer: ConsumerFacts, facts: Facts) -> bool:
     )
 
 
-def _read_sample(connection: Connection, now: datetime) -> list[EventRow]:
+def read_sample(connection: Connection, now: datetime) -> list[EventRow]:
     """Return the sample, oldest first. Omit old events, whose inbox records may have been pruned."""
     newest = read_highest_id(connection)
     events = get_by_row_ids(connection, [newest - distance for distance in _SAMPLE_DISTANCES if distance < newest])
