@@ -27,7 +27,7 @@ from tests.support.servers.nats_server import own_nats
 from tests.support.servers.rabbitmq_management import Management
 from tests.support.servers.redis_server import own_redis
 
-WAIT = 60
+WAIT = 90  # With the new protocol, Kafka keeps a member that may not leave its group for 45 s.
 
 
 class Access(NamedTuple):

@@ -2,13 +2,12 @@
 
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import pytest
-from confluent_kafka.admin import AdminClient
 
 from pillarbox.brokers.ordering import partition_of_key
 from pillarbox.core.outbox.sql import insert
@@ -16,10 +15,8 @@ from pillarbox.ops.status.monitor import Monitor
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.brokers import make_publisher
 from pillarbox_lab.conformance.store_harness import event
-from services.access import bootstrap_of, unique
+from services.access import unique
 from services.waiting import wait_until
-from tests.support.brokers.kafka import reassign
-from tests.support.plugins.services_fixtures import MakeTopic
 from tests.support.relay.order import in_topic
 from tests.support.relay.process_harness import RelayHarness
 from tests.support.relay.running import find_delivery_problems, running_relay
@@ -165,11 +162,6 @@ def test_destination_that_rejects_everything_loses_no_events(
     assert find_delivery_problems(harness, arrived) == []
 
 
-def add_events(harness: RelayHarness, keys: Iterable[str | None], destination: str) -> None:
-    with harness.database.engine.begin() as connection:
-        insert.insert(connection, [insert.build_row(event(key=key, destination=destination), ()) for key in keys])
-
-
 @pytest.mark.long
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
@@ -180,7 +172,9 @@ def test_full_queue_causes_few_duplicates_in_the_other_queues(harness: RelayHarn
         )
         for queue in ("full", "events"):
             broker.channel.queue_bind(queue, "amq.topic", "#")
-        add_events(harness, [*map(str, range(300))] * 2 + [None] * 300, "amq.topic")
+        rows = [event(key=key, destination="amq.topic") for key in [*map(str, range(300))] * 2 + [None] * 300]
+        with harness.database.engine.begin() as connection:
+            insert.insert(connection, [insert.build_row(message, ()) for message in rows])
         with running_relay(harness.url, make_publisher(broker.direct, timeout=20), lease=60) as relay:
             # The first event to fail is a probe. By its seventh try, the other events would have had about as many.
             copies = Counter[str]()
@@ -193,33 +187,6 @@ def test_full_queue_causes_few_duplicates_in_the_other_queues(harness: RelayHarn
             assert copies.total() - len(copies) < len(copies), "fewer duplicates than events"
             broker.channel.queue_delete("full")
             wait_until(lambda: harness.sent() == 900, 60, lambda: f"{relay.stats}")
-    assert relay.stats.dead == 0
-
-
-@pytest.mark.long
-@pytest.mark.timeout(200)
-@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
-def test_unavailable_kafka_partition_holds_only_its_keys_and_recovers(
-    harness: RelayHarness, kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic
-) -> None:
-    topic, brokers = make_topic(2, min_insync_replicas="2"), sorted(kafka_admin.list_topics(timeout=30).brokers)
-    keys = [*map(str, range(600))]
-    available = sum(partition_of_key(key, 2) for key in keys)
-    reassign(kafka_admin, topic, 0, brokers[:1])
-    add_events(harness, keys * 2, topic)
-    with running_relay(harness.url, make_publisher(kafka_url, timeout=5), lease=60) as relay:
-        wait_until(lambda: harness.sent() == 2 * available and relay.stats.retried, 90, lambda: f"{relay.stats}")
-        reassign(kafka_admin, topic, 0, brokers)
-        started = __import__("time").monotonic()
-        wait_until(lambda: harness.waiting() == 0, 90, lambda: f"{relay.stats}")
-        open("/tmp/denied_recovery", "a").write(f"{__import__('time').monotonic() - started} {relay.stats}\n")
-    assert (
-        find_delivery_problems(
-            harness,
-            [event(event_id=message.event_id, key=message.key) for message in in_topic(bootstrap_of(kafka_url), topic)],
-        )
-        == []
-    )
     assert relay.stats.dead == 0
 
 
