@@ -11,13 +11,13 @@ import pytest
 from sqlalchemy import Connection, NullPool, create_engine
 
 from pillarbox import Consumer, Received
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db.schema import inbox_consumer
 from pillarbox.errors import PillarboxError
 from pillarbox.ops.queries import consumer_health
 from pillarbox.ops.status import missed_events, subscriptions
 from pillarbox.ops.status.diagnose import consumers
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.consumer_harness import make_message
 from services.waiting import wait_until
 from tests.support.cli.pipeline import KAFKA, PAIRS, RABBITMQ, Pipeline

@@ -14,11 +14,11 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers import Confirmed, IncomingMessage
 from pillarbox.brokers.kafka.source import KafkaSource
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox.ops.status.monitor import Monitor
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from services.access import unique
 from services.waiting import wait_until

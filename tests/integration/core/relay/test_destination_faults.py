@@ -9,7 +9,6 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from pillarbox.brokers.ordering import partition_of_key
 from pillarbox.core.outbox.sql import insert
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox.support.config.retry import RetryPolicy
