@@ -10,7 +10,7 @@ from typing import Final
 from pillarbox.errors import AccessDeniedError, BrokerError, DatabaseError, PillarboxError
 from pillarbox.support.text.masking import mask_text
 
-REMINDER_INTERVAL: Final = 300.0
+REMINDER_INTERVAL: Final = 60.0
 """The time between log messages during a long outage, in seconds."""
 
 MAX_RETRY_DELAY: Final = 15.0
