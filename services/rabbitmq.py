@@ -23,7 +23,6 @@ from services.process import Process
 # The wrapper on the PATH only accepts the package's own data folder, and hides the reason for a failed start.
 SERVER = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
 AMQP, DISTRIBUTION, MANAGEMENT, EPMD = 30, 31, 32, 33
-VERSION_4 = "4.2.5"
 CONFIGURATION = """\
 listeners.tcp.default = 127.0.0.1:{amqp}
 management.tcp.ip = 127.0.0.1
@@ -147,10 +146,11 @@ class RabbitMQ4(RabbitMQ):
     name: str = "rabbitmq4"
     port_mapper = "epmd4"
     port_shift = 5
+    version = "4.2.5"
 
     def fetch(self) -> None:
         """Download about 330 MB from conda-forge, including Erlang."""
-        conda.unpack(self.layout, f"rabbitmq-server={VERSION_4}", self._folder.name)
+        conda.unpack(self.layout, f"rabbitmq-server={self.version}", self._folder.name)
 
     def programs(self) -> tuple[Path, str]:
         return (
@@ -164,4 +164,4 @@ class RabbitMQ4(RabbitMQ):
 
     @property
     def _folder(self) -> Path:
-        return self.layout.cache / f"rabbitmq-{VERSION_4}"
+        return self.layout.cache / f"rabbitmq-{self.version}"

@@ -41,6 +41,7 @@ jobs:
           - examples
           - reconcile
           - crash
+          - rabbitmq-maintenance
           - ordering
           - ordering-500
           - debezium

@@ -6,87 +6,30 @@ import re
 import shlex
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
-from typing import Any
 
 import pika
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox import Event, Outbox
-from pillarbox.db.connections.engines import relay_engine
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
 from tests.support.cli.processes import Cli
-from tests.support.cli.shop import Shop
+from tests.support.cli.rabbitmq_service import APP, Service, make_service
 from tests.support.paths import ROOT
 from tests.support.servers.rabbitmq_broker import bind_queue
 from tests.support.servers.rabbitmq_management import Management, with_api
 
-APPLICATION = """
-from sqlalchemy import Connection, text
-from pillarbox import Pillarbox, Received
-
-pillarbox = Pillarbox({database!r}, broker={broker!r})
-
-def add_consumer(name, source, broker=None):
-    def record(event: Received, connection: Connection):
-        row = dict(name=name, source=event.source, n=event.payload["n"])
-        connection.execute(text("INSERT INTO handled (consumer, source, n) VALUES (:name, :source, :n)"), row)
-
-    consumer = pillarbox.consumer(name, sources=[source], broker=broker)
-    for event_type in ("order.created", "order.viewed"):
-        consumer.on(event_type)(record)
-
-for arguments in {consumers!r}:
-    add_consumer(*arguments)
-"""
-APP = ("--app", "shop:pillarbox")
 BOTH = [("stock", "orders"), ("billing", "orders")]
-
-
-@dataclass
-class Service:
-    """An application whose consumers record the events of one key. `url` has no options."""
-
-    cli: Cli
-    shop: Shop
-    url: str
-    added: int = 0
-
-    def deploy(self, consumers: list[tuple[str, ...]], broker: str | None = None) -> None:
-        text = APPLICATION.format(database=self.shop.database, broker=broker or self.shop.broker, consumers=consumers)
-        (self.cli.folder / "shop.py").write_text(text)
-
-    def add(self, *event_types: str) -> None:
-        engine = relay_engine(self.shop.database)
-        with engine.begin() as connection:
-            for event_type in event_types:
-                Outbox().add(connection, Event({"n": self.added}, type=event_type, aggregate=("order", 1)), to="orders")
-                self.added += 1
-        engine.dispose()
-
-    def handled(self, consumer: str) -> list[int]:
-        return [n for (n,) in self.shop.rows(f"SELECT n FROM handled WHERE consumer = '{consumer}' ORDER BY id")]
-
-    def status(self) -> Any:
-        return self.cli.run(*APP, "status", "--json").json
-
-
-def make_service(cli: Cli, database: str, url: str) -> Service:
-    shop = Shop.create(database, with_api(url))
-    shop.execute("CREATE TABLE handled (id SERIAL, consumer TEXT, source TEXT, n INTEGER)")
-    return Service(cli, shop, url)
 
 
 @pytest.fixture
 def on_each_version(cli: Cli, postgres_url: str, each_rabbitmq_url: str) -> Service:
-    return make_service(cli, postgres_url, each_rabbitmq_url)
+    return make_service(cli, postgres_url, with_api(each_rabbitmq_url))
 
 
 @pytest.fixture
 def service(cli: Cli, postgres_url: str, rabbitmq4_url: str) -> Service:
-    return make_service(cli, postgres_url, rabbitmq4_url)
+    return make_service(cli, postgres_url, with_api(rabbitmq4_url))
 
 
 def test_two_consumers_of_one_source_both_get_the_backlog_and_every_type(on_each_version: Service) -> None:
@@ -202,3 +145,13 @@ def test_retire_lists_only_the_queue_of_a_source_that_a_running_consumer_has_dro
         running.until(lambda: service.handled("stock"))
         output = service.cli.run(*APP, "retire", "stock", "--reason", "moved").out
     assert re.findall(r"rabbitmqctl delete_queue -p \S+ (\S+)", output) == ["stock.returns"]
+
+
+@pytest.mark.long
+def test_until_empty_fails_while_the_management_api_is_unavailable(service: Service) -> None:
+    service.deploy(BOTH[:1], broker=f"{service.url}?management=http://127.0.0.1:1")
+    service.add("order.created")
+    result = service.cli.run(*APP, "run", "--until-empty", "--timeout", "10")
+    assert result.code == 4
+    assert result.err.count("rabbitmq-plugins enable rabbitmq_management") == 1
+    assert service.handled("stock") == []

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, ConsumerSettings, Received
 from pillarbox.events.destination import Exchange
 from pillarbox_lab.brokers import open_publisher
-from services.rabbitmq import AMQP, MANAGEMENT
+from services.rabbitmq import AMQP
 from services.waiting import wait_until
 from tests.support.brokers.publisher_pump import OrderedPump
 from tests.support.consumer.shared_database import shared_database
@@ -42,7 +42,7 @@ def engine(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     with rabbitmq_cluster() as cluster:
         # The nodes share a host, so their management APIs cannot have the default port.
-        apis = {node.layout.port(AMQP): f"http://127.0.0.1:{node.layout.port(MANAGEMENT)}" for node in cluster.nodes}
+        apis = {node.layout.port(AMQP): node.management for node in cluster.nodes}
         monkeypatch.setattr("pillarbox.brokers.rabbitmq.inspection._default_address", lambda node: apis[node.port])
         yield cluster
 

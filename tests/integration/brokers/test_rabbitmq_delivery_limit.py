@@ -1,6 +1,6 @@
 """RabbitMQ 4 drops a message from a quorum queue after 20 redeliveries by default.
 
-Queues declared by Pillarbox have no delivery limit, and consumers refuse other queues that may have one.
+Queues declared by Pillarbox have a limit that is never reached, and consumers refuse other queues that may have one.
 """
 
 from __future__ import annotations
@@ -65,23 +65,31 @@ def test_a_queue_with_a_limit_is_refused_before_anything_is_fetched(
     channel.basic_publish("", "explicit", b"{}")
     url = without_api(rabbitmq4_url)
     for queue, limit in (("default", 20), ("explicit", 5)):
-        with pytest.raises(PillarboxError, match=f"'{queue}'.* delivery limit of {limit}.*Policies could not") as error:
+        with pytest.raises(PillarboxError, match=f"PB-005.*'{queue}'.* delivery limit of {limit}.*Policies could not"):
             start_consumer(url, queue)
-        assert error.value.code == "PB-140"
+        with pytest.raises(PillarboxError, match=f"PB-140.*'{queue}'.* delivery limit of {limit}"):
+            start_consumer(with_api(rabbitmq4_url), queue)
     assert not channel.basic_get("explicit", auto_ack=True)[0].redelivered
     start_consumer(with_api(rabbitmq4_url), "unlimited")
     start_consumer(url, "classic")
     start_consumer(f"{url}&allow_delivery_limit=other,explicit", "explicit")
 
 
-def test_a_quorum_queue_is_refused_if_its_policy_cannot_be_checked(
-    each_rabbitmq_url: str, request: pytest.FixtureRequest
-) -> None:
-    unlimited = {"x-delivery-limit": -1} if "rabbitmq4_url" in request.fixturenames else {}
+def test_a_limit_from_100_000_is_accepted(rabbitmq4_url: str, channel: BlockingChannel) -> None:
+    for queue, limit in (("low", 99_999), ("harmless", 100_000), ("highest", 2_147_483_647)):
+        channel.queue_declare(queue, durable=True, arguments=QUORUM)
+        Management.of(rabbitmq4_url).set_policy(queue, delivery_limit=limit)
+    start_consumer(with_api(rabbitmq4_url), "harmless")
+    start_consumer(with_api(rabbitmq4_url), "highest")
+    with pytest.raises(PillarboxError, match=r"PB-140.*delivery limit of 99999"):
+        start_consumer(with_api(rabbitmq4_url), "low")
+
+
+def test_a_quorum_queue_is_refused_if_its_policy_cannot_be_checked(each_rabbitmq_url: str) -> None:
     with pika.BlockingConnection(pika.URLParameters(each_rabbitmq_url)) as connection:
-        connection.channel().queue_declare("orders", durable=True, arguments=QUORUM | unlimited)
+        connection.channel().queue_declare("orders", durable=True, arguments=QUORUM | {"x-delivery-limit": 100_000})
     url = without_api(each_rabbitmq_url)
-    with pytest.raises(PillarboxError, match=r"PB-140.*from a policy.*rabbitmq_management.*allow_delivery_limit=QUEUE"):
+    with pytest.raises(PillarboxError, match=r"PB-005.*from a policy.*rabbitmq_management.*allow_delivery_limit=QUEUE"):
         start_consumer(url, "orders")
     start_consumer(f"{url}&allow_delivery_limit=orders", "orders")
     start_consumer(f"{url}&allow_delivery_limit=*", "orders")
@@ -91,7 +99,7 @@ def test_the_management_api_of_another_broker_proves_nothing(
     rabbitmq4_url: str, rabbitmq_url: str, channel: BlockingChannel
 ) -> None:
     channel.queue_declare("orders", durable=True, arguments=QUORUM | {"x-delivery-limit": -1})
-    with pytest.raises(PillarboxError, match=r"PB-140.*does not know this queue"):
+    with pytest.raises(PillarboxError, match=r"PB-005.*does not know this queue"):
         start_consumer(f"{rabbitmq4_url}?{with_api(rabbitmq_url).partition('?')[2]}", "orders")
 
 

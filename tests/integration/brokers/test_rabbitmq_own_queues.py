@@ -69,7 +69,7 @@ def test_the_queue_has_a_single_active_consumer_unless_the_processes_compete(
     consumer = Consumer("stock", sources=["orders"], settings=ConsumerSettings(competing=competing), **arguments)
     consumer.on("order.created")(lambda event: None)
     with consumer.start():
-        expected = {"x-queue-type": "quorum", "x-delivery-limit": -1}
+        expected = {"x-queue-type": "quorum", "x-delivery-limit": 2_147_483_647}
         single_active = {} if competing else {"x-single-active-consumer": True}
         assert list_queues(rabbitmq4_url) == {"stock.orders": expected | single_active}
 
@@ -85,6 +85,13 @@ def test_an_unbound_queue_is_bound_and_the_missing_events_are_mentioned_once(
             assert_receives(source, channel)
     assert caplog.text.count("has no earlier events") == 1
     assert "runbook rename-consumer" in caplog.text
+
+
+def test_a_consumer_says_that_it_has_created_an_exchange(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level("INFO", "pillarbox"):
+        for _ in range(2):
+            with reading(with_api(url), "ordres"):
+                assert caplog.text.count("Created the exchange 'ordres'") == 1
 
 
 def test_a_deleted_queue_is_created_again(url: str, channel: BlockingChannel, caplog: pytest.LogCaptureFixture) -> None:

@@ -1,4 +1,4 @@
-"""A separate RabbitMQ node with TLS that a test may restart without disturbing other tests."""
+"""Separate RabbitMQ nodes that a test may restart or upgrade without disturbing other tests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 from pillarbox_lab.ports import free_port
 from services.layout import PORTS_IN_A_BLOCK, Layout
-from services.rabbitmq import AMQP, MANAGEMENT, SERVER, RabbitMQ
+from services.rabbitmq import AMQP, MANAGEMENT, SERVER, RabbitMQ, RabbitMQ4
 from tests.support.servers.certificates import Authority
 
 TLS = 34
@@ -69,6 +69,38 @@ def own_rabbitmq() -> Iterator[OwnRabbitMQ]:
         authority.issue("server", "localhost")
         authority.issue("client", "relay.example")
         node = OwnRabbitMQ(Layout(folder, folder, folder, free_port(PORTS_IN_A_BLOCK)), certificates=folder / "tls")
+        try:
+            node.start()
+            yield node
+        finally:
+            node.end()
+
+
+class UpgradableRabbitMQ(RabbitMQ4):
+    """The only minor version of RabbitMQ 3 whose data RabbitMQ 4 accepts."""
+
+    version = "3.13.7"
+
+    @property
+    def url(self) -> str:
+        return f"amqp://guest:guest@127.0.0.1:{self._port(AMQP)}/?management=http://127.0.0.1:{self._port(MANAGEMENT)}"
+
+    def upgrade(self) -> None:
+        """Start RabbitMQ 4 with this node's data and ports."""
+        successor = RabbitMQ4(self.layout)
+        successor.fetch()
+        self.end()
+        successor.start()
+
+
+@contextmanager
+def upgradable_rabbitmq() -> Iterator[UpgradableRabbitMQ]:
+    """Start a temporary node. The first call downloads it from conda-forge."""
+    with tempfile.TemporaryDirectory(prefix="pillarbox-rabbitmq-", ignore_cleanup_errors=True) as name:
+        folder = Path(name)
+        folder.chmod(0o755)
+        node = UpgradableRabbitMQ(Layout(folder, folder, Layout.of_checkout().cache, free_port(PORTS_IN_A_BLOCK)))
+        node.fetch()
         try:
             node.start()
             yield node

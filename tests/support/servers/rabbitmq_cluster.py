@@ -35,6 +35,7 @@ class Node(RabbitMQ):
 
     number: int = 1
     epmd_port: int = 0
+    extra_configuration: str = ""
 
     @property
     def process(self) -> Process:
@@ -44,19 +45,21 @@ class Node(RabbitMQ):
     def host(self) -> str:
         return f"127.0.0.1:{self.layout.port(AMQP)}"
 
+    @property
+    def management(self) -> str:
+        return f"http://127.0.0.1:{self.layout.port(MANAGEMENT)}"
+
     def ask(self, path: str) -> Any:
         """Send a GET request to the node's management API."""
         login = b64encode(b"guest:guest").decode()
-        request = urllib.request.Request(
-            f"http://127.0.0.1:{self.layout.port(MANAGEMENT)}/api/{path}", headers={"Authorization": f"Basic {login}"}
-        )
+        request = urllib.request.Request(f"{self.management}/api/{path}", headers={"Authorization": f"Basic {login}"})
         with urllib.request.urlopen(request, timeout=10) as response:
             return json.load(response)
 
     def _environment(self, owner: str | None) -> dict[str, str]:
         environment: Mapping[str, str] = super()._environment(owner)
         with Path(environment["RABBITMQ_CONFIG_FILE"]).open("a") as file:
-            file.write(CLUSTERED)
+            file.write(CLUSTERED + self.extra_configuration)
         return {
             **environment,
             "HOME": str(self.layout.path("data", "home", owner=owner)),
@@ -92,7 +95,7 @@ class Cluster:
 
 
 @contextmanager
-def rabbitmq_cluster() -> Iterator[Cluster]:
+def rabbitmq_cluster(extra_configuration: str = "") -> Iterator[Cluster]:
     """Start the cluster, which takes 15 to 30 seconds. Raise FileNotFoundError if RabbitMQ is not installed."""
     if not SERVER.exists():
         raise FileNotFoundError(SERVER)
@@ -102,7 +105,13 @@ def rabbitmq_cluster() -> Iterator[Cluster]:
         first = free_port(PORTS_IN_A_BLOCK * len(NUMBERS))
         places = [Layout(folder, folder, folder, first + (number - 1) * PORTS_IN_A_BLOCK) for number in NUMBERS]
         nodes = [
-            Node(layout, f"rabbitmq{number}", number=number, epmd_port=first + EPMD)
+            Node(
+                layout,
+                f"rabbitmq{number}",
+                number=number,
+                epmd_port=first + EPMD,
+                extra_configuration=extra_configuration,
+            )
             for number, layout in zip(NUMBERS, places, strict=True)
         ]
         try:

@@ -243,7 +243,7 @@ def test_the_guides_consistent_hash_exchange_divides_the_keys_in_order(engine: E
         rabbit = Rabbit(node.url)
         stack.callback(rabbit.connection.close)
         rabbit.broker = f"{without_limit_check(node.url)}&management={node.management}"
-        exec(recipe, {"channel": rabbit.channel, "major_version": 3})
+        exec(recipe, {"channel": rabbit.channel})
         harness = ConsumerHarness(rabbit, engine)
         consumers = [harness.recording_consumer("stock", sources=[f"queue:stock.orders.{n % 3}"]) for n in range(6)]
         active = [stack.enter_context(consumer.start()) for consumer in consumers][:3]

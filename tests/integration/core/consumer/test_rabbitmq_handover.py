@@ -9,7 +9,6 @@ from itertools import pairwise
 from pathlib import Path
 
 import pika
-import pytest
 
 from pillarbox import Consumer, Received
 from pillarbox.db.connections.consumer_engine import consumer_engine
@@ -22,13 +21,11 @@ KEYS, EVENTS = 5, 200
 
 
 def test_the_successor_of_a_stopped_consumer_keeps_the_order_of_each_key(
-    each_rabbitmq_url: str, tmp_path: Path, request: pytest.FixtureRequest
+    each_rabbitmq_url: str, tmp_path: Path
 ) -> None:
     """With a single active consumer, the first one's prefetched messages are requeued before the second starts."""
     with closing(pika.BlockingConnection(pika.URLParameters(each_rabbitmq_url))) as connection:
-        arguments = {"x-queue-type": "quorum", "x-single-active-consumer": True}
-        if "rabbitmq4_url" in request.fixturenames:
-            arguments["x-delivery-limit"] = -1  # consumers refuse RabbitMQ 4's default limit
+        arguments = {"x-queue-type": "quorum", "x-single-active-consumer": True, "x-delivery-limit": 2**31 - 1}
         connection.channel().queue_declare("things", durable=True, arguments=arguments)
     engine = consumer_engine(f"sqlite:///{tmp_path / 'inbox.db'}")
     install(engine, ["inbox"])

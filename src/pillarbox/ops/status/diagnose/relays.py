@@ -85,6 +85,7 @@ def check_broker_changed(facts: Facts) -> Iterator[Finding]:
             gettext(
                 "If the broker was re-created, its unconsumed messages are lost."
                 " Check for them, then close this finding."
+                " A RabbitMQ cluster behind one address causes false alarms until you set its `cluster_name`."
             ),
             commands=[
                 "pillarbox reconcile --since 2000-01-01",
