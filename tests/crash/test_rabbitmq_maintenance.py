@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 from contextlib import closing
-from pathlib import Path
 
 import pika
 import pytest
@@ -12,6 +11,7 @@ import pytest
 from pillarbox_lab.ports import free_port
 from pillarbox_lab.proxy import FaultProxy
 from services.rabbitmq import AMQP
+from tests.support.cli.fixtures import cli as cli
 from tests.support.cli.processes import Cli
 from tests.support.cli.rabbitmq_service import APP, Service, make_service
 from tests.support.servers.own_rabbitmq import upgradable_rabbitmq
@@ -21,11 +21,6 @@ pytestmark = [pytest.mark.services, pytest.mark.long, pytest.mark.timeout(400)]
 
 STOCK = [("stock", "orders")]
 TEN_EVENTS = ["order.created"] * 10
-
-
-@pytest.fixture
-def cli(tmp_path: Path) -> Cli:
-    return Cli(tmp_path)
 
 
 def publish_one_event(service: Service) -> None:
