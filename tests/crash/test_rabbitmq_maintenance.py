@@ -15,7 +15,7 @@ from tests.support.cli.fixtures import cli as cli
 from tests.support.cli.processes import Cli
 from tests.support.cli.rabbitmq_service import APP, Service, make_service
 from tests.support.servers.own_rabbitmq import upgradable_rabbitmq
-from tests.support.servers.rabbitmq_cluster import rabbitmq_cluster
+from tests.support.servers.rabbitmq_cluster import Node4, rabbitmq_cluster
 
 pytestmark = [pytest.mark.services, pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -43,7 +43,7 @@ def return_messages(url: str, *, count: int, times: int) -> None:
 
 def test_a_process_that_starts_while_a_node_is_frozen_handles_every_event(cli: Cli, postgres_url: str) -> None:
     """The management API of the healthy nodes waits for the frozen one."""
-    with rabbitmq_cluster() as cluster:
+    with rabbitmq_cluster(node_class=Node4) as cluster:
         service = make_service(cli, postgres_url, f"{cluster.url}?management={cluster.nodes[0].management}")
         service.deploy(STOCK)
         assert cli.run(*APP, "run", "--until-empty").code == 0

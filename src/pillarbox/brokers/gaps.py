@@ -33,11 +33,16 @@ class GapLog:
 
     def report(self, source: str, description: str) -> None:
         """Report a gap in a topic or queue. ``description`` says what was deleted, with the known positions."""
+        self.defer_report(source, description)
+        self.store_reports()
+
+    def defer_report(self, source: str, description: str) -> None:
+        """Log a gap, and leave it to the next `store_reports`. This does not use the database."""
         template = "consumer %s may have missed events of %r: %s; see `pillarbox runbook consumer-missed-events`"
         _log.error(template, self.consumer, source, description)
 
-    def retry_reports(self) -> None:
-        """Store the gaps for which `report` has failed."""
+    def store_reports(self) -> None:
+        """Store the gaps that were deferred, or for which `report` has failed."""
 
     def read_positions(self, source: str) -> dict[str, int]:
         """Return the position in each log of a source, by the log's name."""

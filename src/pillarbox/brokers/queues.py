@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
+from pillarbox.brokers.gaps import GapLog
 from pillarbox.errors import PillarboxError
 from pillarbox.support.text.logs import get_logger
 
@@ -41,24 +42,41 @@ class QueueReport(NamedTuple):
 
     Attributes:
         consumer: The consumer's name.
+        source: One of its ``sources``.
         queue: The broker's name for the queue.
         change: A sentence that says what was added to the broker. Empty if everything existed.
         lacks_earlier_events: Whether events were published before the queue could receive them.
         warnings: Problems that do not prevent reading the queue.
         error: Why the consumer must not read the queue, or None.
+        gap: How the consumer may have missed events if it was already running. Empty if it has missed none.
 
     Example:
-        QueueReport("stock", "stock.orders", change="Created the queue 'stock.orders'.")
+        QueueReport("stock", "orders", "stock.orders", change="Created the queue 'stock.orders'.")
     """
 
     consumer: str
+    source: str
     queue: str
     change: str = ""
     lacks_earlier_events: bool = False
     warnings: Sequence[str] = ()
     error: PillarboxError | None = None
+    gap: str = ""
 
 
-def log_change(report: QueueReport) -> None:
-    if report.change:
+@runtime_checkable
+class QueueRestoringSource(Protocol):
+    """A `Source` that calls ``restore_queues`` before it creates a lost queue or binding again.
+
+    The consumer replaces that function before it calls ``open``. It sets up the queues of all consumers of the process.
+    """
+
+    restore_queues: Callable[[], None]
+
+
+def log_change(report: QueueReport, gaps: GapLog) -> None:
+    """``gaps`` belongs to the report's consumer, whose source must call `GapLog.store_reports` afterwards."""
+    if report.gap and gaps.has_connected:
+        gaps.defer_report(report.source, report.gap)
+    elif report.change:
         _log.log(logging.WARNING if report.lacks_earlier_events else logging.INFO, "%s", report.change)

@@ -14,9 +14,9 @@ from sqlalchemy import make_url
 from pillarbox import Consumer, install
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.rabbitmq.inspection import inspect
-from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Topic
+from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message
 from pillarbox_lab.proxy import FaultProxy
 from tests.support.servers.rabbitmq_broker import bind_queue

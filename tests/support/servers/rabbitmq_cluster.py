@@ -17,7 +17,7 @@ from typing import Any
 from pillarbox_lab.ports import free_port
 from services.layout import PORTS_IN_A_BLOCK, Layout
 from services.process import Process
-from services.rabbitmq import AMQP, EPMD, MANAGEMENT, SERVER, RabbitMQ
+from services.rabbitmq import AMQP, EPMD, MANAGEMENT, SERVER, RabbitMQ, RabbitMQ4
 
 CLUSTERED = """\
 cluster_partition_handling = pause_minority
@@ -68,6 +68,12 @@ class Node(RabbitMQ):
         }
 
 
+class Node4(Node, RabbitMQ4):
+    """A node of RabbitMQ 4. Unlike version 3, it can bind a queue while another node is frozen."""
+
+    port_shift = 0
+
+
 @dataclass(frozen=True)
 class Cluster:
     """The three nodes. ``url`` lists all of them."""
@@ -95,7 +101,7 @@ class Cluster:
 
 
 @contextmanager
-def rabbitmq_cluster(extra_configuration: str = "") -> Iterator[Cluster]:
+def rabbitmq_cluster(extra_configuration: str = "", node_class: type[Node] = Node) -> Iterator[Cluster]:
     """Start the cluster, which takes 15 to 30 seconds. Raise FileNotFoundError if RabbitMQ is not installed."""
     if not SERVER.exists():
         raise FileNotFoundError(SERVER)
@@ -103,9 +109,10 @@ def rabbitmq_cluster(extra_configuration: str = "") -> Iterator[Cluster]:
         folder = Path(name)
         folder.chmod(0o755)
         first = free_port(PORTS_IN_A_BLOCK * len(NUMBERS))
-        places = [Layout(folder, folder, folder, first + (number - 1) * PORTS_IN_A_BLOCK) for number in NUMBERS]
+        cache = Layout.of_checkout().cache
+        places = [Layout(folder, folder, cache, first + (number - 1) * PORTS_IN_A_BLOCK) for number in NUMBERS]
         nodes = [
-            Node(
+            node_class(
                 layout,
                 f"rabbitmq{number}",
                 number=number,
@@ -114,6 +121,7 @@ def rabbitmq_cluster(extra_configuration: str = "") -> Iterator[Cluster]:
             )
             for number, layout in zip(NUMBERS, places, strict=True)
         ]
+        nodes[0].fetch()
         try:
             nodes[0].start()
             together([nodes[1], nodes[2]])

@@ -19,12 +19,11 @@ class InboxGapLog(GapLog):
         super().__init__(consumer)
         self._unrecorded: dict[str, str] = {}  # the description of each source's latest gap, until it is stored
 
-    def report(self, source: str, description: str) -> None:
-        super().report(source, description)
+    def defer_report(self, source: str, description: str) -> None:
+        super().defer_report(source, description)
         self._unrecorded[source] = description
-        self.retry_reports()
 
-    def retry_reports(self) -> None:
+    def store_reports(self) -> None:
         for source, description in self._unrecorded.copy().items():
             record = partial(gaps.record, consumer=self.consumer, source=source, description=description)
             self.connections.run_sql(record, writes=True)

@@ -54,10 +54,12 @@ class QueueSetup:
     """Sets up the queues of a process's consumers together, so that none misses the events that wait in an outbox.
 
     If the broker is unavailable at first, the consumer that next tries to connect sets up the others' queues too.
+    So does the first consumer that notices a lost queue.
     """
 
     def __init__(self, consumers: Mapping[ConsumerContext, ConsumerSettings]) -> None:
-        self._pending = {consumer: settings for consumer, settings in consumers.items() if has_own_queues(consumer)}
+        self._all = {consumer: settings for consumer, settings in consumers.items() if has_own_queues(consumer)}
+        self._pending = self._all
         self._errors: dict[str, PillarboxError] = {}
         self._attempts = 0
         self._lock = threading.Lock()
@@ -70,8 +72,15 @@ class QueueSetup:
         """Call this before the consumer connects. Raise a PillarboxError if its queues cannot be set up."""
         if consumer in self._pending:
             self._attempt_after(self._attempts)
-        if consumer in self._pending:
-            raise self._errors[consumer.name]
+        if error := self._errors.get(consumer.name):
+            raise error
+
+    def restore_queues(self, consumer: ConsumerContext) -> None:
+        """Set up all queues again, because this consumer has lost one. Raise a PillarboxError if its own fail."""
+        if self._pending is not self._all:  # Otherwise, share the attempt that is running or about to start.
+            with self._lock:
+                self._pending = self._all
+        self.require_queues(consumer)
 
     def _attempt_after(self, attempts: int) -> None:
         """Make one more attempt, unless another thread does. The threads that wait for an attempt share its result."""
@@ -79,9 +88,9 @@ class QueueSetup:
             if self._attempts > attempts:
                 return
             reports = declare_queues(self._pending)
+            gaps = {consumer.name: consumer.gaps for consumer in self._pending}
             for report in reports:
-                log_change(report)
-            errors = {report.consumer: report.error for report in reports if report.error}
-            self._errors |= errors
+                log_change(report, gaps[report.consumer])
+            self._errors = errors = {report.consumer: report.error for report in reports if report.error}
             self._pending = {consumer: value for consumer, value in self._pending.items() if consumer.name in errors}
             self._attempts += 1
