@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Any
+from unittest.mock import ANY
 
 import pika
 import pytest
@@ -13,6 +14,8 @@ from pika.adapters.blocking_connection import BlockingChannel
 from sqlalchemy import make_url
 
 from pillarbox import Consumer, ConsumerSettings, Pillarbox, PillarboxError, install
+from pillarbox.brokers.queues import ConsumerQueue
+from pillarbox.brokers.rabbitmq.declaring import declare_queues
 from pillarbox.brokers.rabbitmq.inspection import ManagementApi
 from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.brokers.rabbitmq.subscriptions import read_subscriptions
@@ -71,7 +74,7 @@ def test_the_queue_has_a_single_active_consumer_unless_the_processes_compete(
     with consumer.start():
         expected = {"x-queue-type": "quorum", "x-delivery-limit": 2_147_483_647}
         single_active = {} if competing else {"x-single-active-consumer": True}
-        assert list_queues(rabbitmq4_url) == {"stock.orders": expected | single_active}
+        assert list_queues(rabbitmq4_url) == {"stock.orders": expected | single_active | {"pillarbox-id": ANY}}
 
 
 @pytest.mark.parametrize("kind", ["topic", "fanout", "headers"])
@@ -85,6 +88,13 @@ def test_an_unbound_queue_is_bound_and_the_missing_events_are_mentioned_once(
             assert_receives(source, channel)
     assert caplog.text.count("has no earlier events") == 1
     assert "runbook rename-consumer" in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["quorum", "classic"])
+def test_two_processes_can_create_a_queue_at_once_although_its_ids_differ(url: str, kind: str) -> None:
+    queue = ConsumerQueue(f"{with_api(url)}&declare={kind}", {}, "stock", "orders", competing=False)
+    assert [report.error for report in declare_queues([queue, queue])] == [None, None]
 
 
 def test_a_consumer_says_that_it_has_created_an_exchange(url: str, caplog: pytest.LogCaptureFixture) -> None:

@@ -72,7 +72,7 @@ def create_source(url, consumer, sources, **options):
 
 def declare_queues(queues):
     RECEIVED["queues"] = [(queue.url, queue.options, queue.consumer, queue.source) for queue in queues]
-    return [QueueReport(queue.consumer, queue.source) for queue in queues]
+    return [QueueReport(queue.consumer, queue.source, queue=queue.source) for queue in queues]
 """
 
 

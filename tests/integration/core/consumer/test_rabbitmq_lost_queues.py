@@ -116,6 +116,7 @@ def test_each_consumer_reports_its_lost_binding_whichever_reconnects_first(
             wait_until(lambda: application.consumers_with_gaps() == set(NAMES))
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("creator", ["Pillarbox", pytest.param("an operator", marks=pytest.mark.long)])
 def test_a_queue_that_was_lost_while_its_consumer_was_stopped_is_reported_once(
     postgres_url: str, each_rabbitmq_url: str, inline: Inline, creator: str
