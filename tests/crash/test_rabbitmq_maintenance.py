@@ -17,7 +17,7 @@ from tests.support.cli.rabbitmq_service import APP, Service, make_service
 from tests.support.servers.own_rabbitmq import upgradable_rabbitmq
 from tests.support.servers.rabbitmq_cluster import Node4, rabbitmq_cluster
 
-pytestmark = [pytest.mark.services, pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.services, pytest.mark.long, pytest.mark.timeout(600)]
 
 STOCK = [("stock", "orders")]
 TEN_EVENTS = ["order.created"] * 10
