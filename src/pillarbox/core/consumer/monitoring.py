@@ -90,6 +90,8 @@ class LoopState(NamedTuple):
         buffered: The messages that are fetched, but neither finished nor parked.
         running: The messages that are in a handler. The key is different for each attempt.
         seconds_overdue: The longest time for which a handler has kept running although it was interrupted.
+        free_workers: The workers that could run the backlog of another process.
+        seconds_behind: For how long this process has had a backlog that it could share, or 0.
     """
 
     seconds_since_poll: float | None
@@ -97,6 +99,8 @@ class LoopState(NamedTuple):
     buffered: Sequence[IncomingMessage] = ()
     running: Mapping[object, IncomingMessage] = MappingProxyType({})
     seconds_overdue: float = 0.0
+    free_workers: int = 0
+    seconds_behind: float = 0.0
 
 
 def evaluate_health(state: LoopState, now: datetime, *, running: bool, paused: bool) -> Health:

@@ -22,6 +22,7 @@ class ConsumerStats:
         acknowledged: Messages that were acknowledged to the broker.
         retried: Failed attempts that were scheduled for a retry.
         held: Events that were parked without running, because they wait for an earlier event of their key.
+            Events that are shared with other processes do not count.
         database_unavailable: Times that an event had to wait for the database.
         broker_errors: Failed requests to the broker.
         batches_split: Batches that failed and were then applied one event at a time.

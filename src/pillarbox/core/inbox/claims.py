@@ -136,11 +136,19 @@ class Claimant:
         return [(key_hash, -float(overdue), bool(is_retry)) for key_hash, overdue, is_retry in rows]
 
     def has_work(self, connection: Connection) -> bool:
-        """Return whether a hold is due, is claimed by this process, or was postponed briefly after a crash."""
+        """Return whether a hold is due, is claimed by this process, is shared, or was postponed after a crash."""
         dialect = dialect_of(connection)
         now, soon = dialect.now_plus("0"), dialect.now_plus(f"{self.lease:.3f}")
         condition = f"due_at <= {now} OR claim = ? OR (crashes > 0 AND due_at <= {soon})"
+        condition += f" OR ({parking.match_shared(connection)})"
         return bool(self._select_scheduled(connection, "key_hash", f" AND ({condition}) LIMIT 1", self.token))
+
+    def count_shared_events(self, connection: Connection, most_per_key: int) -> int:
+        """Count the events of the holds in `parking.match_shared`. This reads two parked rows for each hold."""
+        dialect_of(connection).prefer_indexes(connection)
+        length = f"{parking.select_position(connection, 'DESC')} - {parking.select_position(connection, 'ASC')} + 1"
+        sql, values = self._build_select(connection, f"SUM(LEAST({length}, {most_per_key:d}))", "false")
+        return int(execute(connection, f"{sql} AND {parking.match_shared(connection)}", *values).scalar() or 0)
 
     def find_missing_handlers(self, connection: Connection) -> list[str]:
         """Return the event types and tasks for which events wait, because some process had no handler for them."""
@@ -206,11 +214,12 @@ class Claimant:
                 parking.schedule_holds(connection, self.consumer, [hold.key_hash], Schedule(delay), crashes="crashes")
             else:
                 crash_counts[hold.key_hash] = crashes
-        heads = parking.read_first_events(connection, self.consumer, crash_counts, self._event_columns(connection))
+        columns = f"{_select_has_successor(connection)}, {self._event_columns(connection)}"
+        heads = parking.read_first_events(connection, self.consumer, crash_counts, columns)
         claimed = []
-        for key_hash, row in heads.items():
+        for key_hash, (has_successor, *row) in heads.items():
             events, crashes = [_to_event(row)], crash_counts[key_hash]
-            if page_size > 1 and events[0].state == "HELD" and not crashes:
+            if page_size > 1 and has_successor and events[0].state == "HELD" and not crashes:
                 events = self._read_page(connection, key_hash, page_size)
             if events[0].state != "DEAD":
                 claimed.append(ClaimedHold(key_hash, crashes, events))
@@ -312,6 +321,15 @@ class Claimant:
 def read_clock(connection: Connection) -> object:
     """Return the database's time, in the form that the driver accepts as a parameter."""
     return execute(connection, f"SELECT {dialect_of(connection).now}").scalar_one()
+
+
+def _select_has_successor(connection: Connection) -> str:
+    """Return a subquery that is NULL if the parked event ``p`` is the last one of its hold."""
+    return (
+        f"(SELECT n.key_position FROM pillarbox_inbox_parked AS n{dialect_of(connection).force_index()}"
+        " WHERE n.key_hash = p.key_hash AND n.consumer = p.consumer AND n.key_position > p.key_position"
+        " ORDER BY n.key_hash, n.consumer, n.key_position LIMIT 1)"
+    )
 
 
 def _has_not_failed_since(connection: Connection) -> str:

@@ -154,6 +154,7 @@ def park(
     claims: Mapping[str, Schedule] = MappingProxyType({}),
     *,
     ascii_only: bool = False,
+    is_shared: bool = False,
 ) -> ParkResult:
     """Store events behind the parked events of their holds, in the order of ``events``.
 
@@ -163,13 +164,14 @@ def park(
     Args:
         claims: By event ID, the claim to take if that event becomes the first of a new hold.
         ascii_only: Escape all other characters, for a database whose encoding cannot store them.
+        is_shared: Mark the holds as shared, which they stay until their last event is finished.
     """
     first_events = {event.key_hash: event for event in reversed(events)}
     holds = {
         key_hash: (event.source, claims.get(event.event_id, Schedule.after(event.failure)))
         for key_hash, event in first_events.items()
     }
-    insert_holds(connection, consumer, holds)
+    insert_holds(connection, consumer, holds, is_shared=is_shared)
     result = ParkResult(set(), set())
     are_distinct = len({event.event_id for event in first_events.values()}) == len(events)
     are_small = all(len(event.body) <= STATEMENT_BYTES for event in events)  # JSON needs several copies in memory.
@@ -201,13 +203,15 @@ def park(
     return result
 
 
-def insert_holds(connection: Connection, consumer: str, holds: Mapping[int, tuple[str, Schedule]]) -> None:
+def insert_holds(
+    connection: Connection, consumer: str, holds: Mapping[int, tuple[str, Schedule]], *, is_shared: bool = False
+) -> None:
     """Create the missing holds, each with its source and schedule, and lock the existing ones in sorted order."""
     dialect = dialect_of(connection)
     columns = "key_hash, consumer, source, claim, missing_handler, is_retry, due_at, crashes, since, scheduled_at"
-    insert = f"INSERT INTO pillarbox_inbox_hold ({columns})"
-    new_values = f"0, {dialect.now}, {dialect.now}"
-    lock = dialect.on_conflict_update(connection, "key_hash, consumer", ["source"])
+    insert = f"INSERT INTO pillarbox_inbox_hold ({columns}, is_shared)"
+    new_values = f"0, {dialect.now}, {dialect.now}, {is_shared}"
+    lock = dialect.on_conflict_update(connection, "key_hash, consumer", ["is_shared" if is_shared else "source"])
     if dialect is POSTGRES:
         records = [{"key_hash": key, "source": holds[key][0], **holds[key][1]._asdict()} for key in sorted(holds)]
         sql = (
@@ -390,6 +394,13 @@ def find_holds(connection: Connection, consumer: str, hashes: Collection[int]) -
     return set(execute(connection, sql, consumer).scalars()) if hashes else set()
 
 
+def find_shared_holds(connection: Connection, consumer: str, hashes: Collection[int]) -> set[int]:
+    """Return the hashes whose hold satisfies `match_shared`."""
+    condition = f"{match_holds(connection, hashes)} AND {match_shared(connection)}"
+    sql = f"SELECT key_hash FROM {hold_table(connection)} WHERE {condition} LIMIT {len(hashes)}"
+    return set(execute(connection, sql, consumer).scalars()) if hashes else set()
+
+
 def lock_holds(
     connection: Connection, consumer: str, hashes: Collection[int], *, skip_locked: bool = False
 ) -> dict[int, Hold]:
@@ -406,6 +417,12 @@ def lock_holds(
         key_hash: Hold(key_hash, claim, crashes, missing_handler, None if overdue is None else -float(overdue), at)
         for key_hash, claim, crashes, missing_handler, overdue, at in execute(connection, sql, consumer)
     }
+
+
+def find_locked_holds(connection: Connection, consumer: str, hashes: set[int]) -> set[int]:
+    """Lock the holds that are free, and return those that other transactions have locked. Needs ``SKIP LOCKED``."""
+    existing = find_holds(connection, consumer, hashes)
+    return existing - lock_holds(connection, consumer, existing, skip_locked=True).keys()
 
 
 def schedule_holds(
@@ -476,17 +493,21 @@ def read_positions(
     """Return the first or last position of each hold that has events. The cost does not depend on their number."""
     if not hashes:
         return {}
-    # MySQL reads only one row if the ORDER BY lists the whole primary key.
-    position = (
-        f"SELECT key_position FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}"
-        " WHERE p.key_hash = pillarbox_inbox_hold.key_hash AND p.consumer = pillarbox_inbox_hold.consumer"
-        f" ORDER BY p.key_hash {order}, p.consumer {order}, p.key_position {order} LIMIT 1"
-    )
     sql = (
-        f"SELECT key_hash, ({position}) FROM {hold_table(connection)}"
+        f"SELECT key_hash, {select_position(connection, order)} FROM {hold_table(connection)}"
         f" WHERE {match_holds(connection, hashes)} LIMIT {len(hashes)}"
     )
     return {key_hash: position for key_hash, position in execute(connection, sql, consumer) if position is not None}
+
+
+def select_position(connection: Connection, order: Literal["ASC", "DESC"]) -> str:
+    """Return a subquery for the first or last position of a row of ``pillarbox_inbox_hold``."""
+    # MySQL reads only one row if the ORDER BY lists the whole primary key.
+    return (
+        f"(SELECT key_position FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}"
+        " WHERE p.key_hash = pillarbox_inbox_hold.key_hash AND p.consumer = pillarbox_inbox_hold.consumer"
+        f" ORDER BY p.key_hash {order}, p.consumer {order}, p.key_position {order} LIMIT 1)"
+    )
 
 
 def delete_events(connection: Connection, consumer: str, event_ids: Sequence[str]) -> None:
@@ -529,6 +550,11 @@ def hold_table(connection: Connection) -> str:
 def match_holds(connection: Connection, hashes: Iterable[int]) -> str:
     """Return a condition for these holds. Its only parameter is the consumer's name."""
     return f"{dialect_of(connection).id_in(hashes, 'key_hash')} AND consumer = ?"
+
+
+def match_shared(connection: Connection) -> str:
+    """Return a condition for the shared holds whose events are running or wait only for a worker."""
+    return f"is_shared AND NOT is_retry AND (claim <> '' OR due_at <= {dialect_of(connection).now})"
 
 
 def _due_sql(connection: Connection, delay: float | None) -> str:

@@ -204,10 +204,11 @@ class Dialect(ABC):
         """
         return None
 
-    def limit_transaction(self, *, lock_wait: int, idle: float) -> TimeoutStatements | None:
+    def limit_transaction(self, *, lock_wait: int, idle: float, force_idle: bool = False) -> TimeoutStatements | None:
         """Return the SQL that limits a transaction's lock waits and idle time, in seconds, or None if there is none.
 
-        MySQL can limit the idle time only for a whole session. See ``network_timeouts.set_server_timeouts``.
+        Without ``force_idle``, a session keeps its own idle timeout (``network_timeouts.set_server_timeouts``).
+        MySQL can limit the idle time only for a whole session, so that limit also applies between transactions.
         The SQL includes `prefer_indexes`, which saves a round trip.
         """
         return None

@@ -70,11 +70,13 @@ class MysqlDialect(Dialect):
             f"SELECT GET_LOCK({key}, 0)", f"SELECT IS_USED_LOCK({key}) = CONNECTION_ID()", f"SELECT RELEASE_LOCK({key})"
         )
 
-    def limit_transaction(self, *, lock_wait: int, idle: float) -> TimeoutStatements:
-        names = ("innodb_lock_wait_timeout", "lock_wait_timeout")  # For row locks and for metadata locks.
+    def limit_transaction(self, *, lock_wait: int, idle: float, force_idle: bool = False) -> TimeoutStatements:
+        limits = {"innodb_lock_wait_timeout": lock_wait, "lock_wait_timeout": lock_wait}  # Row and metadata locks.
+        if force_idle:
+            limits["wait_timeout"] = round(idle)
         return TimeoutStatements(
-            "SET " + ", ".join(f"@pillarbox_{name} = @@{name}, SESSION {name} = {lock_wait:d}" for name in names),
-            "SET " + ", ".join(f"SESSION {name} = @pillarbox_{name}" for name in names),
+            "SET " + ", ".join(f"@pillarbox_{name} = @@{name}, SESSION {name} = {limits[name]:d}" for name in limits),
+            "SET " + ", ".join(f"SESSION {name} = @pillarbox_{name}" for name in limits),
         )
 
     def idle_lock_holder_query(self, table: str) -> str:

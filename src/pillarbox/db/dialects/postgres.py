@@ -73,11 +73,12 @@ class PostgresDialect(Dialect):
         # A session keeps the lock while it is connected, so "SELECT true" is enough to check that the lock is held.
         return AdvisoryLock(f"SELECT pg_try_advisory_lock({key})", "SELECT true", f"SELECT pg_advisory_unlock({key})")
 
-    def limit_transaction(self, *, lock_wait: int, idle: float) -> TimeoutStatements:
-        name = "idle_in_transaction_session_timeout"  # If the session has its own value, that value is kept.
+    def limit_transaction(self, *, lock_wait: int, idle: float, force_idle: bool = False) -> TimeoutStatements:
+        name = "idle_in_transaction_session_timeout"
+        value = f"'{idle:.0f}s'" if force_idle else f"coalesce(nullif(current_setting('{name}'), '0'), '{idle:.0f}s')"
         return TimeoutStatements(
             f"SELECT set_config('lock_timeout', '{lock_wait:d}s', true),"
-            f" set_config('{name}', coalesce(nullif(current_setting('{name}'), '0'), '{idle:.0f}s'), true),"
+            f" set_config('{name}', {value}, true),"
             f" {_PREFER_INDEXES}"
         )
 

@@ -43,6 +43,7 @@ _STATE_INDEX: Final = "pillarbox_inbox_parked_state"
 _parked: Final = inbox_parked.c
 _hold: Final = inbox_hold.c
 _ERROR: Final = func.substr(_parked.error, 1, 500)
+_IS_UNHINDERED: Final = _hold.due_at.is_not(None) & ~_hold.is_retry & _hold.missing_handler.is_(None)
 _SELECT_INDEX: Final = with_index(
     select(*_parked["state", "consumer", "parked_at", "size", "key_hash"]), inbox_parked, _STATE_INDEX
 )
@@ -154,8 +155,7 @@ def _read_groups(
 
 def _select_shown_state(state: ColumnElement[str]) -> ColumnElement[str]:
     """A consumer also stores events as HELD that wait only for a worker, or are running. Users see them as pending."""
-    is_unhindered = _hold.due_at.is_not(None) & ~_hold.is_retry & _hold.missing_handler.is_(None)
-    return case(((state == "HELD") & is_unhindered, "PENDING"), else_=state)
+    return case(((state == "HELD") & _IS_UNHINDERED, "PENDING"), else_=state)
 
 
 def _add_failures(connection: Connection, parked: ParkedFacts, now: datetime) -> ParkedFacts:
@@ -171,15 +171,17 @@ def _add_failures(connection: Connection, parked: ParkedFacts, now: datetime) ->
     for state in filter(parked.count, STATES):
         columns = _parked["key_hash", "parked_at", "event_type", "cause"]
         sample = connection.execute(select_newest(state, _SAMPLE_SIZE, *columns)).all()
-        query = with_index(select(*_hold["key_hash", "claim", "missing_handler"]), inbox_hold)
+        query = with_index(
+            select(*_hold["key_hash", "claim", "missing_handler"], _IS_UNHINDERED.label("is_free")), inbox_hold
+        )
         in_sample = _hold.key_hash.in_({row.key_hash for row in sample})
         holds = connection.execute(query.where(in_sample, _hold.consumer == parked.consumer)).all()
         names |= {hold.missing_handler for hold in holds}
         names |= {row.event_type for row in sample if state == "DEAD" and row.cause == "no-handler"}
-        # An event that has never failed is not a sign of trouble while its hold is claimed.
-        running = {hold.key_hash for hold in holds if hold.claim and state == "HELD"}
+        # An event that has never failed is not a sign of trouble while its key runs or waits only for a worker.
+        pending = {hold.key_hash for hold in holds if (hold.claim or hold.is_free) and state == "HELD"}
         recent = (row for row in sample if succeeded_at is None or aware(row.parked_at) > succeeded_at)
-        counts.update(state for row in recent if row.key_hash not in running)
+        counts.update(state for row in recent if row.key_hash not in pending)
     return replace(
         parked,
         errors={state: row[0] if row else "" for state, row in newest.items()},

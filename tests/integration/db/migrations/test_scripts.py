@@ -21,7 +21,7 @@ from tests.support.databases.migrations import on_databases
 from tests.support.databases.revisions import add_revisions, run_script
 from tests.support.outbox.shop import open_engine
 
-CHECKSUMS = {1: "b354496dab3d1505"}
+CHECKSUMS = {1: "fa7aac8b68d0d29e"}
 """Add an entry for each new revision. Never change the entry of a released one."""
 
 

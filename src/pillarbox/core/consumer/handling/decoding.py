@@ -54,7 +54,8 @@ class Received(msgspec.Struct, Generic[T], frozen=True):
         headers: The custom headers that the producer added.
         content_type: The media type of the body.
         source: The topic or queue that delivered the event.
-        redelivered: Whether the broker flagged this message as a redelivery. This is only a hint.
+        redelivered: Whether the broker flagged this message as a redelivery, or the consumer had stored it in its
+            database. This is only a hint: it is also true for a shared event, which has not run before.
         attempt: The number of this attempt, starting at 1. A replay of a dead letter starts at 1 again.
 
     Example:

@@ -5,6 +5,7 @@ The claims of running handlers are renewed, so that no other process starts a se
 
 from __future__ import annotations
 
+import random
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -46,6 +47,9 @@ REVIEW_SECONDS: Final = 5.0
 
 IDLE_SECONDS: Final = 10.0
 """After this long without work, a consumer stops polling and relies on its `HoldWatch`."""
+
+_SPREAD: Final = 50
+"""A process chooses randomly among this many more of the oldest due holds, so that processes rarely try the same."""
 
 _MAX_CLAIMS_PER_TRANSACTION: Final = 100
 _MAX_EVENTS_PER_TRANSACTION: Final = 500  # With many keys, each runs only a few events before its turn ends.
@@ -103,6 +107,21 @@ class HoldClaimer:
             self.search_after(0.0)
         self.search_after(min(self._skipped_until.values(), default=inf) - self._monotonic())
 
+    def count_shared_events(self, inbox: InboxConnection) -> None:
+        """If a count is due, find out whether the table has room for more shared events (``backlogs.py``)."""
+        with self._queue.workflow() as work:
+            if work.sharing.count_at > self._monotonic():
+                return
+        try:
+            events = inbox.read(partial(self._claimant.count_shared_events, most_per_key=work.sharing.most_per_key))
+        except Exception as error:  # A custom connection hook may raise anything.
+            if is_bug(error):
+                raise
+            self._queue.wait_for_database(self._outage.record_failure(error))
+            return
+        with self._queue.workflow() as work:
+            work.sharing.record_count(events, self._monotonic())
+
     def _claim(self, inbox: InboxConnection, limits: Mapping[ClaimKind, int], excluded: set[int]) -> list[ClaimedHold]:
         hashes: list[int] = []
         try:
@@ -139,15 +158,19 @@ class HoldClaimer:
         """Return the holds to claim, and schedule a search for the next hold of each kind."""
         self._review(connection)
         most = min(max(limits.values()), _MAX_CLAIMS_PER_TRANSACTION)
+        spread = _SPREAD if limits[ClaimKind.HELD] else 0
         upcoming: dict[ClaimKind, list[tuple[int, float]]] = {kind: [] for kind in limits}
         if self._awaited_handlers:
             hashes = self._claimant.find_waiting_for(connection, self._awaited_handlers, most + 1)
             upcoming[ClaimKind.HELD] += [(key_hash, 0.0) for key_hash in hashes if key_hash not in excluded]
-        for key_hash, seconds, is_retry in self._claimant.find_next(connection, most + 1, excluded):
+        for key_hash, seconds, is_retry in self._claimant.find_next(connection, most + spread + 1, excluded):
             upcoming[ClaimKind.RETRY if is_retry else ClaimKind.HELD].append((key_hash, seconds))
         result = []
         for kind, holds in upcoming.items():
-            due = [key_hash for key_hash, seconds in holds[: min(limits[kind], most)] if seconds <= 0]
+            count = min(limits[kind], most)
+            oldest = holds[: count + spread if kind is ClaimKind.HELD else count]
+            due = [key_hash for key_hash, seconds in oldest if seconds <= 0]
+            due = random.sample(due, min(count, len(due)))
             result += due
             if len(holds) > len(due):
                 self.search_after(holds[len(due)][1], kind)

@@ -17,6 +17,7 @@ from pillarbox.core.consumer.scheduling.worker_limits import Limits, Slots, halv
 STALL_SECONDS: Final = 1.0
 """Workers count as stalled if all of them are busy and none has started or finished a job for this long."""
 
+_AVERAGED_JOBS: Final = 20
 _NEW_EVENT_STEPS: Final = (Step.APPLY_NEW, Step.RUN_CHECKED, Step.RUN_CLAIMED, Step.CHECK, Step.CLAIM)
 
 
@@ -26,6 +27,7 @@ class RunPolicy:
     Attributes:
         running: The jobs that workers have taken.
         progress_at: When a worker last started or finished a job.
+        handler_seconds: The moving average of the time that a worker has needed for a successful job.
     """
 
     def __init__(self, scheduler: Scheduler, limits: Limits, batch: int, batch_without_transaction: int) -> None:
@@ -35,7 +37,7 @@ class RunPolicy:
         self.slots = Slots(limits)
         self.retries = RetryShare(scheduler, limits)
         self.running: dict[Job, None] = {}  # an ordered set
-        self.progress_at = 0.0
+        self.progress_at = self.handler_seconds = 0.0
         self._scheduler = scheduler
         self._turns = [  # The step that has waited longest for its turn comes first.
             *(Step.APPLY_RETRY, Step.RUN_RETRY),
@@ -81,6 +83,9 @@ class RunPolicy:
         if first.is_retry:
             self.retries.end(first, now)
         self.progress_at = now
+
+    def record_success(self, job: Job, now: float) -> None:
+        self.handler_seconds += (now - job.started_at - self.handler_seconds) / _AVERAGED_JOBS
 
     def request_worker(self, now: float, *, atomic: bool) -> bool:
         """Return whether a new event could start. Call this only if one waits, because it reserves a share."""
