@@ -99,6 +99,12 @@ def test_claiming_and_releasing_do_not_scan(connection: Connection, key_hash: in
     assert len(hold.events) == events
 
 
+def test_counting_shared_events_does_not_scan(connection: Connection) -> None:
+    with reads_at_most(connection, 100):
+        parking.park(connection, "stock", [new_event(LONG_KEY, "new")], is_shared=True)
+        assert CLAIMANT.count_shared_events(connection, most_per_key=200) == 200
+
+
 def test_scheduling_early_retries_does_not_scan(connection: Connection) -> None:
     with reads_at_most(connection, 50):
         schedule_similar(connection, CLAIMANT, fingerprint=1, max_attempts=2, count=2)

@@ -30,8 +30,17 @@ def create_context(failures: FailurePolicy | None = None) -> ConsumerContext:
 class QueueHarness:
     """A work queue together with its stats, its clock, and its stop and pause flags."""
 
-    def __init__(self, *, capacity: int = 8, batch: int = 1, limits: Limits | None = None, atomic: bool = True) -> None:
-        context = create_context()
+    def __init__(
+        self,
+        *,
+        capacity: int = 8,
+        batch: int = 1,
+        limits: Limits | None = None,
+        atomic: bool = True,
+        scheme: str = "database",
+    ) -> None:
+        self.context = context = create_context()
+        context.broker_scheme = scheme
         self.stats, self.clock, self.stop, self.pause = (
             context.stats,
             context.clock,

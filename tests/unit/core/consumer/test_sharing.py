@@ -1,0 +1,164 @@
+"""When a process parks its backlog for the consumer's other processes, and how many workers it offers to them."""
+
+from typing import Any
+
+import pytest
+
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.core.consumer.heartbeat import _Sampler
+from pillarbox.core.consumer.jobs import Done, Mode
+from pillarbox.core.consumer.scheduling.backlogs import BEHIND_SECONDS, MAX_SHARED_EVENTS, RECOUNT_SECONDS
+from pillarbox.core.consumer.scheduling.worker_limits import Limits
+from pillarbox.core.consumer.workflow import ParkEvents
+from pillarbox.core.inbox.claims import ClaimedHold, ParkedEvent
+from pillarbox.core.inbox.parking import STATEMENT_BYTES
+from tests.support.consumer.queue_harness import QueueHarness
+
+
+class Process(QueueHarness):
+    """A process with two workers and room for eight messages, to which another process offers its workers."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**{"limits": Limits(2, 2), "scheme": "amqp"} | options)
+        self.context.offered_sources = {"orders"}
+
+    def fill(self, keys: str) -> None:
+        self.put(*keys)
+        self.store_writes()
+        self.running = self.take_all()
+
+    def list_shared(self, after: float = 1.5) -> str:
+        self.clock.advance(after)
+        self.put()
+        writes = [write for write in self.list_writes() if isinstance(write, ParkEvents)]
+        return "".join(sorted(str(job.incoming.key) for write in writes for job in (write.job, *write.later_jobs)))
+
+    def run_handlers(self, seconds: float) -> None:
+        for _ in range(100):
+            self.fill("z")
+            self.clock.advance(seconds)
+            self.queue.settle([(self.running[0], Done())])
+
+    def run_shared_events(self, count: int) -> None:
+        event, now = ParkedEvent("id", "orders", "", "k", {}, b"", "HELD", 0, 0.0, False), self.clock.monotonic()
+        self.work.add_claimed([ClaimedHold(n, 0, [event]) for n in range(count)], lambda _: Mode(), now, now)
+        assert len(self.take_all()) == count
+
+    @property
+    def offered(self) -> int:
+        return self.queue.snapshot().free_workers
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_keys_without_a_worker_are_shared_with_their_later_events(atomic: bool) -> None:
+    process = Process(atomic=atomic)
+    process.fill("abcdca")
+    assert process.list_shared() == "ccd"
+    assert process.work.sharing.is_active(process.clock.monotonic())
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"limits": Limits(1, 1)}, {"limits": Limits(2, 1, single_writer=True)}, {"scheme": "database"}],
+    ids=["one worker", "sqlite", "database broker"],
+)
+def test_some_consumers_neither_share_nor_offer_workers(options: dict[str, Any]) -> None:
+    process = Process(**options)
+    assert process.offered == 0
+    process.fill("abcdef")
+    assert process.list_shared() == ""
+
+
+@pytest.mark.parametrize("sources", [(), ("payments",)])
+def test_nothing_is_shared_unless_an_idle_process_reads_the_source(sources: tuple[str, ...]) -> None:
+    process = Process()
+    process.context.offered_sources = sources
+    process.fill("abcdefgh")
+    assert process.list_shared() == ""
+
+
+def test_batches_and_large_events_are_not_shared() -> None:
+    process = Process(batch=2)
+    process.fill("abcdefgh")
+    assert process.list_shared() == ""
+    process = Process()
+    process.fill("abc")
+    process.queue.put([IncomingMessage("orders", {}, b"x" * STATEMENT_BYTES, "d", 3, redelivered=False)])
+    assert process.list_shared() == "c"
+
+
+@pytest.mark.parametrize(("seconds", "shared"), [(0.01, ""), (0.2, "cdefgh")])
+def test_full_buffer_is_shared_unless_the_handlers_are_quick(seconds: float, shared: str) -> None:
+    process = Process()
+    process.run_handlers(seconds)
+    process.fill("ab")
+    process.put(*"cdefgh")
+    assert process.list_shared(after=0.2) == shared
+
+
+def test_short_wait_is_shared_only_while_the_process_is_behind() -> None:
+    process = Process()
+    process.run_handlers(0.2)
+    process.fill("abc")
+    assert process.list_shared(after=0.5) == ""
+    assert process.list_shared(after=0.6) == "c"
+    process.store_writes()
+    process.put("d")
+    assert process.list_shared(after=0.2) == "d"
+    process.store_writes()
+    process.clock.advance(BEHIND_SECONDS)
+    process.put("e")
+    assert process.list_shared(after=0.2) == ""
+
+
+def test_workers_that_run_shared_events_count_as_free() -> None:
+    process = Process()
+    process.run_shared_events(2)
+    assert process.offered == 2
+    process.put("a")
+    assert process.list_shared() == ""  # Its own event gets the next worker.
+    assert process.offered == 1
+
+
+def test_process_offers_no_workers_while_it_is_busy_behind_paused_or_stopping() -> None:
+    process = Process()
+    process.fill("abc")
+    assert process.offered == 0
+    assert process.list_shared() == "c"
+    process.store_writes()
+    for job in process.running:
+        process.queue.settle([(job, Done())])
+    assert process.offered == 0
+    process.clock.advance(BEHIND_SECONDS)
+    assert process.offered == 2
+    process.pause.set()
+    assert process.offered == 0
+    process = Process()
+    process.stop.set()
+    assert process.offered == 0
+
+
+@pytest.mark.parametrize(("offers_workers", "error", "offered"), [(True, "", 2), (True, "down", 0), (False, "", 0)])
+def test_heartbeat_offers_no_workers_with_a_problem(offers_workers: bool, error: str, offered: int) -> None:
+    process = Process()
+    state = process.queue.snapshot()._replace(seconds_since_poll=0.0, errors=[error])
+    process.context.loop_state = lambda: state  # type: ignore[method-assign]
+    sampler = _Sampler(process.context, 0.0, offers_workers=offers_workers)
+    process.stats.acknowledged, process.stats.applied = 100, 10
+    sampler.sample(5.0)
+    report = sampler.report(5.0)
+    assert (report.free_workers, report.rate) == (offered, 2.0)
+
+
+def test_fetching_waits_until_the_table_has_room_for_shared_events() -> None:
+    process = Process()
+    sharing, now = process.work.sharing, process.clock.monotonic()
+    process.work.budget.begin_search(now, may_start=True)
+    sharing.require_count(now)
+    assert (process.queue.free_slots, process.work.due_at(now, may_start=True)) == (0, now)
+    sharing.record_count(MAX_SHARED_EVENTS, now)
+    assert (process.queue.free_slots, sharing.count_at) == (0, now + RECOUNT_SECONDS)
+    sharing.record_count(MAX_SHARED_EVENTS - 2, now)
+    assert process.queue.free_slots == 8
+    process.fill("abcdef")
+    assert process.list_shared() == "cd"
