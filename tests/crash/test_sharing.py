@@ -9,7 +9,6 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from itertools import pairwise
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -22,7 +21,7 @@ from services.waiting import wait_until
 from tests.crash.sharing_process import MAX_SHARED_EVENTS
 from tests.support.consumer.deployments import on_both_databases, open_harness
 from tests.support.deadlines import FOREVER
-from tests.support.paths import python_path
+from tests.support.paths import ROOT, python_path
 
 KEYS, WORKERS, PREFETCH, TIMEOUT = 10, 2, 20, 60
 BACKLOG = 150
@@ -48,8 +47,8 @@ class Deployment:
         defaults = {"name": "stock", "workers": WORKERS, "prefetch": PREFETCH, "lease": FOREVER}
         url = harness.database.url.render_as_string(hide_password=False)
         options = {"url": url, "broker": harness.under_test.broker, "sources": [harness.source]} | defaults | options
-        command = [sys.executable, str(Path(__file__).with_name("sharing_process.py")), json.dumps(options)]
-        self.processes.append(subprocess.Popen(command, env=os.environ | {"PYTHONPATH": python_path()}))
+        command = [sys.executable, "-m", "tests.crash.sharing_process", json.dumps(options)]
+        self.processes.append(subprocess.Popen(command, cwd=ROOT, env=os.environ | {"PYTHONPATH": python_path()}))
         if len(self.processes) == 1:
             self.send(1)
             wait_until(self.read_calls, TIMEOUT, interval=0.1)

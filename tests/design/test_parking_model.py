@@ -2,10 +2,10 @@
 
 It does not run the inbox's code. If you change the transactions in ``core/inbox/``, change the model too.
 
-The model has one key, two processes and an operator. It includes failures, dead letters, crashes, redeliveries,
-rebalances after which the old owner continues, and expired leases. The check proves that no event is lost or stranded,
-that handlers start in order, that a transaction takes effect once, that a handler without a transaction is repeated
-only after a crash or a lost lease, and that every state can reach the end.
+The model has one key, two processes and an operator. It includes shared events, failures, dead letters, crashes,
+redeliveries, rebalances after which the old owner continues, and expired leases. The check proves that no event is lost
+or stranded, that handlers start in order, that a transaction takes effect once, that a handler without a transaction is
+repeated only after a crash or a lost lease, and that every state can reach the end.
 """
 
 from functools import partial
@@ -26,6 +26,10 @@ def check_model(start: State, rules: Algorithm) -> SearchResult:
 SCENARIOS = {
     "a failure": initial_state(3, failures=1),
     "a dead letter and an operator": initial_state(2, dead_letters=1, discards=1),
+    "shared events and a failure": initial_state(3, shares=2, failures=1),
+    "a shared event and a crash": initial_state(2, shares=1, crashes=1),
+    "a shared event and a rebalance": initial_state(2, shares=1, rebalances=1),
+    "a shared event and an expired lease": initial_state(2, shares=1, expiries=1),
     "a crash": initial_state(1, failures=1, crashes=1),
     "a rebalance": initial_state(1, failures=1, rebalances=1),
     "an expired lease": initial_state(1, failures=1, expiries=1, renewals=1),

@@ -65,6 +65,12 @@ def handle_message(rules: Algorithm, token: str, event: int, may_claim: bool) ->
         yield from _run_claim(rules, token, [event], frozenset())
 
 
+def share_message(rules: Algorithm, event: int) -> Program:
+    """Park a message for any process to claim, without checking for a hold or a record first."""
+    yield from _park(rules, event, "HELD", "")
+    yield Acknowledge(event)
+
+
 def _apply(event: int, *, unless_held: bool, needs_record: bool = True) -> Program:
     """Apply an event in a transaction. Return the state in which to park it, or None if it is finished."""
     result = yield InsertRecord(event, unless_held, nowait=True)

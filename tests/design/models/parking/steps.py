@@ -46,6 +46,7 @@ class Faults(NamedTuple):
     expiries: int = 0
     renewals: int = 0
     discards: int = 0
+    shares: int = 0
 
 
 class State(NamedTuple):
@@ -185,10 +186,16 @@ def _start_threads(rules: Algorithm, state: State, process: int) -> Iterator[Ste
     """A process has at most one claim on a hold, because all its claims have the same token."""
     first, token, buffer = 3 * process, state.tokens[process], state.buffers[process]
     fetching, retrying, renewing = state.threads[first : first + 3]
-    has_claim = bool(retrying or (fetching and fetching.arguments[-1]))
+    has_claim = bool(retrying or (fetching and fetching.program is programs.handle_message and fetching.arguments[-1]))
     if buffer and not fetching:
         thread = Thread(programs.handle_message, (rules, token, buffer[0], not (rules.atomic or has_claim)))
         yield f"{NAMES[first]} event {buffer[0]}", _set(_set_buffer(state, process, buffer[1:]), first, thread)
+        if state.faults.shares:
+            after = _set_buffer(_use(state, "shares"), process, buffer[1:])
+            yield (
+                f"{NAMES[first]} and shares {buffer[0]}",
+                _set(after, first, Thread(programs.share_message, (rules, buffer[0]))),
+            )
     hold = state.tables.hold
     if hold and hold.due and not has_claim:
         yield NAMES[first + 1], _set(state, first + 1, Thread(programs.retry, (rules, token)))
