@@ -4,6 +4,7 @@ import itertools
 
 from pillarbox import Consumer, FailurePolicy
 from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.jobs import Claim, ClaimKind, ClaimResult, Job, Mode, Outcome, Park
@@ -40,7 +41,7 @@ class QueueHarness:
         scheme: str = "database",
     ) -> None:
         self.context = context = create_context()
-        context.broker_scheme = scheme
+        context.broker = ResolvedBroker(scheme)
         self.stats, self.clock, self.stop, self.pause = (
             context.stats,
             context.clock,
