@@ -145,4 +145,8 @@ def test_keys_of_a_frozen_process_continue_after_the_idle_timeout_and_the_lease(
     deployment.start(lease=3)
     frozen = deployment.start(freezes=True, idle_timeout=2, lease=3)
     deployment.keep_backlog_until(lambda: is_frozen(frozen), backlog=60)
+    deployment.send(KEYS)
+    # The other worker may be frozen in a handler's transaction, which keeps its long timeout.
+    wait_until(lambda: len(deployment.list_unfinished_keys()) < WORKERS, TIMEOUT, interval=0.1)
+    frozen.send_signal(signal.SIGCONT)
     deployment.assert_each_handled_once_in_order()

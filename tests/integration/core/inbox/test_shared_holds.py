@@ -87,6 +87,20 @@ def test_processes_choose_different_holds_among_the_oldest(connection: Connectio
     assert max(chosen) < 60
 
 
+@pytest.mark.parametrize(("holds", "overdue", "claims"), [(60, 900, 16), (40, 900, 8), (60, -900, 8)])
+def test_process_claims_ahead_only_if_no_process_has_taken_many_due_holds(
+    connection: Connection, holds: int, overdue: int, claims: int
+) -> None:
+    park(connection, range(holds))
+    connection.exec_driver_sql(
+        f"UPDATE pillarbox_inbox_hold SET due_at = {dialect_of(connection).now_plus(f'{-overdue}')}"
+    )
+    harness = QueueHarness(scheme="amqp")
+    claimer = HoldClaimer(harness.context, CLAIMANT, harness.queue, DatabaseOutage("stock", harness.clock.monotonic))
+    claimer._find_due(connection, {ClaimKind.HELD: 5, ClaimKind.RETRY: 2}, set())
+    assert harness.work.budget.count_unused(ClaimKind.HELD, harness.clock.monotonic()) == claims
+
+
 def test_only_recent_offers_of_the_consumers_other_processes_count(connection: Connection) -> None:
     for consumer, instance, free_workers in [
         ("stock", "idle", 1),

@@ -6,7 +6,7 @@ import pytest
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.heartbeat import _Sampler
-from pillarbox.core.consumer.jobs import Done, Mode
+from pillarbox.core.consumer.jobs import ClaimKind, Done, Mode
 from pillarbox.core.consumer.scheduling.backlogs import BEHIND_SECONDS, MAX_SHARED_EVENTS, RECOUNT_SECONDS
 from pillarbox.core.consumer.scheduling.worker_limits import Limits
 from pillarbox.core.consumer.workflow import ParkEvents
@@ -162,3 +162,14 @@ def test_fetching_waits_until_the_table_has_room_for_shared_events() -> None:
     assert process.queue.free_slots == 8
     process.fill("abcdef")
     assert process.list_shared() == "cd"
+
+
+@pytest.mark.parametrize(("seconds", "has_surplus", "claims"), [(0.2, True, 2), (0.2, False, 0), (5.0, True, 0)])
+def test_process_claims_ahead_only_for_a_surplus_of_short_events(
+    seconds: float, has_surplus: bool, claims: int
+) -> None:
+    process = Process()
+    process.run_handlers(seconds)
+    process.run_shared_events(2)
+    process.work.budget.record_surplus(has_surplus=has_surplus)
+    assert process.work.budget.count_free(ClaimKind.HELD, process.clock.monotonic()) == claims

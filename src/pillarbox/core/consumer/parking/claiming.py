@@ -165,6 +165,10 @@ class HoldClaimer:
             upcoming[ClaimKind.HELD] += [(key_hash, 0.0) for key_hash in hashes if key_hash not in excluded]
         for key_hash, seconds, is_retry in self._claimant.find_next(connection, most + spread + 1, excluded):
             upcoming[ClaimKind.RETRY if is_retry else ClaimKind.HELD].append((key_hash, seconds))
+        if spread:  # A process with a free worker would have taken a hold that has been due since its last poll.
+            unwanted = sum(seconds < -POLL_SECONDS for _, seconds in upcoming[ClaimKind.HELD])
+            with self._queue.workflow() as work:
+                work.budget.record_surplus(has_surplus=work.sharing.is_enabled and unwanted > spread)
         result = []
         for kind, holds in upcoming.items():
             count = min(limits[kind], most)
