@@ -8,7 +8,8 @@ import sys
 import time
 from typing import Any
 
-from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received
@@ -18,7 +19,6 @@ from pillarbox.core.consumer.scheduling import backlogs
 from pillarbox.core.inbox import heartbeats
 from pillarbox.support import faultpoints
 from pillarbox_lab.conformance.consumer_harness import Thing, to_consumer_arguments, write_effect
-from tests.support.consumer.deployments import make_engine
 from tests.support.deadlines import FOREVER
 
 HANDLER_SECONDS = 0.1
@@ -52,7 +52,7 @@ def main(url: str, handler: str = "sync", freezes: bool = False, idle_timeout: f
     inbox_connection.PARKING_IDLE_TIMEOUT_SECONDS = idle_timeout  # type: ignore[misc]
     inbox_connection.LOCK_WAIT_SECONDS = FOREVER  # type: ignore[misc]
     backlogs.MAX_SHARED_EVENTS = MAX_SHARED_EVENTS  # type: ignore[misc]
-    engine = make_engine(url, is_async=handler == "async")
+    engine: Any = create_async_engine(url) if handler == "async" else create_engine(url)
     consumer = Consumer(database=engine, **to_consumer_arguments(options))
 
     def handle_without_transaction(event: Received[Thing]) -> None:

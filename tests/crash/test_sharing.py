@@ -19,7 +19,7 @@ from pillarbox.db.schema import inbox_hold
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from services.waiting import wait_until
 from tests.crash.sharing_process import MAX_SHARED_EVENTS
-from tests.support.consumer.deployments import on_both_databases, open_harness
+from tests.support.consumer.deployments import make_engine, on_both_databases, open_harness
 from tests.support.deadlines import FOREVER
 from tests.support.paths import ROOT, python_path
 
@@ -46,6 +46,7 @@ class Deployment:
         harness = self.harness
         defaults = {"name": "stock", "workers": WORKERS, "prefetch": PREFETCH, "lease": FOREVER}
         url = harness.database.url.render_as_string(hide_password=False)
+        url = make_engine(url, is_async=options.get("handler") == "async").url.render_as_string(hide_password=False)
         options = {"url": url, "broker": harness.under_test.broker, "sources": [harness.source]} | defaults | options
         command = [sys.executable, "-m", "tests.crash.sharing_process", json.dumps(options)]
         self.processes.append(subprocess.Popen(command, cwd=ROOT, env=os.environ | {"PYTHONPATH": python_path()}))
