@@ -71,7 +71,7 @@ class HoldClaimer:
         self._expired_claims = ExpiryWatch()
         self._awaited_handlers: list[str] = []  # the waiting types that this process handles or ignores
         self._skipped_until: dict[int, float] = {}  # the due holds that could not be claimed, such as locked ones
-        self._missed: set[int] = set()  # the due holds that the previous round could not claim
+        self._missed: set[int] = set()  # the due holds that the latest rounds could not claim
         self._scheduled_in_future: list[int] = []
         self._suspects = Counter[int]()  # the claims with crashes, by how many such claims are allowed
 
@@ -151,7 +151,7 @@ class HoldClaimer:
         missed = set(hashes).difference(hold.key_hash for hold in holds)
         for key_hash in missed & self._missed:
             self._skipped_until.setdefault(key_hash, self._monotonic() + POLL_SECONDS)
-        self._missed = missed
+        self._missed = self._missed | missed if missed else set()
         return holds
 
     def _find_due(self, connection: Connection, limits: Mapping[ClaimKind, int], excluded: set[int]) -> list[int]:
