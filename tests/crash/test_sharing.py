@@ -18,8 +18,8 @@ from pillarbox.core.inbox import parking
 from pillarbox.db.schema import inbox_hold
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from services.waiting import wait_until
-from tests.crash.sharing_process import MAX_SHARED_EVENTS
 from tests.support.consumer.deployments import make_engine, on_both_databases, open_harness
+from tests.support.consumer.sharing_process import MAX_SHARED_EVENTS
 from tests.support.deadlines import FOREVER
 from tests.support.paths import ROOT, python_path
 
@@ -48,7 +48,7 @@ class Deployment:
         url = harness.database.url.render_as_string(hide_password=False)
         url = make_engine(url, is_async=options.get("handler") == "async").url.render_as_string(hide_password=False)
         options = {"url": url, "broker": harness.under_test.broker, "sources": [harness.source]} | defaults | options
-        command = [sys.executable, "-m", "tests.crash.sharing_process", json.dumps(options)]
+        command = [sys.executable, "-m", "tests.support.consumer.sharing_process", json.dumps(options)]
         self.processes.append(subprocess.Popen(command, cwd=ROOT, env=os.environ | {"PYTHONPATH": python_path()}))
         if len(self.processes) == 1:
             self.send(1)

@@ -1,4 +1,4 @@
-"""A consumer process for `test_sharing.py`. Its argument is a JSON object with the options that `main` takes."""
+"""A consumer process for `tests/crash/test_sharing.py`. Its argument is a JSON object with the options of `main`."""
 
 import asyncio
 import json
