@@ -43,7 +43,7 @@ RUNS = (
     Run("write-mysql", f"write --database mysql {_WRITE}", 38),
     Run("takeover", "takeover --rounds 3", 60),
     Run("consume-postgres", "consume --database postgres --events 10000 --rounds 3", 45),
-    Run("scale", "scale", 330),
+    Run("scale", "scale", 520),
     Run("drain-postgres-kafka", "drain --database postgres --broker kafka --events 60000", 50),
     Run("drain-mysql-kafka", "drain --database mysql --broker kafka --events 40000", 55),
     Run("drain-postgres-rabbitmq", "drain --database postgres --broker rabbitmq --events 20000", 32),

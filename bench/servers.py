@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, TypeVar
 
+import nats
 import pika
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
+from nats.js import JetStreamManager
 from pika.adapters.blocking_connection import BlockingChannel
 from sqlalchemy import create_engine
 
@@ -26,6 +29,8 @@ BROKERS = (*access.BROKERS, "null")
 TOPIC_PARTITIONS = 6
 Settings = dict[str, str | int | float | bool]  # Kafka client settings.
 ARRIVAL_TIMEOUT = 20.0  # Seconds until a broker's message count must include all confirmed messages.
+
+T = TypeVar("T")
 
 
 class NoServerError(RuntimeError):
@@ -77,12 +82,14 @@ def fresh_database(name: str, template: str | None = None) -> Iterator[str]:
 
 @contextmanager
 def fresh_broker(name: str, partitions: int = TOPIC_PARTITIONS, replicas: int = 3) -> Iterator[Broker]:
-    """Yield a new Kafka topic, RabbitMQ exchange with a quorum queue, database broker on SQLite, or null broker."""
+    """Yield a new Kafka topic, RabbitMQ quorum queue, NATS stream, database broker on SQLite, or null broker."""
     match name:
         case "kafka":
             yield from _kafka(find_server(name).url, partitions, replicas)
         case "rabbitmq":
             yield from _rabbitmq()
+        case "nats":
+            yield from _nats(find_server(name).url)
         case "database":
             yield from _database_broker()
         case _:
@@ -155,6 +162,25 @@ def _rabbitmq() -> Iterator[Broker]:
 
 def _queue_length(channel: BlockingChannel, queue: str) -> int:
     return int(channel.queue_declare(queue, passive=True).method.message_count)
+
+
+def _nats(url: str) -> Iterator[Broker]:
+    name = access.unique("bench")
+    _call_jetstream(url, lambda api: api.add_stream(name=name, subjects=[name]))
+    try:
+        yield Broker(url, name, lambda: _call_jetstream(url, lambda api: api.stream_info(name)).state.messages)
+    finally:
+        _call_jetstream(url, lambda api: api.delete_stream(name))
+
+
+def _call_jetstream(url: str, request: Callable[[JetStreamManager], Awaitable[T]]) -> T:
+    """Connect for one request. The server closes a connection that does not answer its pings during a benchmark."""
+
+    async def call() -> T:
+        async with await nats.connect(url) as client:
+            return await request(client.jsm())
+
+    return asyncio.run(call())
 
 
 def _database_broker() -> Iterator[Broker]:

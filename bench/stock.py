@@ -1,11 +1,13 @@
-"""A stock service on PostgreSQL, for ``python -m bench scale`` and ``batches``. Each order has its own key."""
+"""A stock service on PostgreSQL, for ``python -m bench scale`` and ``batches``."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator, Mapping
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any
 
 from sqlalchemy import Engine, create_engine, text
@@ -27,17 +29,22 @@ class StockService:
     engine: Engine
     config: dict[str, Any]
     processes: list[Child] = field(default_factory=list)
-    orders: int = 0
+    order_keys: list[int] = field(default_factory=list)
 
-    def add_orders(self, count: int) -> None:
-        """Commit orders for random products, in one transaction."""
-        events = [
-            Event({"number": number, "sku": random.randrange(PRODUCTS)}, type="order.created", key=str(number))
-            for number in range(self.orders, self.orders + count)
-        ]
+    @property
+    def orders(self) -> int:
+        return len(self.order_keys)
+
+    def add_orders(self, count: int, *, keys: int | None = None, sleep: float = 0.0) -> None:
+        """Commit orders for random products, in one transaction. Without ``keys``, each order has its own key."""
+        events = []
+        for number in range(self.orders, self.orders + count):
+            key = number if keys is None else random.randrange(keys)
+            payload = {"number": number, "sku": random.randrange(PRODUCTS), "sleep": sleep}
+            events.append(Event(payload, type="order.created", key=str(key)))
+            self.order_keys.append(key)
         with self.engine.begin() as connection:
             Outbox(max_events=count).add_all(connection, events, to=self.config["destination"])
-        self.orders += count
 
     def scale_to(self, count: int) -> None:
         """Start more processes, and wait for their consumers' heartbeats."""
@@ -66,9 +73,37 @@ class StockService:
         )
         return int(self.query(sql))
 
+    def check_order(self, sleep: float) -> None:
+        with self.engine.connect() as connection:
+            effects = connection.execute(text("SELECT number, ended_at FROM effect ORDER BY ended_at")).tuples().all()
+        if wrong := find_keys_out_of_order(self.order_keys, effects, sleep):
+            raise RuntimeError(f"The orders of {len(wrong)} keys were skipped, repeated, reordered or run together.")
+
     def kill(self) -> None:
         for process in self.processes:
             process.kill()
+
+
+def find_keys_out_of_order(order_keys: Sequence[int], effects: Iterable[tuple[int, float]], sleep: float) -> set[int]:
+    """Return the keys whose handled orders are not their first orders, each handled once and after the previous one.
+
+    Args:
+        order_keys: The key of each order, by its number.
+        effects: The number and end time of each handled order, sorted by that time.
+        sleep: The least duration of a handler. Two handlers that end within this time have overlapped.
+    """
+    waiting: dict[int, deque[int]] = defaultdict(deque)
+    for number, key in enumerate(order_keys):
+        waiting[key].append(number)
+    last_ended_at: dict[int, float] = {}
+    wrong = set()
+    for number, ended_at in effects:
+        key = order_keys[number]
+        expected = waiting[key].popleft() if waiting[key] else None
+        if number != expected or ended_at - sleep < last_ended_at.get(key, -inf):
+            wrong.add(key)
+        last_ended_at[key] = ended_at
+    return wrong
 
 
 @contextmanager

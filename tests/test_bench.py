@@ -31,6 +31,7 @@ from bench.peers.queues import count_reordered, fresh_queue
 from bench.raw.loop import check_row_count
 from bench.runs import RUNS
 from bench.servers import Broker, fresh_database, fresh_virtual_host, install_tables, wait_for_arrival
+from bench.stock import find_keys_out_of_order
 from pillarbox import Event, Outbox
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import outbox_event, outbox_hold, outbox_ready, outbox_receipt
@@ -382,7 +383,7 @@ def test_scenario_is_measured(scenario: str, capsys: pytest.CaptureFixture[str])
     assert render_sections({scenario: summary})["scenarios"].startswith("|")
 
 
-@pytest.mark.usefixtures("postgres_url", "kafka_url", "rabbitmq_url")
+@pytest.mark.usefixtures("postgres_url", "kafka_url", "rabbitmq_url", "nats_url")
 @pytest.mark.parametrize("setup", SETUPS)
 def test_scale_out_is_measured(setup: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["scale", "--setups", setup, "--processes", "1", "2", "--seconds", "1", "--json"]) == 0
@@ -390,8 +391,22 @@ def test_scale_out_is_measured(setup: str, capsys: pytest.CaptureFixture[str]) -
 
     one, two = summary["results"][setup]
     assert 0 < one["rate"] <= 5  # Five workers sleep for a second per event.
-    assert 0 < two["rate"] <= (5 if setup == "rabbitmq" else 10)
+    assert 0 < two["rate"] <= 10  # The command has waited until both processes handled events.
     assert f"| {SETUPS[setup].label} |" in render_sections({"scale": summary})["scale"]
+
+
+@pytest.mark.parametrize(
+    ("effects", "wrong"),
+    [
+        pytest.param([(0, 1.0), (1, 1.0), (2, 2.0)], set(), id="unfinished but in order"),
+        pytest.param([(2, 1.0), (0, 2.0)], {7}, id="reordered"),
+        pytest.param([(0, 1.0), (3, 2.0)], {7}, id="skipped"),
+        pytest.param([(1, 1.0), (1, 2.0)], {8}, id="repeated"),
+        pytest.param([(0, 1.0), (2, 1.5)], {7}, id="overlapping"),
+    ],
+)
+def test_keys_out_of_order_are_found(effects: list[tuple[int, float]], wrong: set[int]) -> None:
+    assert find_keys_out_of_order([7, 8, 7, 7], effects, sleep=1.0) == wrong
 
 
 @pytest.mark.usefixtures("postgres_url")

@@ -2,6 +2,9 @@
 
 The handlers sleep in their transaction, so that a small machine can run all processes. The result shows how the work
 is divided, and not how much load a database can take. PostgreSQL must accept about 200 connections.
+
+Each measurement starts when every process has handled an event, because sharing a backlog can take 15 s to start.
+The command fails if an event is applied twice, or if a key skips an event or loses its order without ``competing``.
 """
 
 from __future__ import annotations
@@ -14,32 +17,35 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from bench import machine
-from bench.processes.stock import SLEEP_SECONDS
 from bench.runs import Summary
 from bench.servers import Broker, find_server, fresh_broker, log_progress
 from bench.stock import DATABASE_BROKER, StockService, open_stock_service
 from bench.tables import Row, markdown_table
 
-PARTITIONS = 16
+WORKERS = 5
 BACKLOG_PER_PROCESS = 500
 REBALANCE_SECONDS = 2.0
 """Partitions can still move for this long after every process has got work."""
+COMMIT_SECONDS = 0.5
+"""How long a handler may need to commit after its sleep."""
 
 
 class Setup(NamedTuple):
-    """A broker, and the most processes that it gives work to."""
+    """A row of the table. Only Kafka uses ``partitions``."""
 
     label: str
     broker: str
-    max_active: int | None
+    partitions: int = 16
     competing: bool = False
 
 
 SETUPS = {
-    "database": Setup("Database broker", "database", PARTITIONS),
-    "kafka": Setup(f"Kafka, {PARTITIONS} partitions", "kafka", PARTITIONS),
-    "rabbitmq": Setup("RabbitMQ, ordered", "rabbitmq", 1),
-    "competing": Setup("RabbitMQ, `competing=True`", "rabbitmq", None, competing=True),
+    "database": Setup("Database broker", "database"),
+    "kafka": Setup("Kafka, 16 partitions", "kafka"),
+    "kafka-1": Setup("Kafka, 1 partition", "kafka", partitions=1),
+    "nats": Setup("NATS, ordered", "nats"),
+    "rabbitmq": Setup("RabbitMQ, ordered", "rabbitmq"),
+    "competing": Setup("RabbitMQ, `competing=True`", "rabbitmq", competing=True),
 }
 
 
@@ -50,6 +56,9 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--setups", nargs="+", choices=SETUPS, default=[*SETUPS])
     parser.add_argument("--processes", nargs="+", type=int, default=[1, 2, 4, 8, 16])
     parser.add_argument("--seconds", type=float, default=3, help="the duration of each measurement")
+    parser.add_argument("--sleep", type=float, default=1, help="seconds per handler; below 0.05, nothing is shared")
+    parser.add_argument("--keys", type=int, default=1_000, help="the number of ordering keys")
+    parser.add_argument("--events", type=int, help=f"the backlog; default: {BACKLOG_PER_PROCESS} per process")
     parser.set_defaults(run=run, table=format_table)
 
 
@@ -59,52 +68,56 @@ def run(options: argparse.Namespace) -> Summary:
     return {
         "bench": "scale",
         "processes": counts,
-        "seconds": options.seconds,
+        **{name: getattr(options, name) for name in ("seconds", "sleep", "keys")},
         "versions": {name: find_server(name).version for name in sorted(servers)},
-        "results": {name: measure_setup(SETUPS[name], counts, options.seconds) for name in options.setups},
+        "results": {name: measure_setup(SETUPS[name], counts, options) for name in options.setups},
         "machine": machine.facts(),
     }
 
 
 @contextmanager
-def open_broker(name: str) -> Iterator[Broker]:
-    if name == "database":
+def open_broker(setup: Setup) -> Iterator[Broker]:
+    if setup.broker == "database":
         yield DATABASE_BROKER
         return
-    with fresh_broker(name, PARTITIONS) as broker:
-        options = f"?allow_delivery_limit={broker.destination}" if name == "rabbitmq" else ""
+    with fresh_broker(setup.broker, setup.partitions) as broker:
+        options = f"?allow_delivery_limit={broker.destination}" if setup.broker == "rabbitmq" else ""
         yield replace(broker, url=broker.url + options)
 
 
-def measure_setup(setup: Setup, counts: Sequence[int], seconds: float) -> list[dict[str, float]]:
+def measure_setup(setup: Setup, counts: Sequence[int], options: argparse.Namespace) -> list[dict[str, float]]:
     """Add processes to a running service. Return the rate and the database connections for each number of them."""
     steps = []
     with (
-        open_broker(setup.broker) as broker,
+        open_broker(setup) as broker,
         open_stock_service(broker, "sleep", {"competing": setup.competing}) as service,
     ):
-        service.add_orders(BACKLOG_PER_PROCESS * max(counts))
+        service.add_orders(options.events or BACKLOG_PER_PROCESS * max(counts), keys=options.keys, sleep=options.sleep)
         for count in counts:
             service.scale_to(count)
-            active = count if setup.max_active is None else min(count, setup.max_active)
-            service.wait_for(f"SELECT count(DISTINCT process) >= {active} FROM effect")
+            service.wait_for("SELECT NOT EXISTS (SELECT FROM pillarbox_ready)")
+            service.wait_for(f"SELECT count(DISTINCT process) >= {count} FROM effect")
             time.sleep(REBALANCE_SECONDS)
-            steps.append({"rate": measure_rate(service, seconds), "connections": service.count_connections()})
-            log_progress(f"{setup.label}, {count} processes: {steps[-1]}")
+            rate = measure_rate(service, options.seconds, options.sleep)
+            steps.append({"rate": rate, "connections": service.count_connections()})
+            ideal = min(WORKERS * count, options.keys) / options.sleep
+            log_progress(f"{setup.label}, {count} processes: {steps[-1]}, {rate / ideal:.2f} of the ideal rate")
         if service.query("SELECT count(*) FROM effect") > service.orders / 2:
-            raise RuntimeError("Some partitions may have run out of events. Use fewer --seconds.")
+            raise RuntimeError("Some partitions may have run out of events. Use more --events.")
+        if not setup.competing:
+            service.check_order(options.sleep)
     return steps
 
 
-def measure_rate(service: StockService, seconds: float) -> float:
+def measure_rate(service: StockService, seconds: float, sleep: float) -> float:
     """Return the events per second. A handler counts with the part of its sleep that is inside the period.
 
     The handlers of a process end at almost the same time, so a count of whole events would vary in large steps.
     """
     start = time.monotonic()
-    time.sleep(seconds + 1.5 * SLEEP_SECONDS)  # The last handlers commit after the period.
+    time.sleep(seconds + sleep + COMMIT_SECONDS)  # The last handlers commit after the period.
     sql = "SELECT sum(greatest(0, least(ended_at, :end) - greatest(ended_at - :sleep, :start))) / :sleep FROM effect"
-    events: float = service.query(sql, start=start, end=start + seconds, sleep=SLEEP_SECONDS)
+    events: float = service.query(sql, start=start, end=start + seconds, sleep=sleep)
     return round(events / seconds, 1)
 
 

@@ -13,7 +13,6 @@ from sqlalchemy.orm import Session
 from bench.processes.child import ChildConfig, reply
 from pillarbox import ConsumerSettings, ParsedMessage, Pillarbox, Received, cli
 
-SLEEP_SECONDS = 1.0
 RESERVE = text("UPDATE stock SET free = free - 1 WHERE sku = :sku")
 RECORD = text("INSERT INTO effect VALUES (:number, :process, :ended_at)")
 
@@ -36,7 +35,7 @@ def main(config: ChildConfig) -> None:
 
 
 def sleep(event: Received[Any], session: Session) -> None:
-    time.sleep(SLEEP_SECONDS)
+    time.sleep(event.payload["sleep"])
     _record(event, session)
 
 
