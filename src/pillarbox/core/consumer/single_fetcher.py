@@ -123,7 +123,7 @@ class SingleFetcher:
         free = wanted if wanted == self._held else wanted - pool.run_periodic(owner.find_taken)
         held = frozenset(pool.run_periodic(partial(owner.acquire, queues=free), writes=True) if free else ())
         for queue in sorted(wanted - held - self._taken):
-            _log.info("consumer %s is on standby for %s, which another of its processes reads", owner.consumer, queue)
+            _log.info("consumer %s does not fetch from %s, which another of its processes reads", owner.consumer, queue)
         for queue in sorted(held & self._taken):
             _log.info("consumer %s takes over %s", owner.consumer, queue)
         self._taken = wanted - held

@@ -40,10 +40,11 @@ class ConsumerSettings(ConsumerConfig):
 
     Attributes:
         workers: The maximum number of handlers that run at the same time. Events with the same key are still handled
-            in order. With 1, handlers run one after the other. By default, all consumers that use the same database in
-            a process share two limits: 5 handlers in a transaction, and 15 without one (100 if they are async). Each
-            consumer can always run one handler. Inside an application (``run_consumers=True`` or ``start()``), all
-            sync handlers share 5 workers. On SQLite, they share 1, and transactions never run concurrently.
+            in order. The limit applies to each process. With 1, handlers run one after the other, and no backlog is
+            shared. By default, all consumers that use the same database in a process share two limits: 5 handlers
+            in a transaction, and 15 without one (100 if they are async). Each consumer can always run one handler.
+            Inside an application (``run_consumers=True`` or ``start()``), all sync handlers share 5 workers. On
+            SQLite, they share 1, and transactions never run concurrently.
         batch: The maximum number of events in one transaction, or in one call of a batch handler. By default,
             a batch handler gets up to 100 events, and each event of a type without one has its own transaction.
         prefetch: The maximum number of messages that are fetched but neither finished nor parked. Defaults to 100.
@@ -61,7 +62,8 @@ class ConsumerSettings(ConsumerConfig):
             The lease on fetching from RabbitMQ or NATS lasts equally long, but at most 10 seconds.
         competing: Let all processes fetch from a RabbitMQ queue or NATS subject at the same time, which gives up the
             order of each key. Also set it to accept a standard SQS queue. Defaults to False: one process fetches, and
-            the others are on standby. Other brokers divide the keys between the processes, and ignore this setting.
+            shares its backlog with the others if it falls behind. Other brokers divide the keys between the processes,
+            and ignore this setting.
 
     Raises:
         ConfigError: A name is unknown, or a value has the wrong type or is out of range (PB-001).

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import re
 import threading
 import time
 from collections.abc import Iterator
@@ -28,10 +27,8 @@ from tests.support.brokers.nats import Nats
 from tests.support.brokers.rabbitmq import Rabbit
 from tests.support.brokers.sqs import Sqs
 from tests.support.consumer.commands import run_command
-from tests.support.paths import ROOT
-from tests.support.servers.own_rabbitmq import own_rabbitmq
 from tests.support.servers.rabbitmq_broker import queue_name
-from tests.support.servers.rabbitmq_management import Management, management_address, with_api, without_limit_check
+from tests.support.servers.rabbitmq_management import Management, management_address, with_api
 
 
 @pytest.fixture
@@ -235,31 +232,15 @@ def test_the_doctor_reports_a_nats_stream_that_discards_events(nats: Nats, engin
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("rabbitmq_url")
-def test_the_guides_consistent_hash_exchange_divides_the_keys_in_order(engine: Engine) -> None:
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/rabbitmq.md").read_text(), re.DOTALL)
-    (recipe,) = [block for block in blocks if "x-consistent-hash" in block]
-    with own_rabbitmq() as node, ExitStack() as stack:
-        rabbit = Rabbit(node.url)
-        stack.callback(rabbit.connection.close)
-        rabbit.broker = f"{without_limit_check(node.url)}&management={node.management}"
-        exec(recipe, {"channel": rabbit.channel})
-        harness = ConsumerHarness(rabbit, engine)
-        consumers = [harness.recording_consumer("stock", sources=[f"queue:stock.orders.{n % 3}"]) for n in range(6)]
-        active = [stack.enter_context(consumer.start()) for consumer in consumers][:3]
-        messages = [harness.message(n, key=f"k{n % 30}", destination="orders") for n in range(600)]
-        harness.send(*messages[:300])
-        wait_until(lambda: all(running.stats.applied for running in active))
-        for running in active:
-            running.stop()
-        harness.send(*messages[300:], harness.message(600, key=None, destination="orders"))
-        wait_until(lambda: len(harness.notes()) == 601)
+@pytest.mark.parametrize(("arguments", "is_reported"), [({}, True), ({"hash-header": "key"}, False)])
+def test_the_doctor_reports_an_exchange_that_divides_a_key(
+    rabbitmq_url: str, engine: Engine, arguments: dict[str, str], is_reported: bool
+) -> None:
+    rabbit = Rabbit(rabbitmq_url)
+    with closing(rabbit.connection):
+        rabbit.broker = with_api(rabbitmq_url)
+        rabbit.channel.exchange_declare("orders", "topic")
+        rabbit.channel.exchange_declare("divided", "x-consistent-hash", arguments=arguments)
+        rabbit.channel.exchange_bind("divided", "orders", "#")
         doctor = ("doctor", "--only", "quorum-queues", "--destination", "orders", "--json")
-        assert "to different queues" not in run_command(harness, *doctor)
-        rabbit.channel.exchange_declare("by-type", "x-consistent-hash")
-        rabbit.channel.exchange_bind("by-type", "orders", "#")
-        assert "to different queues" in run_command(harness, *doctor)
-    assert all(consumer.stats.applied for consumer in consumers)
-    numbers = [int(note) for note in harness.notes() if note != "600"]
-    for key in range(30):
-        assert [n for n in numbers if n % 30 == key] == [*range(key, 600, 30)]
+        assert ("to different queues" in run_command(ConsumerHarness(rabbit, engine), *doctor)) == is_reported

@@ -33,6 +33,7 @@ _MAX_CLOCK_SKEW: Final = 1.0  # seconds
 def connections(context: CheckContext) -> Iterator[Evidence]:
     """Warn if 80% of `max_connections` are in use, or if the running relays and consumers need that many under load.
 
+    Consumer processes that do not fetch count in full, because they get a share of any backlog.
     The check cannot see a connection pooler, or the size of your application's own pools.
     """
     yield built_in("a relay has its own threads and its own small connection pool")  # true by design, so not checked
