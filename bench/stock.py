@@ -75,7 +75,8 @@ class StockService:
 
     def check_order(self, sleep: float) -> None:
         with self.engine.connect() as connection:
-            effects = connection.execute(text("SELECT number, ended_at FROM effect ORDER BY ended_at")).tuples().all()
+            rows = connection.execute(text("SELECT number, ended_at FROM effect ORDER BY ended_at"))
+            effects = [(row.number, row.ended_at) for row in rows]
         if wrong := find_keys_out_of_order(self.order_keys, effects, sleep):
             raise RuntimeError(f"The orders of {len(wrong)} keys were skipped, repeated, reordered or run together.")
 
