@@ -76,14 +76,17 @@ def test_claiming_100_holds_with_one_event_needs_as_many_statements_as_claiming_
     assert 0 < count_statements(range(100)) == count_statements(range(100, 105))
 
 
-def test_processes_choose_different_holds_among_the_oldest(connection: Connection) -> None:
+@pytest.mark.parametrize(("scheme", "shares"), [("amqp", True), ("database", False)])
+def test_only_processes_that_share_choose_different_holds_among_the_oldest(
+    connection: Connection, scheme: str, shares: bool
+) -> None:
     park(connection, range(60))
     park(connection, range(60, 120))
-    harness = QueueHarness()
+    harness = QueueHarness(scheme=scheme)
     claimer = HoldClaimer(harness.context, CLAIMANT, harness.queue, DatabaseOutage("stock", harness.clock.monotonic))
     choices = [claimer._find_due(connection, {ClaimKind.HELD: 5, ClaimKind.RETRY: 2}, set()) for _ in range(10)]
     assert {len(hashes) for hashes in choices} == {5}
-    assert len(chosen := set().union(*choices)) > 10
+    assert (len(chosen := set().union(*choices)) > 10) == shares
     assert max(chosen) < 60
 
 

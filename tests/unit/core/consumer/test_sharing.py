@@ -164,6 +164,14 @@ def test_fetching_waits_until_the_table_has_room_for_shared_events() -> None:
     assert process.list_shared() == "cd"
 
 
+@pytest.mark.parametrize(("keys", "stops_fetching"), [(2, False), (3, True)])
+def test_long_keys_stop_fetching_only_if_they_outnumber_the_workers(keys: int, stops_fetching: bool) -> None:
+    process = Process()
+    sharing = process.work.sharing
+    sharing.record_count(keys * sharing.most_per_key, process.clock.monotonic())
+    assert (process.queue.free_slots == 0) == stops_fetching
+
+
 @pytest.mark.parametrize(("seconds", "has_surplus", "claims"), [(0.2, True, 2), (0.2, False, 0), (5.0, True, 0)])
 def test_process_claims_ahead_only_for_a_surplus_of_short_events(
     seconds: float, has_surplus: bool, claims: int

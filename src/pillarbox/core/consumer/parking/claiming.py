@@ -158,7 +158,8 @@ class HoldClaimer:
         """Return the holds to claim, and schedule a search for the next hold of each kind."""
         self._review(connection)
         most = min(max(limits.values()), _MAX_CLAIMS_PER_TRANSACTION)
-        spread = _SPREAD if limits[ClaimKind.HELD] else 0
+        with self._queue.workflow() as work:
+            spread = _SPREAD if work.sharing.is_enabled and limits[ClaimKind.HELD] else 0
         upcoming: dict[ClaimKind, list[tuple[int, float]]] = {kind: [] for kind in limits}
         if self._awaited_handlers:
             hashes = self._claimant.find_waiting_for(connection, self._awaited_handlers, most + 1)
@@ -168,7 +169,7 @@ class HoldClaimer:
         if spread:  # A process with a free worker would have taken a hold that has been due since its last poll.
             unwanted = sum(seconds < -POLL_SECONDS for _, seconds in upcoming[ClaimKind.HELD])
             with self._queue.workflow() as work:
-                work.budget.record_surplus(has_surplus=work.sharing.is_enabled and unwanted > spread)
+                work.budget.record_surplus(has_surplus=unwanted > spread)
         result = []
         for kind, holds in upcoming.items():
             count = min(limits[kind], most)
