@@ -26,6 +26,8 @@ WORKERS = 5
 BACKLOG_PER_PROCESS = 500
 REBALANCE_SECONDS = 2.0
 """Partitions can still move for this long after every process has got work."""
+KAFKA_REBALANCE_SECONDS = 10.0
+"""A new process can get shared events long before Kafka has finished the rebalance that it has caused."""
 COMMIT_SECONDS = 0.5
 """How long a handler may need to commit after its sleep."""
 
@@ -97,7 +99,7 @@ def measure_setup(setup: Setup, counts: Sequence[int], options: argparse.Namespa
             service.scale_to(count)
             service.wait_for("SELECT NOT EXISTS (SELECT FROM pillarbox_ready)")
             service.wait_for(f"SELECT count(DISTINCT process) >= {count} FROM effect")
-            time.sleep(REBALANCE_SECONDS)
+            time.sleep(KAFKA_REBALANCE_SECONDS if setup.broker == "kafka" else REBALANCE_SECONDS)
             rate = measure_rate(service, options.seconds, options.sleep)
             steps.append({"rate": rate, "connections": service.count_connections()})
             ideal = min(WORKERS * count, options.keys) / options.sleep
