@@ -112,7 +112,7 @@ def is_frozen(process: subprocess.Popen[bytes]) -> bool:
 @on_both_databases
 @pytest.mark.matrix("each_case")
 @pytest.mark.parametrize(
-    "handler", ["sync", *(pytest.param(name, marks=pytest.mark.long) for name in ("async", "no-transaction"))]
+    "handler", ["sync", *(pytest.param(name, marks=pytest.mark.long) for name in ("async", "no-transaction", "django"))]
 )
 def test_all_processes_get_work_and_each_event_is_applied_once_in_order(deployment: Deployment, handler: str) -> None:
     fetching, *others = [deployment.start(handler=handler) for _ in range(3)]

@@ -18,15 +18,19 @@ from pillarbox.core.consumer.handling import inbox_connection
 from pillarbox.core.consumer.scheduling import backlogs
 from pillarbox.core.inbox import heartbeats
 from pillarbox.support import faultpoints
-from pillarbox_lab.conformance.consumer_harness import Thing, to_consumer_arguments, write_effect
+from pillarbox_lab.conformance.consumer_harness import Thing, effect, to_consumer_arguments, write_effect
 from tests.support.deadlines import FOREVER
 
 HANDLER_SECONDS = 0.1
 MAX_SHARED_EVENTS = 40
 
 
+def describe_call(event: Received[Thing], started_at: float) -> str:
+    return f"{event.payload.n} {os.getpid()} {event.attempt} {started_at} {time.time()}"
+
+
 def record(session: Session, event: Received[Thing], started_at: float) -> None:
-    write_effect(session, event.id, f"{event.payload.n} {os.getpid()} {event.attempt} {started_at} {time.time()}")
+    write_effect(session, event.id, describe_call(event, started_at))
 
 
 def handle(event: Received[Thing], session: Session) -> None:
@@ -41,6 +45,31 @@ async def handle_async(event: Received[Thing], session: AsyncSession) -> None:
     await session.run_sync(record, event, started_at)
 
 
+def handle_in_django(event: Received[Thing]) -> None:
+    from django.db import connection
+
+    started_at = time.time()
+    time.sleep(HANDLER_SECONDS)
+    with connection.cursor() as cursor:
+        sql = f"INSERT INTO {effect.name} (event_id, note) VALUES (%s, %s)"
+        cursor.execute(sql, [event.id, describe_call(event, started_at)])
+
+
+def create_django_consumer(url: str, arguments: dict[str, Any]) -> Consumer:
+    import django
+    import pymysql
+    from django.conf import settings
+
+    from tests.support.frameworks.django_example import database
+
+    pymysql.install_as_MySQLdb()
+    settings.configure(DATABASES={"default": database(url)}, INSTALLED_APPS=["pillarbox.frameworks.django"])
+    django.setup()
+    from pillarbox.frameworks.django import Consumer as DjangoConsumer
+
+    return DjangoConsumer(**arguments)
+
+
 def freeze(point: str) -> None:
     if point == "consumer.before-park-commit":
         faultpoints.attach(None)
@@ -53,13 +82,19 @@ def main(url: str, handler: str = "sync", freezes: bool = False, idle_timeout: f
     inbox_connection.LOCK_WAIT_SECONDS = FOREVER  # type: ignore[misc]
     backlogs.MAX_SHARED_EVENTS = MAX_SHARED_EVENTS  # type: ignore[misc]
     engine: Any = create_async_engine(url) if handler == "async" else create_engine(url)
-    consumer = Consumer(database=engine, **to_consumer_arguments(options))
+    arguments = to_consumer_arguments(options)
+    consumer = create_django_consumer(url, arguments) if handler == "django" else Consumer(database=engine, **arguments)
 
     def handle_without_transaction(event: Received[Thing]) -> None:
         with Session(engine) as session, session.begin():
             handle(event, session)
 
-    handlers: dict[str, Any] = {"sync": handle, "async": handle_async, "no-transaction": handle_without_transaction}
+    handlers: dict[str, Any] = {
+        "sync": handle,
+        "async": handle_async,
+        "no-transaction": handle_without_transaction,
+        "django": handle_in_django,
+    }
     consumer.on("thing.happened")(handlers[handler])
     faultpoints.attach(freeze if freezes else None)
     consumer.run()
