@@ -68,8 +68,12 @@ class ResolvedBroker:
         if isinstance(broker, str):
             scheme = scheme_of(broker)
             return cls(scheme, get_adapter(scheme), broker)
+        from pillarbox.brokers.database.publisher import DatabasePublisher  # not needed for a URL
+
         if isinstance(broker, HasEventBroker) and broker.event_broker:
             return replace(broker.event_broker, custom_publisher=broker)
+        if isinstance(broker, DatabasePublisher) and isinstance(broker.location, str):  # `erase` must find it.
+            return replace(cls.of(broker.location), custom_publisher=broker)
         if isinstance(broker, Broker):
             create_source = broker.source
             adapter = BrokerAdapter(source=lambda url, consumer, sources, **_: create_source(consumer, sources))
