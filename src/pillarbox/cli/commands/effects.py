@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 app = group("List or resolve external calls with an unknown outcome.")
 
-EffectId = Annotated[str, typer.Argument(metavar="EFFECT_ID", help="The idempotency key that was sent with the call.")]
+EffectId = Annotated[str, typer.Argument(metavar="EFFECT_ID", help="The effect's ID, as shown by `list`.")]
 
 
 @app.command("list")

@@ -1,4 +1,4 @@
-"""Read and write the event types that a consumer has had a handler for, and those that wait for one."""
+"""Read and write the event types that a consumer has had a handler for, is waiting for, or has dropped."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from sqlalchemy import Connection
 
 from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.raw_sql import execute
+from pillarbox.db.raw_sql import execute, placeholders
 
 MAX_TYPES: Final = 1_000
 """Names come from untrusted messages, so all unknown types beyond this number are treated as one."""
 
 OTHER_TYPES: Final = "(other types)"
+
+_WAS_DROPPED: Final = "NOT had_handler AND missing_since IS NULL"
 
 
 class TypeRecord(NamedTuple):
@@ -25,15 +27,28 @@ class TypeRecord(NamedTuple):
 
 
 def read(connection: Connection, consumer: str, name: str) -> TypeRecord | None:
+    """Return None if the consumer has never handled the type or waited for it."""
     columns = f"had_handler, {clock.age(connection, 'missing_since')}"
     sql = f"SELECT {columns} FROM pillarbox_inbox_event_type WHERE consumer = ? AND event_type = ?"
-    row = execute(connection, sql, consumer, name).first()
+    row = execute(connection, f"{sql} AND NOT ({_WAS_DROPPED})", consumer, name).first()
     return None if row is None else TypeRecord(bool(row[0]), None if row[1] is None else max(0.0, float(row[1])))
 
 
 def read_handled(connection: Connection, consumer: str) -> set[str]:
     sql = "SELECT event_type FROM pillarbox_inbox_event_type WHERE consumer = ? AND had_handler"
     return set(execute(connection, sql, consumer).scalars())
+
+
+def read_dropped(connection: Connection, consumers: Iterable[str]) -> dict[str, list[str]]:
+    """Return the types that each consumer has dropped without ignoring them, and has not had a handler for since."""
+    dropped: dict[str, list[str]] = {consumer: [] for consumer in consumers}
+    sql = (
+        f"SELECT consumer, event_type FROM pillarbox_inbox_event_type WHERE consumer IN ({placeholders(dropped)})"
+        f" AND {_WAS_DROPPED} ORDER BY consumer, event_type LIMIT {MAX_TYPES * len(dropped)}"
+    )
+    for consumer, name in execute(connection, sql, *dropped):
+        dropped[consumer].append(name)
+    return dropped
 
 
 def record_handlers(
@@ -65,6 +80,19 @@ def record_missing(connection: Connection, consumer: str, name: str) -> float:
     execute(connection, sql, consumer, name)
     record = read(connection, consumer, name)
     return (record.missing_seconds or 0.0) if record else 0.0
+
+
+def record_dropped(connection: Connection, consumer: str, name: str) -> None:
+    """Record a type for `read_dropped`, unless `MAX_TYPES` are recorded."""
+    count = f"SELECT COUNT(*) FROM pillarbox_inbox_event_type WHERE consumer = ? AND {_WAS_DROPPED}"
+    if execute(connection, count, consumer).scalar_one() < MAX_TYPES:
+        _ensure_row(connection, consumer, name)
+
+
+def delete_dropped(connection: Connection, consumer: str, names: Iterable[str]) -> None:
+    sql = f"DELETE FROM pillarbox_inbox_event_type WHERE consumer = ? AND event_type = ? AND {_WAS_DROPPED}"
+    for name in names:
+        execute(connection, sql, consumer, name)
 
 
 def _ensure_row(connection: Connection, consumer: str, name: str) -> None:

@@ -20,7 +20,7 @@ _CAUSES_BY_STAGE: Final = {
     "consumers": {"consumer-down", "consumer-shared", "consumer-behind", "consumer-missed-events"},
     "handlers": {
         *("handler-stuck", "effects-in-doubt", "consumer-failing", "consumer-retries"),
-        *("consumer-dead-letters", "consumer-held-keys", "consumer-parked-limit"),
+        *("consumer-dead-letters", "consumer-held-keys", "consumer-parked-limit", "consumer-drops-events"),
     },
 }
 _STAGE_BY_CAUSE: Final = {cause: stage for stage, causes in _CAUSES_BY_STAGE.items() for cause in causes}
