@@ -223,8 +223,8 @@ def _format_install_advice(part: str, naming: Naming) -> str:
     options = "--part inbox " if part == "inbox" else ""
     options += f"--table-prefix {naming.prefix} " if naming.prefix and part != "inbox" else ""
     return (
-        f"Run `pillarbox init {options}--database URL`. If you use Alembic, call tables(target_metadata) in env.py"
-        " instead, and autogenerate a migration."
+        "In Django, run `manage.py migrate`. With Alembic, call tables(target_metadata) in env.py, and autogenerate a"
+        f" migration. Otherwise, run `pillarbox init {options}--database URL`."
     )
 
 

@@ -95,12 +95,13 @@ def translate_connect_error(error: BaseException, redacted_url: str) -> Pillarbo
             f"RabbitMQ at {redacted_url}: the TLS handshake failed: {describe_error(error)}.",
             fix=UNTRUSTED_FIX if untrusted else _HANDSHAKE_FIX,
         )
-    # pika reads a TLS alert as the header of a very large frame.
-    may_be_tls_port = isinstance(cause, (StreamLostError, IncompatibleProtocolError, FrameTooLargeError))
-    if may_be_tls_port and not redacted_url.startswith("amqps:"):
+    # pika reads a TLS alert or an HTTP response as the header of a very large frame.
+    may_be_wrong_port = isinstance(cause, (StreamLostError, IncompatibleProtocolError, FrameTooLargeError))
+    if may_be_wrong_port and not redacted_url.startswith("amqps:"):
         return BrokerUnavailableError(
             f"RabbitMQ at {redacted_url} closed the connection immediately: {describe_error(error)}.",
-            fix="If this is a TLS port (usually 5671), use amqps:// instead of amqp://.",
+            fix="Use the AMQP port (usually 5672), not the management API's (15672), whose address belongs in"
+            " ?management=. If this is a TLS port (usually 5671), use amqps:// instead of amqp://.",
         )
     return BrokerUnavailableError(f"RabbitMQ at {redacted_url} does not answer: {describe_error(error)}.")
 

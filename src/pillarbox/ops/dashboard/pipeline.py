@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
 from pillarbox.ops.dashboard.overview import measure_handled
-from pillarbox.ops.queries.snapshot import LATE_SECONDS
+from pillarbox.ops.queries.snapshot import LATE_SECONDS, Finding
 from pillarbox.ops.status.monitor import Status
 from pillarbox.support.text.i18n import gettext, ngettext
 
@@ -46,6 +47,12 @@ class Stage:
     value: str | None
     severity: str = ""
     is_waiting: bool = False
+
+
+def count_consumers_with_problems(findings: Iterable[Finding]) -> int:
+    """Count the consumers that are the subject of a warning or a critical finding."""
+    causes = {*_CAUSES_BY_STAGE["consumers"], *_CAUSES_BY_STAGE["handlers"], "queue-discards", "queue-unordered"}
+    return len({finding.subject for finding in findings if finding.cause in causes and finding.severity != "notice"})
 
 
 def build_pipeline(status: Status) -> list[Stage]:

@@ -18,6 +18,7 @@ from pillarbox.errors import InvalidEventIdError
 from pillarbox.ops.dashboard import previews
 from pillarbox.ops.dashboard.http import Response, link
 from pillarbox.ops.dashboard.overview import find_blocker
+from pillarbox.ops.dashboard.pipeline import count_consumers_with_problems
 from pillarbox.ops.dashboard.redaction import make_printable, mask_json
 from pillarbox.ops.dashboard.translation import Translator
 from pillarbox.ops.queries.consumer_health import count_last_hour
@@ -85,6 +86,7 @@ def _environment(language: str) -> Environment:
         version=hashlib.sha256(b"".join(file.body for _, file in sorted(static_files().items()))).hexdigest()[:8],
         runbook=cache(partial(_render_runbook, translator)),
         find_blocker=find_blocker,
+        count_consumers_with_problems=count_consumers_with_problems,
         count_last_hour=count_last_hour,
         EventState=EventState,
         is_unresponsive=is_unresponsive,

@@ -39,6 +39,16 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
         )
     if names := _join(consumer.name for consumer in facts.consumers if consumer.may_drop):
         yield gettext("whether {names} missed events: the failure policy can drop or postpone them", names=names)
+    for consumer in facts.consumers:
+        # Only the producer's outbox shows which names are in use, so a consumer's own status cannot find a typo.
+        if consumer.has_received_nothing and consumer.source not in facts.destinations:
+            yield gettext(
+                "whether {source!r} is spelled correctly: {name} has received nothing from it",
+                source=consumer.source,
+                name=consumer.name,
+            )
+    if names := _join(consumer.name for consumer in facts.consumers if consumer.has_only_failed and not consumer.parked):
+        yield gettext("whether the handlers of {names} work: they have only failed in the last hour", names=names)
     if facts.forced_prune:
         yield gettext(
             "whether events were processed twice after `prune --force` (run `pillarbox reconcile --applied NAME=SQL`)"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any, Literal, NamedTuple, cast, get_args, get_origin, get_type_hints
 
@@ -95,6 +95,7 @@ class SignatureReader:
                 payload_type = get_args(received)[0] if get_args(received) else None
             if role == "session" and annotation not in (Session, AsyncSession):
                 session_class = cast("type[Any]", annotation)
+        self._refuse_dependencies(supplied_names={name for name, _ in roles})
         self._check_role_counts([role for _, role in roles])
         return HandlerSignature(tuple(roles), payload_type, frozenset(positional_only), session_class)
 
@@ -183,6 +184,17 @@ class SignatureReader:
             fix=self._fix,
         )
 
+    def _refuse_dependencies(self, supplied_names: Collection[str]) -> None:
+        """The handler would receive the ``Depends`` object of FastAPI or FastStream itself, and fail much later."""
+        for parameter in signature_of(self._function).parameters.values():
+            markers = (parameter.default, *getattr(parameter.annotation, "__metadata__", ()))
+            if parameter.name not in supplied_names and any(map(_is_dependency, markers)):
+                raise InvalidHandlerError(
+                    f"The parameter {parameter.name!r} of handler {self._name!r} uses Depends, but a consumer does not"
+                    " inject dependencies.",
+                    fix="Remove the parameter. Import the object instead, or open it with consumer.add_resource().",
+                )
+
     def _check_role_counts(self, roles: list[Role]) -> None:
         event_parameters = roles.count("events" if self._kind.batched else "event")
         if event_parameters != 1:
@@ -194,6 +206,11 @@ class SignatureReader:
             raise InvalidHandlerError(
                 f"The handler {self._name!r} takes more than one Session or Connection, but runs in one transaction."
             )
+
+
+def _is_dependency(value: object) -> bool:
+    """Recognize the result of ``Depends`` or ``Security`` by its class's name, because both libraries are optional."""
+    return any(cls.__name__ in ("Depends", "Dependant") for cls in type(value).__mro__)
 
 
 def _is_received(annotation: object) -> bool:

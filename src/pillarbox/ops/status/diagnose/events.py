@@ -39,6 +39,12 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
                 fix=fix,
             )
             commands.insert(0, join(["pillarbox", "redirect", name, intended, "--reason", "TEXT"]))
+        elif cause == "destination-missing":
+            advice = gettext(
+                "If the name is misspelled, correct the application, and move the waiting events with"
+                " `pillarbox redirect WRONG RIGHT --reason TEXT`. Otherwise: {fix}",
+                fix=advice,
+            )
         evidence = [error]
         if cause == "unroutable":  # Each routing key has its own error. The runbook is that of a missing destination.
             unroutable = (group for group in facts.failures if (group.destination, group.cause) == (name, cause))

@@ -83,8 +83,11 @@ def _report_failing(parked: ParkedFacts, facts: Facts) -> Finding:
 
 
 def _check_retries(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
-    groups = parked.select("RETRY")
-    if not groups or (seconds := max(group.age for group in groups)) <= GRACE_SECONDS:
+    if not (groups := parked.select("RETRY")):
+        return
+    seconds = max(group.age for group in groups)
+    has_only_failed = any(consumer.has_only_failed for consumer in facts.consumers if consumer.name == parked.consumer)
+    if seconds <= GRACE_SECONDS and not has_only_failed:
         return
     title = ngettext(
         "Consumer {name!r} is retrying {n:,} event",
