@@ -68,6 +68,7 @@ def _to_text(name: str, value: str | bytes) -> str:
     return value if isinstance(value, str) else decode_header(name, value)
 
 
+_BATCH_SIZE: Final = 1_000
 READER_SETTINGS: Final = {"enable.partition.eof": True, "fetch.wait.max.ms": 20}
 """The consumer settings that `read_ranges` needs."""
 
@@ -81,7 +82,7 @@ def fetch_offset_ranges(consumer: Consumer, topic: str, timeout: float) -> dict[
 
 
 def read_ranges(
-    consumer: Consumer, topic: str, offsets: Mapping[int, range], *, timeout: float, batch_size: int = 1_000
+    consumer: Consumer, topic: str, offsets: Mapping[int, range], *, timeout: float
 ) -> Iterator[list[Message]]:
     """Yield the records in the given range of each partition, in batches.
 
@@ -93,7 +94,7 @@ def read_ranges(
     deadline = time.monotonic() + timeout
     while remaining:
         assigned = set(remaining)
-        if batch := [*_filter_and_update_remaining(consumer.consume(batch_size, timeout=0.05), remaining)]:
+        if batch := [*_filter_and_update_remaining(consumer.consume(_BATCH_SIZE, timeout=0.05), remaining)]:
             yield batch
             deadline = time.monotonic() + timeout
         elif remaining and time.monotonic() > deadline:

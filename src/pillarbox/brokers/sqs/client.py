@@ -78,6 +78,7 @@ _CODE_PARTS: Final[dict[Cause, tuple[str, ...]]] = {
     "missing": ("nonexistentqueue", "queuedoesnotexist", "notfound"),
     "invalid": ("invalidparameter", "valueinvalid", "invalidattribute", "invalidmessage", "toolong", "413"),
 }
+_MAX_CONCURRENT_CALLS: Final = 16
 _UNREACHABLE: Final = (exceptions.EndpointConnectionError, exceptions.ConnectTimeoutError)
 _NETWORK_ERRORS: Final = (exceptions.HTTPClientError, exceptions.ConnectionError)
 
@@ -226,13 +227,13 @@ def start_call(call: Callable[[], T], label: K, results: SimpleQueue[tuple[K, T 
     create_thread(target=run, name="pillarbox-sqs-request", daemon=True).start()
 
 
-def call_all(calls: Sequence[Callable[[], T]], timeout: float, concurrency: int = 16) -> list[T | RequestError]:
+def call_all(calls: Sequence[Callable[[], T]], timeout: float) -> list[T | RequestError]:
     """Run calls concurrently, and return their results or errors within ``timeout`` seconds."""
     results: list[T | RequestError] = [RequestError("unknown", f"AWS did not respond in {timeout:g} s.")] * len(calls)
     finished: SimpleQueue[tuple[int, T | RequestError]] = SimpleQueue()
     deadline, started = time.monotonic() + timeout, 0
     for count in range(len(calls)):
-        while started < min(len(calls), count + concurrency):
+        while started < min(len(calls), count + _MAX_CONCURRENT_CALLS):
             start_call(calls[started], started, finished)
             started += 1
         try:

@@ -324,10 +324,10 @@ def is_in_memory(url: URL) -> bool:
     return url.get_backend_name() == "sqlite" and (is_memory or "mode=memory" in (url.database or ""))
 
 
-def enable_wal(dbapi_connection: Any, timeout: float = 5.0) -> None:
-    """Turn on write-ahead logging for a SQLite connection, waiting at most ``timeout`` seconds for the lock."""
+def enable_wal(dbapi_connection: Any) -> None:
+    """Turn on write-ahead logging for a SQLite connection, waiting at most 5 seconds for the lock."""
     # This retries because SQLite ignores the busy timeout when two processes change the journal mode at once.
-    deadline = time.monotonic() + timeout
+    deadline = time.monotonic() + 5
     cursor = dbapi_connection.cursor()
     try:
         while True:

@@ -187,11 +187,10 @@ class Dialect(ABC):
 
     # Locks
 
-    def for_update(self, *, of: str = "", skip_locked: bool = False) -> str:
+    def for_update(self, *, skip_locked: bool = False) -> str:
         """Return the clause that locks the selected rows.
 
         Args:
-            of: Lock only the rows of the table with this alias, if the database supports that.
             skip_locked: Skip locked rows instead of waiting. Older MySQL and MariaDB servers do not support this, so
                 pass ``Capabilities.skip_locked``.
         """

@@ -65,9 +65,6 @@ class PostgresDialect(Dialect):
         statement = insert(table).values(rows)
         return statement.on_conflict_do_update(index_elements=table.primary_key, set_=merge(statement.excluded))
 
-    def for_update(self, *, of: str = "", skip_locked: bool = False) -> str:
-        return " FOR UPDATE" + (f" OF {of}" if of else "") + (" SKIP LOCKED" if skip_locked else "")
-
     def advisory_lock(self, naming: Naming, *, number: int, name: str) -> AdvisoryLock:
         key = naming.postgres_lock(number)
         # A session keeps the lock while it is connected, so "SELECT true" is enough to check that the lock is held.

@@ -47,5 +47,5 @@ class SqliteDialect(Dialect):
         statement = insert(table).values(rows)
         return statement.on_conflict_do_update(index_elements=table.primary_key, set_=merge(statement.excluded))
 
-    def for_update(self, *, of: str = "", skip_locked: bool = False) -> str:
+    def for_update(self, *, skip_locked: bool = False) -> str:
         return ""

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
 from pillarbox.ops.dashboard.overview import measure_handled
-from pillarbox.ops.queries.snapshot import LATE_SECONDS, Finding
+from pillarbox.ops.queries.snapshot import LATE_SECONDS
 from pillarbox.ops.status.monitor import Status
 from pillarbox.support.text.i18n import gettext, ngettext
 
@@ -49,10 +48,12 @@ class Stage:
     is_waiting: bool = False
 
 
-def count_consumers_with_problems(findings: Iterable[Finding]) -> int:
+def count_consumers_with_problems(status: Status) -> int:
     """Count the consumers that are the subject of a warning or a critical finding."""
     causes = {*_CAUSES_BY_STAGE["consumers"], *_CAUSES_BY_STAGE["handlers"], "queue-discards", "queue-unordered"}
-    return len({finding.subject for finding in findings if finding.cause in causes and finding.severity != "notice"})
+    subjects = {each.subject for each in status.findings if each.cause in causes and each.severity != "notice"}
+    names = {consumer.name for consumer in status.facts.all_consumers}
+    return len(subjects & (names | {effects.consumer for effects in status.facts.effects_in_doubt}))
 
 
 def build_pipeline(status: Status) -> list[Stage]:

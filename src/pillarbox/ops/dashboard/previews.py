@@ -131,8 +131,8 @@ def preview_orphans(transactions: Transactions) -> list[DeliveryState]:
     return orphans[:MAX_DELIVERIES]
 
 
-def list_scheduled(connection: Connection, limit: int = 25) -> list[DeliveryState]:
+def list_scheduled(connection: Connection) -> list[DeliveryState]:
     """Return the scheduled deliveries that are due first."""
-    row_ids = read_row_ids_due_next(connection, "SCHEDULED", limit)
+    row_ids = read_row_ids_due_next(connection, "SCHEDULED", limit=25)
     rows = sorted(events.get_by_row_ids(connection, row_ids), key=lambda event: row_ids.index(event.id))
     return [delivery for delivery in read_deliveries(connection, rows) if delivery.state == "SCHEDULED"]

@@ -34,6 +34,7 @@ _MAX_WINDOW_SIZE: Final = 50_000
 _SECONDS_PER_WINDOW: Final = 0.05
 _TIME_MARGIN: Final = timedelta(seconds=5)  # row IDs are only approximately in time order
 _MAX_HISTORY_ROWS: Final = 100
+_PREVIEW_BYTES: Final = 2_048
 
 _event: Final = outbox_event.c
 _SELECT_EVENTS: Final = select(
@@ -292,10 +293,10 @@ class RepairRecord(NamedTuple):
     error: str
 
 
-def read_content(connection: Connection, row_id: int, max_bytes: int = 2_048) -> EventContent | None:
-    """Return the event's headers and the first `max_bytes` of its payload. The server truncates the payload."""
+def read_content(connection: Connection, row_id: int) -> EventContent | None:
+    """Return the event's headers and the start of its payload. The server truncates the payload."""
     payload = _event.payload
-    query = select(_event.content_type, _event.headers, func.length(payload), func.substr(payload, 1, max_bytes))
+    query = select(_event.content_type, _event.headers, func.length(payload), func.substr(payload, 1, _PREVIEW_BYTES))
     row = connection.execute(query.where(_event.id == row_id)).first()
     if row is None:
         return None

@@ -83,7 +83,11 @@ def list_recipients(
 
 
 def _find_readers(
-    systems: Systems, resolve_broker: Callable[[], ResolvedBroker], batches: Batches, listed_names: Collection[str], gaps: list[Gap]
+    systems: Systems,
+    resolve_broker: Callable[[], ResolvedBroker],
+    batches: Batches,
+    listed_names: Collection[str],
+    gaps: list[Gap],
 ) -> Mapping[str, _Reader]:
     """Return the consumers that read one of the destinations, and those whose sources are unknown."""
     readers = {name: _Reader() for name in listed_names}

@@ -47,7 +47,9 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
                 source=consumer.source,
                 name=consumer.name,
             )
-    if names := _join(consumer.name for consumer in facts.consumers if consumer.has_only_failed and not consumer.parked):
+    if names := _join(
+        consumer.name for consumer in facts.consumers if consumer.has_only_failed and not consumer.parked
+    ):
         yield gettext("whether the handlers of {names} work: they have only failed in the last hour", names=names)
     if facts.forced_prune:
         yield gettext(

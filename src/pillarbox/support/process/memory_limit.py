@@ -27,13 +27,9 @@ _MEMORY_PER_BUFFERED_BYTE: Final = 16
 """A buffer may use 1/16 of the limit, because each payload is also copied into rows, network frames and objects."""
 
 
-def cap_to_memory_limit(size: int, limit: int | None = None) -> int:
-    """Cap a buffer size in bytes at one sixteenth of ``limit``, which defaults to this process's memory limit.
-
-    >>> cap_to_memory_limit(64 << 20, limit=256 << 20) == 16 << 20
-    True
-    """
-    return min(size, (limit or memory_limit()) // _MEMORY_PER_BUFFERED_BYTE)
+def cap_to_memory_limit(size: int) -> int:
+    """Cap a buffer size in bytes at one sixteenth of this process's memory limit."""
+    return min(size, memory_limit() // _MEMORY_PER_BUFFERED_BYTE)
 
 
 def memory_limit() -> int:
