@@ -11,9 +11,9 @@ import pytest
 from rich.console import ConsoleDimensions
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, install, relay_for
+from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.ops.queries.failures import Failures, Owner
-from pillarbox.ops.queries.relay_failures import FailureFilter
 from pillarbox.ops.repair.plan import make_plan
 from pillarbox.support.config import Config
 from pillarbox.wiring.databases import open_tables

@@ -12,7 +12,7 @@ from confluent_kafka.admin import AdminClient
 from sqlalchemy.orm import Session
 
 from pillarbox import Inbox
-from pillarbox.ops.queries import events
+from pillarbox.db.queries import events
 from pillarbox.ops.queries import inbox as inbox_sql
 from pillarbox.ops.search.reconcile import Scope, reconcile
 from pillarbox.ops.search.wiring import open_systems

@@ -11,9 +11,9 @@ from docs_build.docstrings import fence_examples, link_references
 from docs_build.reference import GENERATORS, settings
 from docs_build.reference.descriptions import MissingDescriptionError
 from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.db.queries.states import STATE_NAMES
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
 from pillarbox.ops.doctor.runner import CHECKS
-from pillarbox.ops.queries.states import STATE_NAMES
 from pillarbox.ops.status.diagnose import runbooks
 from pillarbox.ops.telemetry.metrics import metric_names
 from pillarbox.support.config import FLAGS, environment_variable, setting_keys

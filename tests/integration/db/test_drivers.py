@@ -6,10 +6,10 @@ from types import ModuleType
 import pytest
 from sqlalchemy import make_url
 
+from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.core.relay.store import SettleResult
 from pillarbox.events.destination import Destination
 from pillarbox.ops.queries.facts import count_deliveries
-from pillarbox.ops.queries.relay_failures import FailureFilter
 from pillarbox_lab.conformance.store_harness import event, park
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay.dead_letters import replay_matching

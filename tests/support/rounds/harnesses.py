@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 from sqlalchemy import Connection, Engine, create_engine
 
 from pillarbox.core.outbox.sql import insert
+from pillarbox.core.relay.repair.sql import replay
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import OrderingKey, Store
 from pillarbox.db.connections.engines import relay_engine
@@ -18,7 +19,6 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
-from pillarbox.ops.repair.sql import replay
 from pillarbox_lab.memory_store.outbox import NEVER, MemoryOutbox, MemoryTransaction
 from pillarbox_lab.memory_store.store import MemoryStore
 

@@ -12,11 +12,11 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.core.relay.repair.failures import FailureFilter, iter_failed_rows
+from pillarbox.core.relay.repair.sql import replay
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.destination import Destination
-from pillarbox.ops.queries.relay_failures import FailureFilter, iter_failed_rows
-from pillarbox.ops.repair.sql import replay
 from pillarbox_lab.soak.queries import ProgressMonitor
 from pillarbox_lab.soak.roles import create_application_engine, device_names, make_transaction_writer
 from pillarbox_lab.soak.supervisor import Supervisor

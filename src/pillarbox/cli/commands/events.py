@@ -52,7 +52,7 @@ def redirect(
     This includes scheduled events and dead letters. They keep their IDs, routing keys and order. Correct the
     application first, because events that it adds later are not redirected. Relays can keep running.
     """
-    from pillarbox.ops.repair.redirect import Redirect
+    from pillarbox.core.relay.repair.redirect import Redirect
     from pillarbox.wiring.databases import open_tables
 
     request = Redirect(old, new, by, reason)
@@ -92,7 +92,7 @@ def cancel(
     The exit code is 0 only if the event will never be published. All configured outboxes are searched.
     """
     from pillarbox.core.outbox import CancelResult
-    from pillarbox.ops.repair import sql as repair_sql
+    from pillarbox.ops.repair import scheduled
     from pillarbox.ops.search.find import parse_event_id
     from pillarbox.wiring.databases import open_tables
 
@@ -100,7 +100,7 @@ def cancel(
 
     def cancel_in(config: Config) -> Result:
         with open_tables(config) as transactions:
-            result = transactions.write(partial(repair_sql.cancel, event_id=event_id, by=by, reason=reason))
+            result = transactions.write(partial(scheduled.cancel, event_id=event_id, by=by, reason=reason))
         message, code = _CANCEL_MESSAGES[result].format(event_id=event_id), ExitCode.OK if result else ExitCode.FAILED
         return Result({"result": result.value}, lambda: message, code, empty=result is CancelResult.NOT_FOUND)
 

@@ -1,4 +1,7 @@
-"""Read and write ``pillarbox_state``, the single row in which relays and pruners keep their shared state."""
+"""Read and write ``pillarbox_state``, the single row in which relays and pruners keep their shared state.
+
+`read_mode` reads the part of that state that writers also need, which is in ``pillarbox_meta``.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from sqlalchemy import Connection, select
 
 from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.schema import outbox_state
+from pillarbox.db.schema import outbox_meta, outbox_state
 
 
 class ScheduledRun(NamedTuple):
@@ -17,6 +20,11 @@ class ScheduledRun(NamedTuple):
 
     ended_at: datetime
     interval: float
+
+
+def read_mode(connection: Connection) -> str:
+    """Return the mode from `pillarbox.db.modes`, which says whether relays or Debezium publish."""
+    return str(connection.scalar(select(outbox_meta.c.mode)))
 
 
 def read_state(connection: Connection, *names: str) -> tuple[Any, ...] | None:

@@ -19,18 +19,17 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries.deliveries import read_deliveries
+from pillarbox.db.queries.events import get_by_event_ids
 from pillarbox.errors import PillarboxError
 from pillarbox.ops.dashboard import previews
 from pillarbox.ops.dashboard.http import NOT_FOUND, Fields, HttpError
 from pillarbox.ops.dashboard.sources import Sources
-from pillarbox.ops.queries.deliveries import read_deliveries
-from pillarbox.ops.queries.events import get_by_event_ids
 from pillarbox.ops.queries.failure_groups import EXAMPLES_PER_GROUP
-from pillarbox.ops.queries.relay_failures import FailureFilter
 from pillarbox.ops.queries.systems import InboxAccess
-from pillarbox.ops.repair import actions, effects, requeue
-from pillarbox.ops.repair import sql as repair_sql
+from pillarbox.ops.repair import actions, effects, requeue, scheduled
 from pillarbox.ops.repair.actions import ConsumerSnapshot, FailureSnapshot, RelayFailureSnapshot
 from pillarbox.ops.search.find import parse_event_id
 from pillarbox.ops.status.diagnose import MANUALLY_CLOSED_CAUSES
@@ -218,7 +217,7 @@ def _preview_scheduled(sources: Sources, query: Fields) -> Preview:
 
 
 def _cancel(sources: Sources, submission: Submission) -> Outcome:
-    cancel = partial(repair_sql.cancel, event_id=submission.data, by=submission.by, reason=submission.reason)
+    cancel = partial(scheduled.cancel, event_id=submission.data, by=submission.by, reason=submission.reason)
     return Outcome(1) if sources.transactions.write(cancel) else Outcome(0, "too_late")
 
 

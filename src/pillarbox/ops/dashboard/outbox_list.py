@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 
+from pillarbox.db.queries.events import EventFilter
 from pillarbox.errors import InvalidEventIdError, PillarboxError
 from pillarbox.ops.dashboard.cache import CachedQuery
 from pillarbox.ops.dashboard.http import NOT_FOUND, Fields, HttpError, Request, Response
 from pillarbox.ops.dashboard.options import DashboardOptions
 from pillarbox.ops.dashboard.rendering import static_files
 from pillarbox.ops.dashboard.site import Site
-from pillarbox.ops.queries.events import EventFilter
 from pillarbox.ops.search.find import parse_event_id
 from pillarbox.ops.status.monitor import Status
 from pillarbox.ops.status.outboxes import OutboxHealth, sort_worst_first

@@ -10,15 +10,18 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.core.relay.repair.failures import FailureFilter, iter_failed_rows
+from pillarbox.core.relay.repair.sql import ordering_key_of
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.queries.orphans import find_known_orphans
-from pillarbox.ops.queries import consumer_failures, events, holds
-from pillarbox.ops.queries.deliveries import (
+from pillarbox.db.queries import events
+from pillarbox.db.queries.deliveries import (
     DeliveryState,
     find_orphans_in_window,
     read_deliveries,
     read_row_ids_due_next,
 )
+from pillarbox.db.queries.orphans import find_known_orphans
+from pillarbox.ops.queries import consumer_failures, holds
 from pillarbox.ops.queries.failure_groups import (
     FailureGroups,
     FailureSummary,
@@ -27,9 +30,7 @@ from pillarbox.ops.queries.failure_groups import (
     group_by_reason,
     reason_id,
 )
-from pillarbox.ops.queries.relay_failures import FailureFilter, iter_failed_rows
 from pillarbox.ops.repair.actions import ConsumerSnapshot, FailureSnapshot, RelayFailureSnapshot
-from pillarbox.ops.repair.sql import ordering_key_of
 
 MAX_DELIVERIES: Final = 2_000
 MAX_HELD_COUNTED: Final = 10_000

@@ -14,13 +14,13 @@ from typing import Any, Final
 
 from pydantic_core import from_json
 
+from pillarbox.db.queries.deliveries import ConsumerState, DeliveryState
+from pillarbox.db.queries.events import EventContent
 from pillarbox.ops.dashboard.audit import AuditEntry
 from pillarbox.ops.dashboard.options import DashboardOptions, User
 from pillarbox.ops.dashboard.previews import ConsumerReasons, FailurePreview
 from pillarbox.ops.queries import parked_health
 from pillarbox.ops.queries.consumer_health import ParkedFacts
-from pillarbox.ops.queries.deliveries import ConsumerState, DeliveryState
-from pillarbox.ops.queries.events import EventContent
 from pillarbox.ops.queries.failure_groups import ConsumerMatches, FailureGroup, FailureSummary
 from pillarbox.ops.queries.holds import HeldKey
 from pillarbox.ops.queries.inbox import EffectRow

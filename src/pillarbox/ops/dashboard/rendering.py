@@ -14,6 +14,7 @@ from markdown_it import MarkdownIt
 from markupsafe import Markup, escape
 
 from pillarbox.core.retention.inbox_pruner import OLD_EVENT_DAYS
+from pillarbox.db.queries.states import EventState
 from pillarbox.errors import InvalidEventIdError
 from pillarbox.ops.dashboard import previews
 from pillarbox.ops.dashboard.http import Response, link
@@ -23,7 +24,6 @@ from pillarbox.ops.dashboard.redaction import make_printable, mask_json
 from pillarbox.ops.dashboard.translation import Translator
 from pillarbox.ops.queries.consumer_health import count_last_hour
 from pillarbox.ops.queries.snapshot import LATE_SECONDS
-from pillarbox.ops.queries.states import EventState
 from pillarbox.ops.search.find import parse_event_id
 from pillarbox.ops.status.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
 from pillarbox.ops.status.diagnose.relays import format_ranges, is_unresponsive

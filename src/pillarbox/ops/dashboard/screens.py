@@ -8,6 +8,9 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from pillarbox.core.relay.repair.failures import FailureFilter
+from pillarbox.db.queries.deliveries import add_consumer_states
+from pillarbox.db.queries.events import EventFilter
 from pillarbox.errors import InvalidEventIdError
 from pillarbox.ops.dashboard import audit, holds, overview, previews
 from pillarbox.ops.dashboard.cache import SHORT_WAIT_SECONDS, CachedQuery, QueryResult
@@ -15,9 +18,6 @@ from pillarbox.ops.dashboard.http import BAD_REQUEST, NOT_FOUND, Fields, HttpErr
 from pillarbox.ops.dashboard.pipeline import build_pipeline
 from pillarbox.ops.dashboard.sources import Sources
 from pillarbox.ops.queries import failure_groups
-from pillarbox.ops.queries.deliveries import add_consumer_states
-from pillarbox.ops.queries.events import EventFilter
-from pillarbox.ops.queries.relay_failures import FailureFilter
 from pillarbox.ops.search.find import parse_event_id
 from pillarbox.ops.status import coverage
 from pillarbox.ops.status.diagnose import runbooks

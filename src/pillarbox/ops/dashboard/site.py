@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.db.queries import audit_log
+from pillarbox.db.queries.events import EventFilter
 from pillarbox.errors import BrokerError, DatabaseError, InvalidEventIdError, PillarboxError
 from pillarbox.ops.dashboard import audit
 from pillarbox.ops.dashboard.actions import ACTIONS, Outcome, Submission
@@ -34,7 +35,6 @@ from pillarbox.ops.dashboard.rendering import static_files
 from pillarbox.ops.dashboard.screens import SCREENS
 from pillarbox.ops.dashboard.sources import Sources
 from pillarbox.ops.dashboard.translation import preferred_language
-from pillarbox.ops.queries.events import EventFilter
 from pillarbox.ops.search.find import parse_event_id
 from pillarbox.ops.status.diagnose import group_related
 from pillarbox.support.config import Config

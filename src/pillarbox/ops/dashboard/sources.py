@@ -13,14 +13,14 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection
 
 from pillarbox.db.inspection import check_schema, is_inbox_only
+from pillarbox.db.queries.deliveries import ConsumerState
+from pillarbox.db.queries.events import EventFilter
 from pillarbox.errors import DeadlineExceededError
 from pillarbox.ops import doctor
 from pillarbox.ops.dashboard import audit, consumers
 from pillarbox.ops.dashboard.cache import WAIT_SECONDS, CachedQuery, QueryCache
 from pillarbox.ops.dashboard.options import DashboardOptions
 from pillarbox.ops.queries.consumer_states import read_consumer_states
-from pillarbox.ops.queries.deliveries import ConsumerState
-from pillarbox.ops.queries.events import EventFilter
 from pillarbox.ops.queries.failure_groups import ConsumerMatches, search_consumers
 from pillarbox.ops.queries.systems import InboxAccess, Systems
 from pillarbox.ops.search.find import SearchResult, find

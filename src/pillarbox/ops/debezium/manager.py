@@ -15,6 +15,7 @@ from sqlalchemy import Connection, Engine
 
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.brokers.resolved import ResolvedBroker
+from pillarbox.core.relay.sql.debezium import IS_UNCONFIRMED, read_connector, use_connector, use_relays
 from pillarbox.db import clock
 from pillarbox.db.connections.tls import read_connection_tls
 from pillarbox.db.connections.transactions import Transactions
@@ -42,7 +43,6 @@ from pillarbox.ops.debezium.databases import CapturedTable, ConnectorLog, Offset
 from pillarbox.ops.debezium.mysql import Mariadb, Mysql
 from pillarbox.ops.debezium.postgres import Postgres
 from pillarbox.ops.debezium.settings import ConnectorOptions, connector_name, connector_settings, required_settings
-from pillarbox.ops.debezium.switching import read_connector, use_connector, use_relays
 
 SWITCH_TIMEOUT: Final = 60.0
 """Seconds for which the switch to Debezium waits for open transactions."""
@@ -57,7 +57,7 @@ def locate_table(connection: Connection) -> CapturedTable:
         raise InvalidUrlError(f"Debezium cannot read {server}.", fix="Run `pillarbox relay` instead.")
     ((database, schema),) = fetch(connection, kind.location_query)
     prefix = f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{naming.qualifier}"
-    snapshot = add_prefix(f"SELECT e.* FROM pillarbox_event e WHERE {receipts.IS_UNCONFIRMED} ORDER BY e.id", prefix)
+    snapshot = add_prefix(f"SELECT e.* FROM pillarbox_event e WHERE {IS_UNCONFIRMED} ORDER BY e.id", prefix)
     return CapturedTable(
         kind, database, schema, naming.name("pillarbox_event"), snapshot, read_connection_tls(connection)
     )

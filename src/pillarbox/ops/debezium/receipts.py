@@ -7,7 +7,6 @@ transaction log or that it cannot decode. The receipt replaces the ready row, as
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -18,21 +17,13 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import StoredRecord, TopicReader
+from pillarbox.core.relay.sql.debezium import IS_UNCONFIRMED, insert_receipts, lock_connector
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.dialects.base import KeyIndex
 from pillarbox.db.queries import incidents
-from pillarbox.db.queries.event_rows import delete_rows, read_highest_id, read_partition_count
+from pillarbox.db.queries.event_rows import read_highest_id, read_partition_count
 from pillarbox.db.raw_sql import chunked, fetch
-from pillarbox.errors import PublisherMismatchError, SourceMissingError
-from pillarbox.ops.debezium.switching import read_connector
-
-IS_UNCONFIRMED: Final = (
-    "NOT EXISTS (SELECT 1 FROM pillarbox_receipt r WHERE r.id = e.id)"
-    " AND NOT EXISTS (SELECT 1 FROM pillarbox_parked p"
-    " WHERE p.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED', 'CANCELED') AND p.id = e.id)"
-)
-"""The SQL condition that event ``e`` has neither a receipt nor a parked row."""
+from pillarbox.errors import SourceMissingError
 
 CLOCK_SKEW: Final = timedelta(minutes=2)
 """Topics are searched by time. The clock of a Kafka Connect worker may be behind the database's clock by this much."""
@@ -41,8 +32,6 @@ MAX_MISSING: Final = 10_000
 """How many of the events that Kafka does not have are listed at once."""
 
 _PAGE_SIZE: Final = 2_000
-_READY: Final = KeyIndex("pillarbox_ready", ("partition_no", "id", "destination_no"))
-_VALID_EVENT_ID: Final = re.compile(r"[!-~]{1,36}")
 
 
 class UnconfirmedEvent(NamedTuple):
@@ -66,7 +55,7 @@ class SkippedEvents:
 def write_receipts(transactions: Transactions, reader: TopicReader) -> int:
     """Replace the ready row of each event that is in Kafka with a receipt. Return the number of new receipts."""
     return sum(
-        transactions.write(partial(_insert_receipts, topic=topic, records=records))
+        transactions.write(partial(insert_receipts, topic=topic, records=records))
         for topic, records in _read_topics(reader, _iterate_unconfirmed(transactions))
     )
 
@@ -80,7 +69,7 @@ def list_unconfirmed(transactions: Transactions, highest_id: int) -> set[int]:
 
 def record_skipped(connection: Connection, row_ids: Collection[int]) -> SkippedEvents | None:
     """Record which of these events are still unconfirmed, for `pillarbox status` and `pillarbox debezium check`."""
-    _lock_connector(connection)
+    lock_connector(connection)
     kind, ids = incidents.DEBEZIUM_SKIPPED, []
     for chunk in chunked(sorted(row_ids), _PAGE_SIZE):
         ids += [event.id for event in _read_unconfirmed(connection, f"e.id IN ({', '.join(map(str, chunk))})")]
@@ -156,49 +145,3 @@ def _read_topics(
             offsets = {}  # The caller reports all events of this topic as missing.
         for records in reader.read(topic, offsets) if offsets else ():
             yield topic, records
-
-
-def _insert_receipts(connection: Connection, topic: str, records: Sequence[StoredRecord]) -> int:
-    """Insert a receipt for each unconfirmed event that is in ``records``. Return their number."""
-    _lock_connector(connection)
-    # Records from other producers may have invalid event IDs. Ignore those IDs, because the database may be unable to
-    # compare them with an ASCII column.
-    by_id = {record.event_id: record for record in reversed(records) if _VALID_EVENT_ID.fullmatch(record.event_id)}
-    if not by_id:
-        return 0
-    rows = fetch(
-        connection,
-        "SELECT e.id, e.event_id, e.destination FROM pillarbox_event e"
-        f" WHERE e.event_id IN ({', '.join(['%s'] * len(by_id))}) AND {IS_UNCONFIRMED}",
-        tuple(by_id),
-    )
-    matches = {row_id: by_id[event_id] for row_id, event_id, destination in rows if destination == topic}
-    if not matches:
-        return 0
-    # Delete by primary key. With a list of IDs, MySQL may scan the table and wait for the rows of open transactions.
-    ready_keys = fetch(
-        connection,
-        "SELECT partition_no, id, destination_no FROM pillarbox_ready"
-        f" WHERE partition_no IN ({', '.join(map(str, range(read_partition_count(connection))))})"
-        f" AND destination_no = 0 AND id IN ({', '.join(map(str, matches))})",
-    )
-    delete_rows(connection, _READY, sorted(map(tuple, ready_keys)))
-    values = ", ".join(
-        f"({row_id:d}, 0, {clock.now(connection)}, 'debezium', 0, {record.partition:d}, {record.offset:d})"
-        for row_id, record in sorted(matches.items())
-    )
-    connection.exec_driver_sql(
-        "INSERT INTO pillarbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
-        f" VALUES {values}"
-    )
-    return len(matches)
-
-
-def _lock_connector(connection: Connection) -> None:
-    """Keep the outbox from being switched back to relays until the transaction ends. Fail if it already was."""
-    fetch(connection, "SELECT 1 FROM pillarbox_state FOR UPDATE")
-    if read_connector(connection) is None:
-        raise PublisherMismatchError(
-            "The outbox was switched back to relays in the meantime.",
-            fix="No action is needed. The relays publish the remaining events.",
-        )

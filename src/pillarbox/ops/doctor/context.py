@@ -22,6 +22,7 @@ from pillarbox.db.errors import require_sqlite_file, translate_error
 from pillarbox.db.inspection import Capabilities, check_schema, detect_capabilities, is_inbox_only
 from pillarbox.db.migrations.revision import refuse_outdated_tables
 from pillarbox.db.naming import naming_of
+from pillarbox.db.queries.outbox_state import read_mode
 from pillarbox.errors import (
     AccessDeniedError,
     BrokerError,
@@ -34,7 +35,6 @@ from pillarbox.errors import (
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.ops.doctor.report import Evidence, Verdict
 from pillarbox.ops.doctor.sql import server, tables
-from pillarbox.ops.queries.facts import read_mode
 from pillarbox.ops.status.monitor import Monitor, Status, name_inbox_part
 from pillarbox.support.config import Config
 from pillarbox.wiring.brokers import resolve_broker

@@ -15,19 +15,19 @@ from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, type_
 from sqlalchemy.types import NullType
 
 from pillarbox.core.inbox import parking
+from pillarbox.core.relay.repair.failures import FAILED_STATES, PAGE_SIZE, FailureFilter
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import with_index
 from pillarbox.db.inspection import has_table
+from pillarbox.db.queries.events import EventFilter, RepairRecord
 from pillarbox.db.raw_sql import chunked, encode_json
 from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_repair
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.ids import derived_id_prefix
 from pillarbox.events.message import CONTENT_TYPE, ORIGINAL_ID
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.ops.queries.events import EventFilter, RepairRecord
 from pillarbox.ops.queries.holds import HeldKey
 from pillarbox.ops.queries.inbox import HOLD_CONSUMER
-from pillarbox.ops.queries.relay_failures import FAILED_STATES, PAGE_SIZE, FailureFilter
 
 _parked: Final = inbox_parked.c
 _hold: Final = inbox_hold.c

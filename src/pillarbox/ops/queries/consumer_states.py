@@ -11,10 +11,10 @@ from sqlalchemy import Connection, Select, literal_column, null, select, union_a
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db.dialects import with_index
 from pillarbox.db.inspection import has_table
+from pillarbox.db.queries.deliveries import ConsumerState
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import inbox_event, inbox_parked, inbox_repair
 from pillarbox.ops.queries.consumer_health import group_by_source
-from pillarbox.ops.queries.deliveries import ConsumerState
 from pillarbox.ops.queries.inbox import list_consumers_with_records
 from pillarbox.ops.queries.parked_health import select_failed_states
 

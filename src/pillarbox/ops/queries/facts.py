@@ -110,11 +110,6 @@ def count_published(connection: Connection, max_receipts: int) -> int:
     return receipts
 
 
-def read_mode(connection: Connection) -> str:
-    """Return the mode from `pillarbox.db.modes`, which says whether relays or Debezium publish."""
-    return str(connection.scalar(select(outbox_meta.c.mode)))
-
-
 def read_relays(connection: Connection) -> list[RelayFacts]:
     """Return the active relays, followed by those that stopped without deregistering, and then the standbys."""
     renewals: dict[str, dict[int, datetime]] = defaultdict(dict)

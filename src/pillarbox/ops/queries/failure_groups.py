@@ -17,21 +17,21 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, select
 
-from pillarbox.db.clock import aware
-from pillarbox.db.inspection import has_table
-from pillarbox.db.schema import inbox_parked, outbox_event
-from pillarbox.errors import FailureNotFoundError
-from pillarbox.events.message import Message
-from pillarbox.ops.queries import consumer_failures
-from pillarbox.ops.queries.consumer_failures import ConsumerFailureRow, ParkedMessage
-from pillarbox.ops.queries.events import EventFilter, RepairRecord, read_repairs
-from pillarbox.ops.queries.relay_failures import (
+from pillarbox.core.relay.repair.failures import (
     FailureFilter,
     FailureRow,
     count_held,
     iter_failed_rows,
     read_failed_or_discarded,
 )
+from pillarbox.db.clock import aware
+from pillarbox.db.inspection import has_table
+from pillarbox.db.queries.events import EventFilter, RepairRecord, read_repairs
+from pillarbox.db.schema import inbox_parked, outbox_event
+from pillarbox.errors import FailureNotFoundError
+from pillarbox.events.message import Message
+from pillarbox.ops.queries import consumer_failures
+from pillarbox.ops.queries.consumer_failures import ConsumerFailureRow, ParkedMessage
 
 Selection = FailureFilter | Sequence[str]
 """A filter, or event IDs."""

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import FailureNotFoundError
 from pillarbox.ops.queries import failure_groups
 from pillarbox.ops.queries.failure_groups import FailureDetails, FailureGroups, FailureSummary, Selection
-from pillarbox.ops.queries.relay_failures import FailureFilter
 
 
 class Owner(NamedTuple):

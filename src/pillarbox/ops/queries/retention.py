@@ -13,10 +13,10 @@ from pillarbox.core.retention.inbox_selection import AFTER_BUSINESS_KEYS, iter_c
 from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.db import clock
 from pillarbox.db.inspection import has_table
+from pillarbox.db.queries.events import in_list
 from pillarbox.db.queries.outbox_state import read_state
 from pillarbox.db.raw_sql import chunked, execute
 from pillarbox.db.schema import outbox_event
-from pillarbox.ops.queries.events import in_list
 from pillarbox.ops.queries.snapshot import RetentionFacts
 from pillarbox.support.config.models import INBOX_RETENTION
 from pillarbox.support.text.wording import age as format_age

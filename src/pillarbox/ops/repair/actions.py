@@ -18,18 +18,19 @@ from typing import Final, Literal, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.core.inbox import operator_actions
+from pillarbox.core.relay.repair import failures as relay_failures
+from pillarbox.core.relay.repair import sql as repair_sql
+from pillarbox.core.relay.repair.failures import PAGE_SIZE, FailureRow
 from pillarbox.db import clock as database_clock
 from pillarbox.db.clock import aware
 from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries.deliveries import read_deliveries
+from pillarbox.db.queries.events import get_by_row_ids
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.ops.queries import consumer_failures, consumer_states, relay_failures
+from pillarbox.ops.queries import consumer_failures, consumer_states
 from pillarbox.ops.queries.consumer_failures import ConsumerFailureRow
-from pillarbox.ops.queries.deliveries import read_deliveries
-from pillarbox.ops.queries.events import get_by_row_ids
 from pillarbox.ops.queries.failure_groups import FailureSummary, Grouper, Selection, from_outbox_row, from_parked_row
-from pillarbox.ops.queries.relay_failures import PAGE_SIZE, FailureRow
 from pillarbox.ops.queries.retention import count_old_events
-from pillarbox.ops.repair import sql as repair_sql
 from pillarbox.support.process.clock import Clock, SystemClock
 
 Action = Literal["replay", "discard", "release"]

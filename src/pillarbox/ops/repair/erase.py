@@ -15,13 +15,18 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, Table, case, select, update
 
 from pillarbox.core.inbox import operator_actions
+from pillarbox.core.relay.repair import sql as repair_sql
+from pillarbox.core.relay.repair.unsent import read_queued, remove_queued, replace_errors
 from pillarbox.db import modes
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.inspection import has_table
+from pillarbox.db.queries import events
 from pillarbox.db.queries.audit_log import Action
-from pillarbox.db.queries.backlog import PARKED_STATES
+from pillarbox.db.queries.deliveries import DeliveryState, read_deliveries
 from pillarbox.db.queries.event_rows import ERASED_CONTENT_TYPE, read_partition_count
+from pillarbox.db.queries.events import EventFilter, EventRow, in_list
+from pillarbox.db.queries.outbox_state import read_mode
 from pillarbox.db.raw_sql import chunked, execute
 from pillarbox.db.schema import (
     inbox_audit,
@@ -34,17 +39,9 @@ from pillarbox.db.schema import (
     outbox_attempt,
     outbox_audit,
     outbox_event,
-    outbox_hold,
-    outbox_parked,
     outbox_repair,
 )
 from pillarbox.errors import UnsentEventsError
-from pillarbox.ops.queries import events
-from pillarbox.ops.queries.deliveries import DeliveryState, read_deliveries
-from pillarbox.ops.queries.events import EventFilter, EventRow, in_list
-from pillarbox.ops.queries.facts import read_mode
-from pillarbox.ops.repair import sql as repair_sql
-from pillarbox.ops.repair.unsent import read_queued, remove_queued
 from pillarbox.support.text.wording import counted
 
 ERASED: Final = "(erased)"
@@ -198,10 +195,7 @@ class Erasure:
         row_ids = [event.id for event in batch]
         if self._read_unsent(connection, batch) or read_queued(connection, row_ids):
             remove_queued(connection, row_ids)
-        is_head = in_list(outbox_hold.c.head_id, row_ids)
-        connection.execute(update(outbox_hold).where(is_head).values(reason=ERASED))
-        is_parked = outbox_parked.c.state.in_(PARKED_STATES) & in_list(outbox_parked.c.id, row_ids)
-        connection.execute(update(outbox_parked).where(is_parked, outbox_parked.c.error != "").values(error=ERASED))
+        replace_errors(connection, row_ids, ERASED)
         connection.execute(update(outbox_event).where(in_list(outbox_event.c.id, row_ids)).values(_EMPTY_EVENT))
         # The events are locked now, so `requeue` cannot queue them any more. It may have done so just before.
         if unsent := self._read_unsent(connection, batch):

@@ -11,17 +11,19 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.core.relay.repair import failures as relay_failures
+from pillarbox.core.relay.repair import sql as repair_sql
+from pillarbox.core.relay.repair import unsent
+from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries.deliveries import read_deliveries
+from pillarbox.db.queries.events import get_by_event_ids
+from pillarbox.db.queries.states import STATE_NAMES
 from pillarbox.db.raw_sql import chunked
-from pillarbox.ops.queries import consumer_failures, relay_failures
-from pillarbox.ops.queries.deliveries import read_deliveries
-from pillarbox.ops.queries.events import get_by_event_ids
+from pillarbox.ops.queries import consumer_failures
 from pillarbox.ops.queries.failure_groups import FailureGroups, FailureSummary, Selection
 from pillarbox.ops.queries.failures import Failures, Owner
-from pillarbox.ops.queries.relay_failures import FailureFilter
-from pillarbox.ops.queries.states import STATE_NAMES
-from pillarbox.ops.repair import actions, requeue, unsent
-from pillarbox.ops.repair import sql as repair_sql
+from pillarbox.ops.repair import actions, requeue
 from pillarbox.ops.repair.actions import Action, FailureSnapshot, Unfinished
 from pillarbox.ops.search.find import TimeOrAge, resolve_time
 

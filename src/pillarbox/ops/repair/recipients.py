@@ -14,10 +14,10 @@ from pillarbox.brokers.registry import find_adapter
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db import clock
+from pillarbox.db.queries.deliveries import DeliveryState
 from pillarbox.db.raw_sql import chunked
 from pillarbox.ops.queries import inbox
 from pillarbox.ops.queries.consumer_health import ConsumerFacts
-from pillarbox.ops.queries.deliveries import DeliveryState
 from pillarbox.ops.queries.snapshot import Facts
 from pillarbox.ops.queries.systems import BROKER, Gap, InboxAccess, Systems, record_failure
 from pillarbox.ops.repair.requeue import Batches

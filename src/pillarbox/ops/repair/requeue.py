@@ -10,12 +10,12 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.core.relay.repair.sql import check_operator_name, requeue_deliveries
 from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries import events
+from pillarbox.db.queries.deliveries import DeliveryState, find_orphans_in_window, read_deliveries
 from pillarbox.db.raw_sql import chunked
-from pillarbox.ops.queries import events
-from pillarbox.ops.queries.deliveries import DeliveryState, find_orphans_in_window, read_deliveries
 from pillarbox.ops.queries.retention import count_old_events
-from pillarbox.ops.repair.sql import check_operator_name, requeue_deliveries
 from pillarbox.ops.search.reconcile.discrepancies import Discrepancy, DiscrepancyKind
 
 _BATCH_SIZE: Final = 200

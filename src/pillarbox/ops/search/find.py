@@ -14,11 +14,11 @@ from sqlalchemy import Connection
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.inspection import is_inbox_only
+from pillarbox.db.queries import events
+from pillarbox.db.queries.deliveries import DeliveryState, add_consumer_states, read_deliveries
+from pillarbox.db.queries.events import EventFilter
 from pillarbox.errors import ConfigError, DatabaseError, InvalidEventIdError
-from pillarbox.ops.queries import events
 from pillarbox.ops.queries.consumer_states import read_consumer_states
-from pillarbox.ops.queries.deliveries import DeliveryState, add_consumer_states, read_deliveries
-from pillarbox.ops.queries.events import EventFilter
 from pillarbox.ops.queries.failure_groups import FailureSummary, search_consumers
 from pillarbox.ops.queries.failures import Failures
 

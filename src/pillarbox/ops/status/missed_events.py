@@ -16,12 +16,12 @@ from typing import Any, Final
 from sqlalchemy import Connection
 
 from pillarbox.core.retention.inbox_pruner import REDELIVERY_WINDOW
+from pillarbox.db.queries.deliveries import read_deliveries
 from pillarbox.db.queries.event_rows import read_highest_id
+from pillarbox.db.queries.events import EventRow, get_by_row_ids
 from pillarbox.events.destination import Destination
 from pillarbox.ops.queries import inbox
 from pillarbox.ops.queries.consumer_health import GRACE_SECONDS, ConsumerFacts
-from pillarbox.ops.queries.deliveries import read_deliveries
-from pillarbox.ops.queries.events import EventRow, get_by_row_ids
 from pillarbox.ops.queries.snapshot import Facts, MissedEvents
 
 # The newest 128 events, and fewer and fewer of the 160,000 before them.

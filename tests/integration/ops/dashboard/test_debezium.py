@@ -2,7 +2,7 @@
 
 import pytest
 
-from pillarbox.ops.debezium.switching import use_connector
+from pillarbox.core.relay.sql.debezium import use_connector
 from tests.support.ops.dashboard import SCREENS, DashboardHarness
 
 

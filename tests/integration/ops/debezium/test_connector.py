@@ -10,9 +10,9 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from sqlalchemy import create_engine
 
 from pillarbox import Event, Outbox, relay_for
+from pillarbox.core.relay.sql.debezium import use_connector
 from pillarbox.errors import UnsupportedWithDebeziumError
 from pillarbox.ops.debezium import manager
-from pillarbox.ops.debezium.switching import use_connector
 from services.own_connect import delete_topics_of
 from services.own_mysql import own_mysql
 from services.own_postgres import own_postgres

@@ -11,9 +11,13 @@ from sqlalchemy import Engine, update
 
 from pillarbox import Event, Outbox
 from pillarbox.brokers.kafka.reader import KafkaTopicReader
+from pillarbox.core.relay.repair.sql import requeue_deliveries
+from pillarbox.core.relay.sql.debezium import use_connector, use_relays
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.migrations.install import install
+from pillarbox.db.queries.deliveries import read_deliveries
+from pillarbox.db.queries.events import get_by_row_ids
 from pillarbox.db.schema import outbox_event
 from pillarbox.errors import PublisherMismatchError, UnsupportedWithDebeziumError
 from pillarbox.ops.debezium import manager
@@ -26,10 +30,6 @@ from pillarbox.ops.debezium.receipts import (
     sample_overdue_events,
     write_receipts,
 )
-from pillarbox.ops.debezium.switching import use_connector, use_relays
-from pillarbox.ops.queries.deliveries import read_deliveries
-from pillarbox.ops.queries.events import get_by_row_ids
-from pillarbox.ops.repair.sql import requeue_deliveries
 from services.access import bootstrap_of
 from services.waiting import wait_until
 from tests.support.cli.processes import Inline

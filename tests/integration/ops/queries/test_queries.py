@@ -8,21 +8,22 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import install
+from pillarbox.core.relay.repair.failures import FailureFilter, iter_failed_rows
+from pillarbox.core.relay.repair.sql import replay_rows
 from pillarbox.core.relay.store import FailureCause
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries import events
+from pillarbox.db.queries.deliveries import read_deliveries
+from pillarbox.db.queries.events import EventFilter
 from pillarbox.events.destination import Destination
 from pillarbox.ops.dashboard import holds
-from pillarbox.ops.queries import events, failure_groups
+from pillarbox.ops.queries import failure_groups
 from pillarbox.ops.queries import inbox as inbox_sql
-from pillarbox.ops.queries.deliveries import read_deliveries
-from pillarbox.ops.queries.events import EventFilter
 from pillarbox.ops.queries.failures import Failures, Owner
-from pillarbox.ops.queries.relay_failures import FailureFilter, iter_failed_rows
 from pillarbox.ops.queries.systems import InboxAccess, OutboxAccess, Systems
 from pillarbox.ops.repair import actions, requeue
 from pillarbox.ops.repair.plan import make_plan
-from pillarbox.ops.repair.sql import replay_rows
 from pillarbox.ops.search.find import find
 from pillarbox.ops.search.reconcile import Scope, reconcile
 from pillarbox.ops.search.trace import trace

@@ -3,10 +3,10 @@
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.core.relay.repair import redirect
+from pillarbox.core.relay.repair.redirect import Redirect
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.dashboard import audit
-from pillarbox.ops.repair import redirect
-from pillarbox.ops.repair.redirect import Redirect
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox_lab.conformance.store_harness import hold_on, park
 from services.waiting import wait_until

@@ -8,12 +8,12 @@ from typing import Protocol
 import pytest
 
 from pillarbox.core.outbox.sql import insert
+from pillarbox.core.relay.repair.sql import replay
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Store
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
-from pillarbox.ops.repair.sql import replay
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, ordering_key_of, park
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore

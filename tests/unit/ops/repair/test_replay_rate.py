@@ -8,10 +8,10 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install
+from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import relay_engine
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.queries.relay_failures import FailureFilter
 from pillarbox.ops.repair.actions import BATCH_SIZE, apply, take_snapshot
 from pillarbox_lab.conformance.store_harness import ManualRelay, park
 

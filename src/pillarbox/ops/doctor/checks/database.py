@@ -11,6 +11,7 @@ from sqlalchemy import Connection
 
 from pillarbox.db import clock, modes
 from pillarbox.db.inspection import check_id_allocation, has_table, is_multi_primary, read_sequence
+from pillarbox.db.queries.outbox_state import read_mode
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.errors import UnorderedIdsError
 from pillarbox.ops.doctor.checks import built_in, check, failed, passed, unknown, warned
@@ -18,7 +19,6 @@ from pillarbox.ops.doctor.connection_estimate import estimate_for_consumers, est
 from pillarbox.ops.doctor.context import CannotCheckError, CheckContext, Database, NotApplicableError
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.ops.doctor.sql import server, tables
-from pillarbox.ops.queries.facts import read_mode
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.wording import age, counted
 

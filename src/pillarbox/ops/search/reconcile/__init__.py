@@ -18,8 +18,8 @@ from typing import BinaryIO, Final
 
 from pillarbox.db import clock
 from pillarbox.db.inspection import check_schema
+from pillarbox.db.queries import events
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, InvalidFileError
-from pillarbox.ops.queries import events
 from pillarbox.ops.queries.systems import Gap, OutboxAccess, Systems, record_failure
 from pillarbox.ops.search.find import resolve_time
 from pillarbox.ops.search.reconcile.classify import (

@@ -24,13 +24,14 @@ from pillarbox.brokers.consuming import TopicReader
 from pillarbox.core.inbox import event_types, heartbeats
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries import events
 from pillarbox.db.queries.audit_log import read_responses
+from pillarbox.db.queries.deliveries import DeliveryState, read_deliveries, read_oldest_published
+from pillarbox.db.queries.events import EventFilter, EventRow
+from pillarbox.db.queries.states import STATE_NAMES
 from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
-from pillarbox.ops.queries import events, inbox, parked_health
-from pillarbox.ops.queries.deliveries import DeliveryState, read_deliveries, read_oldest_published
-from pillarbox.ops.queries.events import EventFilter, EventRow
-from pillarbox.ops.queries.states import STATE_NAMES
+from pillarbox.ops.queries import inbox, parked_health
 from pillarbox.ops.queries.systems import (
     BROKER,
     NO_INBOX,

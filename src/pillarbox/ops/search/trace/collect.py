@@ -19,12 +19,13 @@ from pillarbox.brokers.consuming import TopicReader
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db import clock, modes
 from pillarbox.db.inspection import check_installation
-from pillarbox.ops.queries import events, inbox, parked_health
+from pillarbox.db.queries import events
+from pillarbox.db.queries.deliveries import ConsumerState, DeliveryState, add_consumer_states, read_deliveries
+from pillarbox.db.queries.events import EventFilter, EventRow
+from pillarbox.db.queries.outbox_state import read_mode
+from pillarbox.ops.queries import inbox, parked_health
 from pillarbox.ops.queries.consumer_health import group_by_source
 from pillarbox.ops.queries.consumer_states import read_consumer_states
-from pillarbox.ops.queries.deliveries import ConsumerState, DeliveryState, add_consumer_states, read_deliveries
-from pillarbox.ops.queries.events import EventFilter, EventRow
-from pillarbox.ops.queries.facts import read_mode
 from pillarbox.ops.queries.systems import (
     BROKER,
     NO_INBOX,

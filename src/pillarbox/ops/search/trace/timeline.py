@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
 
-from pillarbox.ops.queries.deliveries import DeliveryState
+from pillarbox.db.queries.deliveries import DeliveryState
+from pillarbox.db.queries.states import STATE_NAMES
 from pillarbox.ops.queries.inbox import IN_DOUBT_STATES
 from pillarbox.ops.queries.parked_health import ParkedRow
-from pillarbox.ops.queries.states import STATE_NAMES
 from pillarbox.ops.queries.systems import format_consumer_options
 from pillarbox.ops.search.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
 from pillarbox.support.text.i18n import gettext

@@ -14,19 +14,19 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, bindparam, literal, null, or_, select, text, update
 
+from pillarbox.core.relay.repair.sql import check_operator_name, write_audit_records
+from pillarbox.core.relay.repair.unsent import revoke_leases, update_parked
 from pillarbox.core.relay.store import EVERY_KEY
 from pillarbox.db import clock, modes
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of, with_index
 from pillarbox.db.queries.audit_log import Action
 from pillarbox.db.queries.event_rows import WAITING_STATES, destination_of, read_highest_id, read_partition_count
+from pillarbox.db.queries.outbox_state import read_mode
 from pillarbox.db.schema import outbox_event, outbox_hold, outbox_parked, outbox_ready
 from pillarbox.errors import ConfigError, UnsupportedWithDebeziumError
 from pillarbox.events.destination import Topic
 from pillarbox.events.partitions import hash_of
-from pillarbox.ops.queries.facts import read_mode
-from pillarbox.ops.repair.sql import check_operator_name, write_audit_records
-from pillarbox.ops.repair.unsent import revoke_leases, update_parked
 
 BATCH_SIZE: Final = 1_000
 """The most deliveries that one transaction changes. The transaction makes the partition's relay wait."""

@@ -19,12 +19,12 @@ from pillarbox.db import clock
 from pillarbox.db.dialects import with_index
 from pillarbox.db.queries.backlog import PARKED_STATES
 from pillarbox.db.queries.event_rows import find_existing_ids, read_partition_count
+from pillarbox.db.queries.events import EventRow, get_by_row_ids, in_range, read_first_event_from
+from pillarbox.db.queries.states import STATE_NAMES, EventState
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import outbox_event, outbox_parked, outbox_ready, outbox_receipt
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import PARTITIONS
-from pillarbox.ops.queries.events import EventRow, get_by_row_ids, in_range, read_first_event_from
-from pillarbox.ops.queries.states import STATE_NAMES, EventState
 
 _IDS_PER_STATEMENT: Final = 200  # Each ID is looked up in 16 partitions. With many more IDs, MySQL scans the table.
 _MAX_SPAN_PER_ID: Final = 8  # If the IDs are at most this far apart on average, query an ID range instead of a list.

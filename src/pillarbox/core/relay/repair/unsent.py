@@ -7,17 +7,18 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, bindparam, delete, insert, select, text, update
 
+from pillarbox.core.relay.repair import holds
+from pillarbox.core.relay.repair import sql as repair_sql
 from pillarbox.core.relay.sql.leases import NO_OWNER
 from pillarbox.core.relay.store import OrderingKey
 from pillarbox.db import clock, modes
+from pillarbox.db.queries.backlog import PARKED_STATES
+from pillarbox.db.queries.deliveries import read_deliveries
 from pillarbox.db.queries.event_rows import WAITING_STATES, read_partition_count
-from pillarbox.db.schema import outbox_parked, outbox_ready
+from pillarbox.db.queries.events import get_by_event_ids, get_by_row_ids, in_list
+from pillarbox.db.queries.outbox_state import read_mode
+from pillarbox.db.schema import outbox_hold, outbox_parked, outbox_ready
 from pillarbox.events.partitions import hash_of
-from pillarbox.ops.queries import holds
-from pillarbox.ops.queries.deliveries import read_deliveries
-from pillarbox.ops.queries.events import get_by_event_ids, get_by_row_ids, in_list
-from pillarbox.ops.queries.facts import read_mode
-from pillarbox.ops.repair import sql as repair_sql
 
 WAITING_TO_SEND: Final = ("PENDING", "RETRY", "HELD")
 """The states of a delivery that a relay publishes as soon as it can."""
@@ -67,6 +68,14 @@ def remove_queued(connection: Connection, row_ids: Sequence[int]) -> None:
         values = {"id": row.id, "destination_no": row.destination_no, "attempts": 0, "error": "", "error_at": now}
         connection.execute(insert(outbox_parked).values(state=state, **key._asdict(), **values))
     holds.release_by_head(connection, heads, [(key, row.id) for row, key in zip(rows, keys, strict=True)])
+
+
+def replace_errors(connection: Connection, row_ids: Sequence[int], replacement: str) -> None:
+    """Overwrite the errors in these events' holds and parked rows, because an error can quote the payload."""
+    is_head = in_list(outbox_hold.c.head_id, row_ids)
+    connection.execute(update(outbox_hold).where(is_head).values(reason=replacement))
+    is_parked = outbox_parked.c.state.in_(PARKED_STATES) & in_list(outbox_parked.c.id, row_ids)
+    connection.execute(update(outbox_parked).where(is_parked, outbox_parked.c.error != "").values(error=replacement))
 
 
 def read_queued(connection: Connection, row_ids: Collection[int]) -> Sequence[Any]:

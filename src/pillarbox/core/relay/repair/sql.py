@@ -15,12 +15,15 @@ from typing import Any, Final, Literal
 
 from sqlalchemy import Connection, bindparam, delete, insert, select, text, update
 
-from pillarbox.core.outbox.cancel import CancelResult, cancel_scheduled
-from pillarbox.core.outbox.sql.insert import ConnectionExecutor
+from pillarbox.core.relay.repair import holds
+from pillarbox.core.relay.repair.failures import PAGE_SIZE, FailureRow, iter_failed_rows
 from pillarbox.core.relay.store import OrderingKey
 from pillarbox.db import clock, modes
 from pillarbox.db.dialects import with_index
+from pillarbox.db.queries.deliveries import DeliveryState, read_deliveries
 from pillarbox.db.queries.event_rows import read_partition_count
+from pillarbox.db.queries.events import get_by_event_ids, get_by_row_ids, in_list
+from pillarbox.db.queries.outbox_state import read_mode
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import (
     outbox_event,
@@ -31,11 +34,6 @@ from pillarbox.db.schema import (
 )
 from pillarbox.errors import ConfigError, UnsupportedWithDebeziumError
 from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
-from pillarbox.ops.queries import holds
-from pillarbox.ops.queries.deliveries import DeliveryState, read_deliveries
-from pillarbox.ops.queries.events import get_by_event_ids, get_by_row_ids, in_list
-from pillarbox.ops.queries.facts import read_mode
-from pillarbox.ops.queries.relay_failures import PAGE_SIZE, FailureRow, iter_failed_rows
 
 RepairAction = Literal["replay", "retry", "discard", "release", "requeue", "redirect", "cancel"]
 
@@ -180,24 +178,6 @@ def _convert_orphans_to_dead_letters(connection: Connection, event_ids: Sequence
     ]
     if orphans:
         insert_parked(connection, orphans, read_partition_count(connection), state="DEAD")
-
-
-# Scheduled events
-
-
-def cancel(connection: Connection, event_id: str, *, by: str, reason: str) -> CancelResult:
-    """Cancel a scheduled event like `Outbox.cancel`, and record who did it."""
-    check_operator_name(by)
-    deliveries = read_deliveries(connection, get_by_event_ids(connection, [event_id]))
-    result = cancel_scheduled(ConnectionExecutor(connection), connection.dialect.name, event_id)
-    rows = [
-        {"id": event.id, "destination_no": destination_no, "attempts": 0, "cause": None, "error": "scheduled"}
-        for event, destination_no, state, *_ in deliveries
-        if state == "SCHEDULED"
-    ]
-    if result and rows:
-        write_audit_records(connection, rows, "cancel", by, reason)
-    return result
 
 
 # Orphans and lost messages

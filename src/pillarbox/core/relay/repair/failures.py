@@ -17,11 +17,11 @@ from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
 from pillarbox.core.relay.store import FailureCause, OutageCause
 from pillarbox.db.dialects import with_index
 from pillarbox.db.queries.event_rows import destination_of
+from pillarbox.db.queries.events import in_list
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_repair
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import UNORDERED, hash_of
-from pillarbox.ops.queries.events import in_list
 
 FAILED_STATES: Final = ("DEAD", "RETRY")
 PAGE_SIZE: Final = 500

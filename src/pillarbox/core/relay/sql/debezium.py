@@ -1,0 +1,105 @@
+"""Switch an outbox from the relays to Debezium or back, and record the events that Debezium has published.
+
+Applications write the same rows in both modes, and an event keeps its ready row until a relay or `pillarbox debezium
+confirm` writes its receipt. A switch is therefore one transaction, and cannot lose an event that commits later.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from sqlalchemy import Connection
+
+from pillarbox.brokers.consuming import StoredRecord
+from pillarbox.db import clock, modes
+from pillarbox.db.dialects.base import KeyIndex
+from pillarbox.db.queries import incidents
+from pillarbox.db.queries.event_rows import delete_rows, read_partition_count
+from pillarbox.db.queries.outbox_state import read_state, write_state
+from pillarbox.db.raw_sql import fetch
+from pillarbox.errors import PublisherMismatchError
+
+IS_UNCONFIRMED: Final = (
+    "NOT EXISTS (SELECT 1 FROM pillarbox_receipt r WHERE r.id = e.id)"
+    " AND NOT EXISTS (SELECT 1 FROM pillarbox_parked p"
+    " WHERE p.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED', 'CANCELED') AND p.id = e.id)"
+)
+"""The SQL condition that event ``e`` has neither a receipt nor a parked row."""
+
+_READY: Final = KeyIndex("pillarbox_ready", ("partition_no", "id", "destination_no"))
+_VALID_EVENT_ID: Final = re.compile(r"[!-~]{1,36}")
+
+
+def read_connector(connection: Connection) -> str | None:
+    """Return the name of the connector that publishes the outbox, or None if relays do."""
+    row = read_state(connection, "debezium_connector")
+    return None if row is None else str(row[0])
+
+
+def use_connector(connection: Connection, name: str) -> None:
+    """Make the relays idle, and make `add` refuse the events that Debezium cannot publish."""
+    _set_mode(connection, modes.DEBEZIUM, name)
+
+
+def use_relays(connection: Connection) -> None:
+    """Make the relays publish every event that has no receipt."""
+    _set_mode(connection, modes.POLLING, None)
+
+
+def _set_mode(connection: Connection, mode: str, connector: str | None) -> None:
+    """Change the mode and end all leases. A relay reads the mode when it acquires a partition."""
+    if not connection.exec_driver_sql(f"UPDATE pillarbox_meta SET mode = '{mode}' WHERE mode <> '{mode}'").rowcount:
+        return
+    fetch(connection, "SELECT partition_no FROM pillarbox_partition ORDER BY partition_no FOR UPDATE")
+    values = "owner = '', leased_until = '1970-01-01 00:00:00', in_flight_max_id = 0, low_watermark = 0"
+    connection.exec_driver_sql(f"UPDATE pillarbox_partition SET {values}")
+    write_state(connection, debezium_connector=connector)
+    incidents.remove(connection, incidents.DEBEZIUM_SKIPPED)
+
+
+def insert_receipts(connection: Connection, topic: str, records: Sequence[StoredRecord]) -> int:
+    """Insert a receipt for each unconfirmed event that is in ``records``. Return their number."""
+    lock_connector(connection)
+    # Records from other producers may have invalid event IDs. Ignore those IDs, because the database may be unable to
+    # compare them with an ASCII column.
+    by_id = {record.event_id: record for record in reversed(records) if _VALID_EVENT_ID.fullmatch(record.event_id)}
+    if not by_id:
+        return 0
+    rows = fetch(
+        connection,
+        "SELECT e.id, e.event_id, e.destination FROM pillarbox_event e"
+        f" WHERE e.event_id IN ({', '.join(['%s'] * len(by_id))}) AND {IS_UNCONFIRMED}",
+        tuple(by_id),
+    )
+    matches = {row_id: by_id[event_id] for row_id, event_id, destination in rows if destination == topic}
+    if not matches:
+        return 0
+    # Delete by primary key. With a list of IDs, MySQL may scan the table and wait for the rows of open transactions.
+    ready_keys = fetch(
+        connection,
+        "SELECT partition_no, id, destination_no FROM pillarbox_ready"
+        f" WHERE partition_no IN ({', '.join(map(str, range(read_partition_count(connection))))})"
+        f" AND destination_no = 0 AND id IN ({', '.join(map(str, matches))})",
+    )
+    delete_rows(connection, _READY, sorted(map(tuple, ready_keys)))
+    values = ", ".join(
+        f"({row_id:d}, 0, {clock.now(connection)}, 'debezium', 0, {record.partition:d}, {record.offset:d})"
+        for row_id, record in sorted(matches.items())
+    )
+    connection.exec_driver_sql(
+        "INSERT INTO pillarbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
+        f" VALUES {values}"
+    )
+    return len(matches)
+
+
+def lock_connector(connection: Connection) -> None:
+    """Keep the outbox from being switched back to relays until the transaction ends. Fail if it already was."""
+    fetch(connection, "SELECT 1 FROM pillarbox_state FOR UPDATE")
+    if read_connector(connection) is None:
+        raise PublisherMismatchError(
+            "The outbox was switched back to relays in the meantime.",
+            fix="No action is needed. The relays publish the remaining events.",
+        )
