@@ -27,7 +27,7 @@ import msgspec
 from sqlalchemy import Connection
 
 from pillarbox.core.inbox.deduplication_sql import ROWS_PER_STATEMENT, delete_records, insert_records
-from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.db.raw_sql import chunked, chunked_by_weight, encode_json, execute, placeholders
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_text
 from pillarbox.events.cloudevents import to_plain
@@ -454,7 +454,7 @@ def advance_holds(
     # see an event that was parked while the DELETE waited for the lock, and that event would lose its hold.
     heads = read_first_events(connection, consumer, hashes, "p.event_id, p.state, p.attempts")
     if empty := [key_hash for key_hash in hashes if key_hash not in heads]:
-        _delete(connection, "pillarbox_inbox_hold", "PRIMARY", match_holds(connection, empty), consumer)
+        _delete(connection, consumer, "pillarbox_inbox_hold", "PRIMARY", "key_hash", empty)
     by_schedule: dict[Schedule, list[int]] = {}
     for key_hash, (event_id, state, attempts) in heads.items():
         schedule = Schedule(None) if state == "DEAD" else Schedule.after(failures.get(event_id))
@@ -512,9 +512,7 @@ def select_position(connection: Connection, order: Literal["ASC", "DESC"]) -> st
 
 def delete_events(connection: Connection, consumer: str, event_ids: Sequence[str]) -> None:
     """Delete parked events whose holds are locked. The caller must then advance those holds."""
-    for ids in chunked(event_ids, ROWS_PER_STATEMENT):
-        condition = f"event_id IN ({placeholders(ids)}) AND consumer = ?"
-        _delete(connection, "pillarbox_inbox_parked", "pillarbox_inbox_parked_event", condition, *ids, consumer)
+    _delete(connection, consumer, "pillarbox_inbox_parked", "pillarbox_inbox_parked_event", "event_id", event_ids)
 
 
 def finish_events(connection: Connection, consumer: str, event_ids: Sequence[str], hashes: set[int]) -> set[int]:
@@ -537,10 +535,19 @@ def finish_events(connection: Connection, consumer: str, event_ids: Sequence[str
     return hashes.difference(execute(connection, sql, [*event_ids], consumer, consumer).scalars())
 
 
-def _delete(connection: Connection, table: str, index: str, condition: str, *parameters: object) -> None:
-    # MySQL scans a small table and waits for each locked row. Only its multiple-table syntax accepts an index hint.
-    hint = dialect_of(connection).force_index(index)
-    execute(connection, f"DELETE {table if hint else ''} FROM {table}{hint} WHERE {condition}", *parameters)
+def _delete(connection: Connection, consumer: str, table: str, index: str, column: str, keys: Sequence[object]) -> None:
+    """Delete a consumer's rows by the first column of a unique index, without waiting for any other row."""
+    for chunk in chunked(keys, ROWS_PER_STATEMENT):
+        if dialect_of(connection) is MYSQL:
+            # With IN (...), MySQL scans a table that looks small, despite FORCE INDEX, and waits for each locked row.
+            rows = "SELECT ? AS wanted" + " UNION ALL SELECT ?" * (len(chunk) - 1)
+            sql = (
+                f"DELETE t FROM ({rows}) AS k STRAIGHT_JOIN {table} AS t FORCE INDEX ({index})"
+                f" ON t.{column} = k.wanted AND t.consumer = ?"
+            )
+        else:
+            sql = f"DELETE FROM {table} WHERE {column} IN ({placeholders(chunk)}) AND consumer = ?"
+        execute(connection, sql, *chunk, consumer)
 
 
 def hold_table(connection: Connection) -> str:
