@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import textwrap
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -14,6 +15,7 @@ from sqlalchemy import create_engine, make_url
 
 from pillarbox.db.migrations import scripts
 from pillarbox.db.migrations.scripts import PARTS, Part
+from tests.support.paths import ROOT
 
 Revision = Mapping[Part, Sequence[str]]
 
@@ -47,6 +49,13 @@ def write_next_revision(folder: Path, revision: Revision) -> None:
         for part, statements in revision.items():
             if statements:
                 (folder / dialect / f"{number:04d}_{part}.sql").write_text(";\n\n".join(statements) + ";\n")
+
+
+def read_index_example() -> list[str]:
+    """Return the statements with which ``CONTRIBUTING.md`` adds the index ``pillarbox_event_time`` on PostgreSQL."""
+    section = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8").split("### Add an index")[1]
+    script = textwrap.dedent(section.split("```")[1].removeprefix("sql"))
+    return script.strip().removesuffix(";").split(";\n\n")
 
 
 def run_script(url: str, script: str) -> None:
