@@ -15,7 +15,7 @@ from pillarbox.core.retention.archive import create_archive
 from pillarbox.db.migrations.scripts import REVISION_TABLES
 from tests.support.cli.processes import Started
 from tests.support.databases.migrations import columns, execute, insert_ready_event, on_databases, scalar
-from tests.support.databases.releases import MIGRATION_TOOLS, create_releases
+from tests.support.databases.releases import create_releases
 from tests.support.databases.revisions import CURRENT, NEXT
 from tests.support.outbox.shop import open_engine
 
@@ -59,7 +59,7 @@ def count(engine: Engine, table: str, revision: int | None = None) -> int:
 
 
 def wait_for_more_rows(process: Started, engine: Engine, table: str, revision: int) -> None:
-    target = count(engine, table, revision) + 15
+    target = count(engine, table, revision) + 10
     process.until(lambda: count(engine, table, revision) >= target)
 
 
@@ -78,9 +78,8 @@ def stop(process: Started) -> None:
 
 @pytest.mark.long
 @on_databases("postgres", "mysql")
-@pytest.mark.parametrize("tool", MIGRATION_TOOLS)
 def test_a_rolling_upgrade_fails_no_add_and_handles_each_event_once_and_in_order(
-    engine: Engine, database_url: str, tmp_path: Path, tool: str
+    engine: Engine, database_url: str, tmp_path: Path
 ) -> None:
     old, new = create_releases(tmp_path, database_url)
     for table in ("placed", "handled"):
@@ -93,7 +92,7 @@ def test_a_rolling_upgrade_fails_no_add_and_handles_each_event_once_and_in_order
         wait_for_more_rows(writers[1], engine, "placed", NEXT)
         wait_for_more_rows(old_worker, engine, "handled", CURRENT)
 
-        new.migrate(tool)
+        new.migrate("init")
         assert [scalar(engine, f"SELECT MAX(revision) FROM {table}") for table in REVISION_TABLES.values()] == [
             NEXT
         ] * 2

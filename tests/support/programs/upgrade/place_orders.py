@@ -20,4 +20,4 @@ while not Path("stop").exists():
             {"key": key, "number": number, "revision": revision},
         )
         outbox.add(connection, Event({"number": number}, type="order.placed", key=key), to="orders")
-    time.sleep(0.05)
+    time.sleep(0.1)
