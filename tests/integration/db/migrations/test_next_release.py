@@ -77,6 +77,7 @@ def stop(process: Started) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(300)
 @on_databases("postgres", "mysql")
 def test_a_rolling_upgrade_fails_no_add_and_handles_each_event_once_and_in_order(
     engine: Engine, database_url: str, tmp_path: Path
