@@ -1,4 +1,4 @@
-"""The READMEs' sentences about speed. The comparisons are fixed, so that a new recording cannot remove a loss."""
+"""The READMEs' table of speed. The comparisons are fixed, so that a new recording cannot remove a loss."""
 
 from __future__ import annotations
 
@@ -6,40 +6,51 @@ from typing import Literal
 
 from bench.commands import sources
 from bench.handlers import report as handlers_report
-from bench.tables import NOT_RECORDED, Results
+from bench.tables import NOT_RECORDED, Results, markdown_table
 
 Language = Literal["en", "zh"]
 
-_SENTENCES = {
+_HEADINGS = {
+    "en": ("On {cores} cores", "Pillarbox", "Compared with"),
+    "zh": ("{cores} 核机器", "Pillarbox", "对比对象"),
+}
+_LABELS = {
     "en": (
-        "On {cores} cores, Pillarbox publishes {rate:,.0f} events per second from PostgreSQL to Kafka,"
-        " where Debezium publishes {debezium:,.0f}.\n"
-        "A handler starts {latency:.0f} ms after the commit, where the job queue PgQueuer needs {pgqueuer:.0f} ms.\n"
-        "Handlers are the slowest stage: with one INSERT per event, a process handles {handled:,.0f} events per second."
+        ("Relay: PostgreSQL to Kafka, events/s", "Debezium"),
+        ("Handlers: one INSERT through a session, events/s", "PgQueuer with an inbox"),
+        ("Scaling out: {processes} processes, {sleep:g}-second handlers, RabbitMQ, events/s", "Pillarbox, unordered"),
+        ("Latency: commit to handler, median ms", "PgQueuer"),
     ),
     "zh": (
-        "在 {cores} 核机器上，Pillarbox 每秒能把 {rate:,.0f} 个事件从 PostgreSQL 发到 Kafka，"
-        "Debezium 是 {debezium:,.0f} 个。"
-        "从提交到处理函数开始运行，Pillarbox 需要 {latency:.0f} ms，任务队列 PgQueuer 需要 {pgqueuer:.0f} ms。"
-        "最慢的环节是处理函数：每个事件执行一条 INSERT 时，一个进程每秒处理 {handled:,.0f} 个事件。"
+        ("中继：从 PostgreSQL 到 Kafka，事件/秒", "Debezium"),
+        ("处理函数：通过 session 执行一条 INSERT，事件/秒", "PgQueuer 加收件箱"),
+        ("横向扩展：{processes} 个进程，处理函数耗时 {sleep:g} 秒，RabbitMQ，事件/秒", "Pillarbox 不保证顺序时"),
+        ("延迟：从提交到处理函数，中位数，ms", "PgQueuer"),
     ),
 }
 
 
 def render_speed(results: Results, language: Language) -> str:
-    """Compare the throughput with Debezium's best configuration, and the latency with PgQueuer's."""
-    if not {"sources-postgres-kafka", "handlers-latency", "handlers-session"} <= results.keys():
+    """Return one row for each stage. The two figures of a row are from the same recording."""
+    if not {"sources-postgres-kafka", "handlers-session", "scale", "handlers-latency"} <= results.keys():
         return NOT_RECORDED
-    backlog = results["sources-postgres-kafka"]
-    rate, *debezium = (
+    backlog, scale = results["sources-postgres-kafka"], results["scale"]
+    relay, *debezium = (
         sources.read_figure(backlog, side, "events_per_second").value for side in ("polling", "tuned", "batching")
     )
+    handlers = handlers_report.read_figures(results["handlers-session"])
     latencies = handlers_report.read_figures(results["handlers-latency"])
-    return _SENTENCES[language].format(
-        cores=backlog["machine"]["cores"],
-        rate=rate,
-        debezium=max(debezium),
-        latency=latencies["Pillarbox, sync"].value,
-        handled=handlers_report.read_figures(results["handlers-session"])["Pillarbox, sync"].value,
-        pgqueuer=latencies["PgQueuer"].value,
+    # No other library is part of this recording.
+    ordered, unordered = (scale["results"][setup][-1]["rate"] for setup in ("rabbitmq", "competing"))
+    figures = (
+        (relay, max(debezium), ",.0f"),
+        (handlers["Pillarbox, sync"].value, handlers["PgQueuer, with an inbox"].value, ",.0f"),
+        (ordered, unordered, ".0f"),
+        (latencies["Pillarbox, sync"].value, latencies["PgQueuer"].value, ".1f"),
     )
+    rows = [
+        (label, format(ours, spec), f"{theirs:{spec}} ({peer})")
+        for (label, peer), (ours, theirs, spec) in zip(_LABELS[language], figures, strict=True)
+    ]
+    table = markdown_table(_HEADINGS[language], rows)
+    return table.format(cores=backlog["machine"]["cores"], processes=scale["processes"][-1], sleep=scale["sleep"])
