@@ -196,10 +196,10 @@ def discard_unfinished(
     by: By = "",
     dry_run: DryRun = False,
 ) -> Result:
-    """Discard all unfinished work in a copy of a database.
+    """Discard all unfinished work in a non-production database.
 
-    Run this on a production dump before staging starts. It discards unsent and scheduled events, all failures, and the
-    database broker's messages. It cannot be undone. See `pillarbox runbook staging-copy`.
+    Run this on a development database, or on a production dump before staging starts. It discards unsent and scheduled
+    events, all failures, and the database broker's messages. It cannot be undone. See `pillarbox runbook staging-copy`.
     """
     from pillarbox.ops.repair import unfinished
     from pillarbox.wiring.databases import open_installation
@@ -213,7 +213,7 @@ def discard_unfinished(
         elif confirmed == name:  # Unlike --yes, this stops a script that is run with production's settings.
             work = unfinished.discard_unfinished(transactions, by=by, reason=reason)
         else:
-            raise typer.BadParameter(f"the database is {name}; if it is the copy, pass --confirm {name}")
+            raise typer.BadParameter(f"the database is {name}; unless it is in production, pass --confirm {name}")
     message = (
         f"{'Would discard' if dry_run else 'Discarded'} {counted(work.unsent, 'unsent event')},"
         f" {counted(work.messages, 'broker message')} and {counted(work.parked, 'consumer event')} in {name}."
