@@ -1,6 +1,6 @@
 # `make help` lists the targets. PYTHON=/path/to/python picks the interpreter, ARGS="..." goes to pytest, the demo or the bench.
 .DEFAULT_GOAL := help
-.PHONY: help demo example alarms telemetry test test-matrix test-integration coverage dist check docs docs-serve services services-down bench long browser screenshots lock venv clean
+.PHONY: help demo example alarms telemetry test test-matrix test-integration coverage dist check reference docs docs-serve services services-down bench long browser screenshots lock venv clean
 VENV := .venv
 PY := $(VENV)/bin/python
 QUICK_TESTS := -n 3 --dist worksteal -m "not integration and not long"
@@ -44,6 +44,9 @@ check: $(VENV)/.check  ## Check lint, formatting, types and import rules (needs 
 	@$(VENV)/bin/ruff format --check .
 	@$(VENV)/bin/mypy --platform linux
 	@$(VENV)/bin/lint-imports
+
+reference: $(VENV)/.docs  ## Rewrite the pages in docs/ that are generated from the code
+	@$(PY) -m docs_build.reference
 
 docs: $(VENV)/.docs  ## Build the documentation site in site/; fails on a broken link
 	@$(PY) -m docs_build

@@ -1,6 +1,5 @@
 """Builds the documentation site. Run it with `make docs`.
 
-`reference/` generates Markdown from the code into `build/reference/`, and the pages in `docs/` include those files as
-snippets. Zensical then builds `site/`, and `site_check.py` checks the result. `docstrings.py` prepares the docstrings
-for the API reference, and `theme/` adds the language switch.
+Zensical builds `site/` from `docs/`, and `site_check.py` checks the result. `docstrings.py` prepares the docstrings for
+the API reference, and `theme/` adds the language switch. `reference/` generates some of the pages in `docs/`.
 """

@@ -1,4 +1,4 @@
-"""`python -m docs_build [--serve]`: generate the reference, and then build and check the site, or serve it."""
+"""`python -m docs_build [--serve]`: build and check the site, or serve it."""
 
 import argparse
 import json
@@ -6,8 +6,7 @@ import shutil
 import subprocess
 import sys
 
-from docs_build.paths import GENERATED, ROOT, SITE
-from docs_build.reference import GENERATORS
+from docs_build.paths import ROOT, SITE
 from docs_build.site_check import find_problems
 
 
@@ -16,9 +15,6 @@ def main() -> int:
     parser.add_argument("--serve", nargs="?", const="127.0.0.1:8000", metavar="HOST:PORT", help="serve a live preview")
     address = parser.parse_args().serve
 
-    GENERATED.mkdir(parents=True, exist_ok=True)
-    for name, generate in GENERATORS.items():
-        (GENERATED / f"{name}.md").write_text("\n\n".join(generate()) + "\n", encoding="utf-8")
     if address:
         return run_zensical("serve", "--dev-addr", address)
 

@@ -3,5 +3,5 @@
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-GENERATED = ROOT / "build" / "reference"
+DOCS = ROOT / "docs"
 SITE = ROOT / "site"

@@ -1,7 +1,7 @@
 """Finds broken links and requests to other servers in the built site.
 
 Zensical's strict mode checks only the links in the Markdown sources. This check reads the HTML, so it also covers the
-navigation, images, included files and the API reference.
+navigation, images and the API reference.
 """
 
 import re

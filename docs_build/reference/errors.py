@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pillarbox.errors
 import pillarbox_lab.errors
 from docs_build.reference.descriptions import docstring
-from docs_build.reference.markdown import prose, table
+from docs_build.reference.markdown import heading, prose, table
 from pillarbox.cli.exit_codes import exit_code
 from pillarbox.errors import PillarboxError
 
@@ -25,7 +25,7 @@ def generate() -> Iterator[str]:
     bases = [base for base in PillarboxError.__subclasses__() if _is_public(base)]
     yield table(("Base class", "Description"), [(f"`{base.__name__}`", docstring(base)) for base in bases])
     for error in error_classes():
-        yield f"## {error.code} {error.__name__} {{ #{error.code.lower()} }}"
+        yield heading(f"{error.code} {error.__name__}", error.code.lower())
         yield prose(docstring(error))
         yield f"**Fix:** {prose(error.fix) or 'The error message says what to change.'}"
         public_class = next(filter(_is_public, error.__mro__))
@@ -38,4 +38,4 @@ def _is_public(error: type) -> bool:
 
 
 def _link(error: type) -> str:
-    return f"[`{error.__name__}`][pillarbox.errors.{error.__name__}]"
+    return f"[`{error.__name__}`](api/errors.md#pillarbox.errors.{error.__name__})"

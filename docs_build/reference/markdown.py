@@ -1,5 +1,6 @@
 """Helpers for writing Markdown."""
 
+import html
 import re
 from collections.abc import Iterable, Sequence
 
@@ -9,8 +10,30 @@ CODE_SPAN = re.compile(r"(`+[^`]+`+)")
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Return a table that `docs/assets/site.css` shows as a list on narrow screens."""
     lines = [headings, ["---"] * len(headings), *rows]
-    text = "\n".join("| " + " | ".join(" ".join(cell.split()) for cell in line) + " |" for line in lines)
+    text = "\n".join("| " + " | ".join(map(_format_cell, line)) + " |" for line in lines)
     return f'<div class="reference-table" markdown>\n\n{text}\n\n</div>'
+
+
+def _format_cell(text: str) -> str:
+    """A `|` in a code span ends the cell on GitHub, and the site would show the backslash of `\\|`. HTML suits both."""
+
+    def escape(span: re.Match[str]) -> str:
+        code = html.escape(span[0].strip("`")).replace("|", "&#124;")
+        return f"<code>{code}</code>" if "|" in span[0] else span[0]
+
+    return CODE_SPAN.sub(escape, " ".join(text.split()))
+
+
+def anchor(name: str) -> str:
+    """Return a link target that works on the site and on GitHub."""
+    return f'<a id="{name}"></a>'
+
+
+def heading(title: str, name: str) -> str:
+    """Return a second-level heading that links can refer to as `#name`."""
+    if title.lower().replace(" ", "-") == name:
+        return f"## {title}"
+    return f"{anchor(name)}\n\n## {title}"
 
 
 def code_list(names: Iterable[object]) -> str:

@@ -41,7 +41,7 @@ def generate() -> Iterator[str]:
         yield f"## {title}"
         rows = [_row(name, family) for name, family in families.items() if name.startswith(f"pillarbox_{prefix}_")]
         yield table(("Metric", "Description"), rows)
-    yield "## List of alerts { #alerts }"
+    yield "## List of alerts"
     yield "These Prometheus rules are in `deploy/alerts.yaml`."
     for group in yaml.safe_load((ROOT / "deploy" / "alerts.yaml").read_text(encoding="utf-8"))["groups"]:
         for rule in group["rules"]:

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 
-from docs_build.reference.markdown import table
+from docs_build.reference.markdown import heading, table
 from pillarbox.ops.status.diagnose import runbook, runbooks
 
 
@@ -11,7 +11,7 @@ def generate() -> Iterator[str]:
     texts = {name: runbook(name).removeprefix("# ").split("\n", 1) for name in runbooks()}
     yield table(("Name", "Subject"), [(f"[`{name}`](#{name})", title) for name, (title, _) in texts.items()])
     for name, (title, body) in texts.items():
-        yield f"## {title} {{ #{name} }}"
+        yield heading(title, name)
         yield f"`pillarbox runbook {name}`"
         body = re.sub(r"`pillarbox runbook ([a-z-]+)`", r"[\g<0>](#\1)", body.strip())
         # The runbooks are CommonMark. Python-Markdown needs four spaces to keep a block inside a list item.

@@ -30,11 +30,11 @@ def _describe_section(model: type[BaseModel], prefix: str) -> Iterator[str]:
         elif key == "outboxes":
             subsections[f"{key}.NAME"] = OutboxConfig
         else:
-            yield f"### `{key}` {{ #{key.replace('.', '-').lower()} }}"
+            yield f"### `{key}`"
             yield prose(require(descriptions.get(name), key))
             yield _list_facts(key, schemas[name])
     for key, subsection in subsections.items():
-        yield f"## `[{key}]` {{ #{key.removesuffix('.NAME').replace('.', '-')} }}"
+        yield f"## `[{key}]`"
         yield prose(docstring(subsection))
         yield from _describe_section(subsection, f"{key}.")
 

@@ -70,7 +70,7 @@ def _describe_type(column: Column[Any]) -> str:
 
 def _list_indexes(definition: Table) -> Iterator[str]:
     yield f"- Primary key: {code_list(definition.primary_key.columns.keys())}"
-    for constraint in definition.constraints:
+    for constraint in sorted(definition.constraints, key=lambda constraint: str(constraint.name)):
         if isinstance(constraint, UniqueConstraint):
             yield f"- Unique constraint `{constraint.name}`: {code_list(constraint.columns.keys())}"
     for index in sorted(definition.indexes, key=lambda index: str(index.name)):

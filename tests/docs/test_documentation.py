@@ -9,10 +9,12 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from urllib.parse import unquote
 
 import pytest
 
 from tests.support.docs.code_blocks import blocks
+from tests.support.docs.links import find_anchors, find_relative_links
 from tests.support.paths import ROOT, python_path
 
 PAGES = [ROOT / "README.md", ROOT / "README.zh-CN.md", *sorted((ROOT / "docs").glob("**/*.md"))]
@@ -75,13 +77,16 @@ def test_copied_examples_equal_the_files_that_the_tests_run() -> None:
     assert [path for path, code in copies if code != (ROOT / path).read_text()] == []
 
 
-def test_links_between_pages_point_to_existing_files() -> None:
-    for page in [
-        *PAGES,
-        ROOT / "ARCHITECTURE.md",
-        ROOT / "CONTRIBUTING.md",
-        ROOT / "CHANGELOG.md",
-        ROOT / "SECURITY.md",
-    ]:
-        for target in re.findall(r"\]\((?!https?:|#)([^)#]+)", page.read_text()):
-            assert (page.parent / target).exists(), f"{page.name} links to {target}"
+def test_every_relative_link_and_anchor_works_on_github() -> None:
+    """`make docs` checks the links of the site, whose anchors follow other rules."""
+    pages = {*PAGES, *ROOT.glob("*.md"), *ROOT.glob("lab/*.md"), *ROOT.glob("examples/**/*.md")}
+    texts = {page: page.read_text(encoding="utf-8") for page in sorted(pages)}
+    anchors = {page: find_anchors(text) for page, text in texts.items()}
+    broken = []
+    for page, text in texts.items():
+        for link in find_relative_links(text):
+            path, _, anchor = unquote(link).partition("#")
+            target = (page.parent / path).resolve() if path else page
+            if not target.exists() or (anchor and target in anchors and anchor not in anchors[target]):
+                broken.append(f"{page.relative_to(ROOT)}: {link}")
+    assert broken == []

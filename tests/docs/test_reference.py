@@ -8,7 +8,9 @@ import yaml
 from pydantic import BaseModel
 
 from docs_build.docstrings import fence_examples, link_references
-from docs_build.reference import GENERATORS, settings
+from docs_build.markers import GENERATED_MARK
+from docs_build.paths import DOCS
+from docs_build.reference import render_pages, settings
 from docs_build.reference.descriptions import MissingDescriptionError
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.db.queries.states import STATE_NAMES
@@ -19,18 +21,39 @@ from pillarbox.ops.telemetry.metrics import metric_names
 from pillarbox.support.config import FLAGS, environment_variable, setting_keys
 from tests.support.docs.commands import COMMANDS
 from tests.support.docs.error_classes import CLASSES
+from tests.support.docs.links import find_anchors
 from tests.support.paths import ROOT
 
+# This raises `MissingDescriptionError` if an item has no description in the code.
+render_once = cache(render_pages)
 
-@cache
+
 def generate(name: str) -> str:
-    """Return a generated page. This raises `MissingDescriptionError` if an item has no description in the code."""
-    return "\n\n".join(GENERATORS[name]()) + "\n"
+    return render_once()[DOCS / ("operations" if name == "runbooks" else "reference") / f"{name}.md"]
 
 
 def sections(name: str) -> dict[str, str]:
     """Return the text below each heading of a generated page."""
-    return dict(re.findall(r"^#+ ([^\n]+?)(?: \{ #\S+ \})?\n(.*?)(?=^#|\Z)", generate(name), re.MULTILINE | re.DOTALL))
+    return dict(re.findall(r"^##+ ([^\n]+)\n(.*?)(?=^#|\Z)", generate(name), re.MULTILINE | re.DOTALL))
+
+
+def test_the_committed_pages_are_up_to_date() -> None:
+    """Typer and Pydantic write parts of the text, so this test needs the locked dependencies."""
+    pages = {page: page.read_text(encoding="utf-8") for page in DOCS.rglob("*.md")}
+    committed = {page: text for page, text in pages.items() if text.startswith(GENERATED_MARK)}
+    expected = render_once()
+    stale = [str(page.relative_to(ROOT)) for page in committed | expected if committed.get(page) != expected.get(page)]
+    assert not stale, f"Run `make reference`, and commit {', '.join(stale)}."
+
+
+def test_the_generated_pages_use_no_syntax_that_only_the_site_understands() -> None:
+    site_syntax = re.compile(r"^(?:!!!|\?\?\?|--8<--)|\{ ?#[\w-]+ ?\}|`\]\[pillarbox", re.MULTILINE)
+    assert [page.name for page, text in render_once().items() if site_syntax.search(text)] == []
+
+
+def test_an_api_page_links_to_the_file_that_defines_each_name() -> None:
+    assert "[`Event`](../../../src/pillarbox/events/event.py): " in generate("api/pillarbox")
+    assert "[`outbox`](../../../src/pillarbox/frameworks/django/outbox.py): " in generate("api/django")
 
 
 def test_every_command_option_and_exit_code_is_described() -> None:
@@ -83,7 +106,7 @@ def test_every_doctor_check_is_described() -> None:
 
 
 def test_every_runbook_has_its_name_as_its_anchor() -> None:
-    assert re.findall(r"^## .* \{ #(\S+) \}$", generate("runbooks"), re.MULTILINE) == runbooks()
+    assert set(runbooks()) <= find_anchors(generate("runbooks"))
 
 
 @pytest.mark.parametrize(

@@ -50,4 +50,4 @@ def test_the_search_finds_the_page_that_answers_the_query(page: Any, query: str,
 
 def test_a_partial_match_shows_its_heading_intact(page: Any) -> None:
     page.locator("input[role=combobox]").fill("alert when relay is down")
-    assert page.locator("a[role=option][href$='#alerts']").inner_text().startswith("List of alerts")
+    assert page.locator("a[role=option][href$='#list-of-alerts']").inner_text().startswith("List of alerts")

@@ -7,23 +7,24 @@ from unicodedata import east_asian_width
 
 import pytest
 
+from docs_build.markers import GENERATED_MARK
 from docs_build.site_check import find_problems
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
 PAGES = {page.relative_to(DOCS).as_posix(): page for page in DOCS.rglob("*.md")}
+HANDWRITTEN = {name: page for name, page in PAGES.items() if GENERATED_MARK not in page.read_text(encoding="utf-8")}
 
 
 def test_the_english_pages_have_at_most_55000_words() -> None:
-    """The generated reference does not count, because the pages include it only when the site is built."""
-    texts = [page.read_text(encoding="utf-8") for name, page in PAGES.items() if not name.startswith("zh/")]
+    texts = [page.read_text(encoding="utf-8") for name, page in HANDWRITTEN.items() if not name.startswith("zh/")]
     assert sum(len(text.split()) for text in texts) <= 55_000
 
 
 def test_the_examples_fit_the_page_without_scrolling() -> None:
     """`site.css` makes room for 88 columns. A Chinese character takes two."""
     too_wide = []
-    for page in (*PAGES.values(), *ROOT.glob("README*.md")):
+    for page in (*HANDWRITTEN.values(), *ROOT.glob("README*.md")):
         for code in re.findall(r"^ *```\w*\n(.*?)^ *```$", page.read_text(encoding="utf-8"), re.M | re.S):
             for line in code.splitlines():
                 if sum(1 + (east_asian_width(character) in "WF") for character in line) > 88:
