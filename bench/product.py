@@ -19,7 +19,7 @@ from pillarbox.core.relay import Relay, RelaySettings
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.sql.wakeup import CommitWatcher
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.message import Message
 from pillarbox.support.process.memory_limit import tuned_memory_management
 from pillarbox_lab.brokers import make_publisher
@@ -48,7 +48,7 @@ def make_relay(
     wake: bool = True,
 ) -> Relay:
     """Build a relay. ``watch`` times its reads and settlements. Without ``wake``, it only polls."""
-    engine = relay_engine(database)
+    engine = create_own_engine(database)
     store: Any = SqlStore(engine, relay_id=relay_id, lease=settings.lease)
     return RelayRunner(
         store if watch is None else TimedStore(store, watch),

@@ -13,7 +13,7 @@ from bench.processes.child import start_child
 from bench.servers import Broker
 from bench.topic_rate import WARM_UP_TYPE
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.schema import outbox_event
 from pillarbox.ops.debezium.connect import ConnectClient
 from pillarbox.ops.debezium.manager import ConnectorManager
@@ -57,7 +57,7 @@ def child_sender(side: str, url: str, broker: Broker) -> Iterator[Sender]:
 def debezium(connect: str, url: str, broker: Broker, *, side: str) -> Iterator[Sender]:
     """Register a connector as `pillarbox debezium register` does, and stop it once it has caught up with the log."""
     assert broker.arrived is not None
-    engine = relay_engine(url)
+    engine = create_own_engine(url)
     manager = ConnectorManager(engine, ConnectClient(connect))
     try:
         manager.register(ResolvedBroker.of(broker.url), DEBEZIUM[side])

@@ -10,7 +10,7 @@ import time
 from types import FrameType
 
 from services import apt, control, faults
-from services.control import Outcome
+from services.control import StartResult
 from services.layout import Layout
 from services.process import ServiceError
 from services.registry import ON_DEMAND
@@ -86,7 +86,7 @@ def _up(names: list[str]) -> int:
     return _status_of(outcomes)
 
 
-def _print_outcome(outcome: Outcome) -> None:
+def _print_outcome(outcome: StartResult) -> None:
     times = (
         f"fetched {outcome.fetched_s:5.1f} s, ready {outcome.ready_s:5.1f} s"
         if not outcome.problem
@@ -95,7 +95,7 @@ def _print_outcome(outcome: Outcome) -> None:
     print(f"{outcome.name:<11} {outcome.state:<8} {times}\n", end="", flush=True)  # a single write is thread-safe
 
 
-def _status_of(outcomes: list[Outcome]) -> int:
+def _status_of(outcomes: list[StartResult]) -> int:
     states = {outcome.state for outcome in outcomes}
     return FAILED if "failed" in states else PACKAGES_MISSING if "missing" in states else 0
 
@@ -109,7 +109,7 @@ def _run(argv: list[str]) -> int:
     split = argv.index("--") if "--" in argv else 0
     names, command = argv[:split], argv[split + ("--" in argv) :]
     before = set(control.partly_running())
-    outcomes: list[Outcome] = []
+    outcomes: list[StartResult] = []
     try:
         if not control.running():
             print("starting the servers; the first time they are downloaded, about half a gigabyte", flush=True)
@@ -145,7 +145,7 @@ def _call(argv: list[str]) -> int:
     return status if status >= 0 else 128 - status
 
 
-def _summary_of_skipped(outcomes: list[Outcome]) -> str:
+def _summary_of_skipped(outcomes: list[StartResult]) -> str:
     absent = [outcome for outcome in outcomes if outcome.problem]
     if not absent:
         return "skipped for lack of a server: nothing" if outcomes else "no server was started"
@@ -154,7 +154,7 @@ def _summary_of_skipped(outcomes: list[Outcome]) -> str:
     return f"skipped for lack of a server: the tests that need {names}{hint and f'; {hint}'}"
 
 
-def _install_hint(outcomes: list[Outcome]) -> str:
+def _install_hint(outcomes: list[StartResult]) -> str:
     packages = sorted({package for outcome in outcomes for package in outcome.missing})
     return f"as root: {apt.install_line(packages)}" if packages else ""
 

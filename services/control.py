@@ -15,7 +15,7 @@ from services.server import Server
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class StartResult:
     """The result of starting one server. Times are in seconds.
 
     `problem` explains why the server is not running, and `missing` names the packages that root must install for it.
@@ -29,7 +29,7 @@ class Outcome:
     missing: tuple[str, ...] = ()
 
 
-def up(names: Collection[str] = (), report: Callable[[Outcome], None] = lambda _outcome: None) -> list[Outcome]:
+def up(names: Collection[str] = (), report: Callable[[StartResult], None] = lambda _outcome: None) -> list[StartResult]:
     """Download and start the named servers, or the default ones, in parallel. Running servers are not restarted.
 
     `report` is called with each outcome as soon as it is known, from several threads.
@@ -41,7 +41,7 @@ def up(names: Collection[str] = (), report: Callable[[Outcome], None] = lambda _
     wanted = _wanted_servers(layout, names)
     with layout.locked():
         managed = [server for server in wanted if not _is_user_provided(server)]
-        outcomes = [Outcome(server.name, "external") for server in wanted if _is_user_provided(server)]
+        outcomes = [StartResult(server.name, "external") for server in wanted if _is_user_provided(server)]
         for outcome in outcomes:
             report(outcome)
         _install_packages(managed, layout)
@@ -125,15 +125,15 @@ def _install_packages(managed: list[Server], layout: Layout) -> None:
         print(error, file=sys.stderr)
 
 
-def _bring_up(server: Server, report: Callable[[Outcome], None]) -> Outcome:
+def _bring_up(server: Server, report: Callable[[StartResult], None]) -> StartResult:
     outcome = _start_server(server)
     report(outcome)
     return outcome
 
 
-def _start_server(server: Server) -> Outcome:
+def _start_server(server: Server) -> StartResult:
     if missing_packages := apt.missing(server.needs):
-        return Outcome(
+        return StartResult(
             server.name, "missing", problem=f"needs {', '.join(missing_packages)}", missing=tuple(missing_packages)
         )
     was_running = server.running()
@@ -143,9 +143,9 @@ def _start_server(server: Server) -> Outcome:
         fetched = time.monotonic()
         server.start()
     except (ServiceError, OSError) as error:
-        return Outcome(server.name, "failed", fetched - started_at, problem=str(error))
+        return StartResult(server.name, "failed", fetched - started_at, problem=str(error))
     state = "was up" if was_running else "started"
-    return Outcome(server.name, state, fetched - started_at, time.monotonic() - fetched)
+    return StartResult(server.name, state, fetched - started_at, time.monotonic() - fetched)
 
 
 def _select_servers(layout: Layout, names: Collection[str]) -> list[Server]:

@@ -18,7 +18,7 @@ from sqlalchemy import bindparam, make_url, text
 from bench import machine
 from bench.bulk import BulkSpec, bulk
 from bench.servers import Broker, describe_servers, fresh_broker, fresh_database, install_tables, log_progress
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from services import access
 
 _COMMAND = (sys.executable, "-m", "pillarbox")
@@ -105,7 +105,7 @@ def _measure_relay(urls: Sequence[str], broker: Broker) -> dict[str, float]:
 
 
 def _count_connections(urls: Sequence[str]) -> int:
-    engine = relay_engine(urls[0])
+    engine = create_own_engine(urls[0])
     sql = _COUNT_CONNECTIONS["postgresql" if engine.dialect.name == "postgresql" else "mysql"]
     query = text(sql).bindparams(bindparam("names", [make_url(url).database for url in urls], expanding=True))
     try:

@@ -22,7 +22,7 @@ from bench.raw import open_broker, open_database
 from bench.raw.loop import Position, RawBroker, Row, drain, poll_until_stopped
 from pillarbox.brokers.publishing import Confirmed, Outcome
 from pillarbox.core.relay import RelaySettings
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.message import Message
 from pillarbox.support.process.memory_limit import tuned_memory_management
 
@@ -39,7 +39,7 @@ def main(config: ChildConfig) -> None:
     logging.basicConfig(level=logging.WARNING)
     if config.get("backlog"):
         open_publisher(config["broker"], 1.0)  # Import the client libraries before the measurement starts.
-        relay_engine(config["database"])
+        create_own_engine(config["database"])
         reply("waiting")
         next(parent_requests())
     with tuned_memory_management():

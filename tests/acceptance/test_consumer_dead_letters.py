@@ -12,7 +12,7 @@ from rich.console import ConsoleDimensions
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, install, relay_for
 from pillarbox.core.relay.repair.failures import FailureFilter
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.ops.queries.failures import Failures, Owner
 from pillarbox.ops.repair.plan import make_plan
 from pillarbox.support.config import Config
@@ -189,7 +189,7 @@ def test_a_running_consumer_processes_replayed_events_in_order_after_a_canary(sh
 
 def test_a_consumer_may_have_its_own_database_without_an_outbox(run: Run, inline: Inline, tmp_path: Path) -> None:
     inbox = Shop(f"sqlite:///{tmp_path / 'inbox.db'}", "")
-    engine = relay_engine(inbox.database)
+    engine = create_own_engine(inbox.database)
     install(engine, ["inbox"])
     engine.dispose()
     inbox.park(parked_event("a-1", "a", "KeyError: 1"))

@@ -143,7 +143,7 @@ def test_events_that_a_restore_of_the_broker_has_lost_are_reported_and_can_be_pu
 
     consume(shop, "stock", 3)
     inline.run("reconcile", "--since", "1h", "--grace", "0", "--out", lost_file, env=shop.env)
-    inline.run("requeue", "--file", lost_file, "--include-unapplied", "--reason", "restored", env=shop.env)
+    inline.run("requeue", "--file", lost_file, "--include-unapplied", "--yes", "--reason", "restored", env=shop.env)
     inline.run("ack", "broker-changed", "--resolved", "--reason", "requeued", env=shop.env)
     assert not relay_reports_a_change()
     consume(shop, "stock", 2)
@@ -151,7 +151,7 @@ def test_events_that_a_restore_of_the_broker_has_lost_are_reported_and_can_be_pu
 
 
 def test_a_running_relay_reports_a_recreated_broker(shop: Shop, tmp_path: Path) -> None:
-    with relay_for(shop.database, shop.broker).started() as relay:
+    with relay_for(shop.database, shop.broker).running() as relay:
         shop.add_events(1)
         wait_until(lambda: relay.stats.sent == 1)
         for path in tmp_path.glob("log.db*"):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.effects import Effects
 from pillarbox.effects.calls import idempotency_key
 from tests.support.cli.processes import Inline
@@ -13,7 +13,7 @@ def create_effect_in_doubt(shop: Shop) -> str:
     def fail(key: str) -> None:
         raise TimeoutError("charging anna@example.org")
 
-    engine = relay_engine(shop.database)
+    engine = create_own_engine(shop.database)
     with pytest.raises(TimeoutError):
         Effects("billing", engine).call("e-1", "charge", fail)
     engine.dispose()

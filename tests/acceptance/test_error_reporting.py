@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.schema import SCHEMA_VERSION
 from tests.support.cli.processes import Cli, Inline
 from tests.support.cli.shop import Shop
@@ -183,7 +183,7 @@ def test_missing_sqlite_file_is_reported_and_not_created(inline: Inline, command
 
 
 def test_missing_tables_are_reported(cli: Cli, sqlite_url: str) -> None:
-    relay_engine(sqlite_url).connect().close()  # the file exists now
+    create_own_engine(sqlite_url).connect().close()  # the file exists now
     result = cli.run("relay", "--until-empty", env=with_database(sqlite_url))
     assert result.code == 5
     result.assert_stderr("error [PB-006]", "pillarbox_meta", "pillarbox init")

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import pytest
 
 from pillarbox import Event, Outbox
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from tests.support.cli.processes import Inline
 from tests.support.cli.shop import Shop
@@ -35,7 +35,7 @@ class HeldShop(NamedTuple):
 
 @pytest.fixture
 def held(shop: Shop) -> HeldShop:
-    engine = relay_engine(shop.database)
+    engine = create_own_engine(shop.database)
     outbox = Outbox(bind=engine)
     with engine.begin() as connection:
         events = [Event({"n": n}, type="order.created", aggregate=("order", 7)) for n in range(3)]

@@ -2,7 +2,7 @@
 
 from pillarbox.core.inbox import heartbeats
 from pillarbox.core.inbox.deduplication_sql import insert_records
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.dashboard.audit import read_inbox_entries
 from tests.support.cli.processes import Inline
@@ -10,7 +10,7 @@ from tests.support.cli.shop import Shop
 
 
 def insert_old_records(shop: Shop, count: int) -> None:
-    engine = relay_engine(shop.database)
+    engine = create_own_engine(shop.database)
     with engine.begin() as connection:
         insert_records(connection, "stock", [f"e-{number}" for number in range(count)])
     engine.dispose()
@@ -44,7 +44,7 @@ def test_keep_is_rejected_if_it_is_invalid_or_shorter_than_the_redelivery_window
 
 def test_prune_refuses_if_it_cannot_check_a_broker_that_keeps_messages(shop: Shop, inline: Inline) -> None:
     insert_old_records(shop, 1)
-    engine = relay_engine(shop.database)
+    engine = create_own_engine(shop.database)
     with engine.begin() as connection:
         heartbeats.write(connection, "stock", "host-1", heartbeats.Report(broker="kafka", sources=["orders"]))
     engine.dispose()
@@ -60,7 +60,7 @@ def test_an_inbox_that_nobody_prunes_is_reported_and_each_prune_is_audited(shop:
     for keep in ("5000d", "30d"):
         inline.run("prune", "--part", "inbox", "--keep", keep, "--by", "cron", env=shop.env)
         assert "not being pruned" not in inline.run("status", env=shop.env).out
-    engine = relay_engine(shop.database)
+    engine = create_own_engine(shop.database)
     entries = Transactions(engine).read(read_inbox_entries)
     engine.dispose()
     assert [(entry.action, entry.by, entry.count) for entry in entries] == [("prune", "cron", 3), ("prune", "cron", 0)]

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import inspect
 
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from tests.support.cli.processes import Cli, Inline
 from tests.support.databases.revisions import CURRENT, add_next_revision, run_script
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.matrix("each_case")
 
 
 def tables(url: str) -> set[str]:
-    engine = relay_engine(url)
+    engine = create_own_engine(url)
     try:
         return set(inspect(engine).get_table_names())
     finally:

@@ -172,5 +172,5 @@ def test_django_uses_its_broker_options(shop: OAuthShop, tmp_path: Path) -> None
 
 def test_celery_publisher_logs_in_to_its_second_broker(shop: OAuthShop) -> None:
     app = Celery(broker="memory://", set_as_current=False)
-    with relay_for(shop.engine, CeleryPublisher(app, events=shop.url, broker_options=shop.options)).started() as relay:
+    with relay_for(shop.engine, CeleryPublisher(app, events=shop.url, broker_options=shop.options)).running() as relay:
         wait_until(lambda: relay.stats.sent == 1)

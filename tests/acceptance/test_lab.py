@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox_lab import results
-from pillarbox_lab.model import Outcome, Run
+from pillarbox_lab.model import FaultResult, Run
 from tests.support.cli.processes import Cli, Inline
 from tests.support.lab.samples import RUN_FACTS, ghost_cell, sample_run
 
@@ -136,7 +136,7 @@ def test_report_can_be_generated_for_a_killed_run(inline: Inline) -> None:
 
 def test_report_prints_one_line_per_problem(inline: Inline) -> None:
     run = sample_run()
-    lossy = next(cell.key for cell in run.cells if Outcome.LOSS in cell.surprises)
+    lossy = next(cell.key for cell in run.cells if FaultResult.LOSS in cell.surprises)
     results.save_run(inline.folder / "kept", run)
     output = inline.run("lab", "report", "kept").out
     assert f"unexpected: {lossy}: observed but not expected: loss (1 of 20 events)" in output

@@ -40,7 +40,7 @@ def test_each_injected_inconsistency_is_found_and_repaired_once(pipeline: Pipeli
     if not pipeline.shop.broker.startswith("amqp"):
         assert pipeline.run("trace", injected["lost"], "--json").json["verdict"]["name"] == "lost"
 
-    requeue = ("requeue", "--file", "found", "--include-unapplied", "--json")
+    requeue = ("requeue", "--file", "found", "--include-unapplied", "--yes", "--json")
     assert pipeline.run(*requeue).json["requeued"] == 4
     assert pipeline.run("failures", "replay", "--file", "found", "--yes", "--json").json["replayed"] == 1
     pipeline.relay()

@@ -7,7 +7,7 @@ import pytest
 
 from pillarbox import Event, Outbox, Topic
 from pillarbox.brokers.database.topics import Topics
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from tests.support.cli.endpoints import HTTP_ON_ANY_PORT, metric
 from tests.support.cli.processes import Cli
 from tests.support.cli.shop import Shop
@@ -42,7 +42,7 @@ def test_archive_function_that_cannot_be_imported_is_reported_at_startup(cli: Cl
 
 
 def test_each_event_is_published_to_its_route_or_its_explicit_destination(cli: Cli, shop: Shop, tmp_path: Path) -> None:
-    engine = relay_engine(shop.database)
+    engine = create_own_engine(shop.database)
     outbox = Outbox(bind=engine, routes={"order.created": "orders", "order.paid": ["orders", Topic("billing")]})
 
     def event(kind: str, number: int) -> Event[dict[str, str]]:

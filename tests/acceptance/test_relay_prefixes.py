@@ -8,7 +8,7 @@ import pytest
 
 from pillarbox import Event, Outbox
 from pillarbox.brokers.database.topics import Topics
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from tests.support.cli.endpoints import get
 from tests.support.cli.processes import Cli, Inline
 from tests.support.cli.several_outboxes import by_outbox, configure_relay, sent, write_settings
@@ -26,7 +26,7 @@ def create_shops(url: str, folder: Path, *names: str) -> list[Shop]:
 
 
 def add_events(shop: Shop, numbers: range) -> None:
-    engine = relay_engine(shop.database)
+    engine = create_own_engine(shop.database)
     outbox = Outbox(bind=engine, table_prefix=shop.table_prefix)
     with engine.begin() as connection:
         for n in numbers:

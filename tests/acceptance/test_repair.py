@@ -84,7 +84,7 @@ def test_canary_must_be_published_before_the_rest_is_replayed(inline: Inline, sh
     stopped = inline.run(*replay, "--canary-timeout", "0.01", env=shop.env)
     assert (stopped.code, states(shop)) == (1, {"RETRY": 1, "DEAD": 4})
     assert "4 more not replayed" in stopped.out
-    with relay_for(shop.database, shop.broker).started():
+    with relay_for(shop.database, shop.broker).running():
         assert inline.run(*replay, "--canary-timeout", "60", env=shop.env).out.startswith("Replayed 4 events")
 
 

@@ -12,7 +12,7 @@ from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.url import parse_broker_url
 from pillarbox.db.connections.consumer_engine import consumer_engine
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import InvalidUrlError
 from pillarbox.ops.dashboard import DashboardOptions
 from pillarbox.support.config import load
@@ -53,7 +53,7 @@ def test_config_show_prints_no_secret(url: str, inline: Inline) -> None:
 @pytest.mark.parametrize("url", BAD_DATABASE_URLS)
 def test_a_malformed_database_url_is_refused_without_quoting_its_password(url: str, inline: Inline) -> None:
     assert SECRET not in inline.run("status", env={"PILLARBOX_DATABASE": url}).assert_stderr("PB-002").err
-    for make_engine in (relay_engine, consumer_engine):
+    for make_engine in (create_own_engine, consumer_engine):
         with pytest.raises(InvalidUrlError) as raised:
             make_engine(url)
         assert SECRET not in "".join(traceback.format_exception(raised.value))
@@ -72,7 +72,7 @@ def test_repr_shows_no_secret(tmp_path: Path) -> None:
 
 
 def add_forged_event(shop: Shop) -> str:
-    engine = relay_engine(shop.database)
+    engine = create_own_engine(shop.database)
     with engine.begin() as connection:
         queued = Outbox(bind=engine).add(
             connection, Event({"n": FORGED}, type="order.created", key=FORGED), to="orders"
@@ -125,7 +125,7 @@ def test_handler_error_is_escaped_in_log_records_and_stored_without_secrets(
     listed = inline.run("failures", "list", "--consumer", "stock", "--source", "orders", env=shop.env)
     assert_escaped(listed.out)
     assert_escaped(inline.run("failures", "show", event_id, "--consumer", "stock", env=shop.env).out)
-    engine = relay_engine(shop.database)
+    engine = create_own_engine(shop.database)
     with engine.connect() as connection:
         assert_escaped(repr(connection.execute(text("SELECT error, traceback FROM pillarbox_inbox_parked")).all()))
     engine.dispose()

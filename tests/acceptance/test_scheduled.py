@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from pillarbox import Event, Outbox
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from tests.support.cli.processes import Cli
 from tests.support.cli.shop import Shop
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.matrix("each_case")
 
 def place(shop: Shop, count: int, available_at: datetime | None = None) -> list[str]:
     """Commit events with the same key in one transaction and return their IDs."""
-    engine = relay_engine(shop.database)
+    engine = create_own_engine(shop.database)
     outbox = Outbox(bind=engine)
     with engine.begin() as connection:
         events = [Event({"n": n}, type="order.created", aggregate=("order", 7)) for n in range(count)]

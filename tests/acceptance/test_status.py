@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from tests.support.cli.processes import Cli, Inline
 from tests.support.cli.shop import Shop
 
@@ -48,7 +48,7 @@ def test_status_watch_into_a_pipe_prints_one_table_after_the_other(cli: Cli, sho
 
 
 def test_read_only_commands_take_no_write_lock(inline: Inline, shop: Shop) -> None:
-    engine = relay_engine(shop.database)
+    engine = create_own_engine(shop.database)
     with engine.begin():  # SQLite: holds the write lock
         assert inline.run("status", env=shop.env).code == 0
         assert inline.run("failures", "list", env=shop.env).code == 0

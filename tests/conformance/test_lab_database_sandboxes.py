@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import Connection, Engine, create_engine, insert, make_url, text
 
 from pillarbox import Event, Inbox, Outbox, relay_for
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import InvalidUrlError
 from pillarbox_lab.alarms import create_plain_engine, lab_alarm, lab_notification
 from pillarbox_lab.model import EventId, Facts, NotVisible, Record, Row
@@ -58,7 +58,7 @@ def sandbox(server: str | None) -> Iterator[DatabaseSandbox]:
 
 @pytest.fixture(scope="module")
 def shop(sandbox: DatabaseSandbox) -> Iterator[Engine]:
-    engine = relay_engine(sandbox.shop_url)
+    engine = create_own_engine(sandbox.shop_url)
     yield engine
     engine.dispose()
 
@@ -96,7 +96,7 @@ class TestFacts:
         assert before.records == before.history == ()
 
         relay_for(sandbox.shop_url, broker.url).run(until_empty=True)
-        consumers = relay_engine(sandbox.consumers_url)
+        consumers = create_own_engine(sandbox.consumers_url)
         with consumers.begin() as connection:
             assert Inbox("bell").once(connection, event)
             connection.execute(insert(lab_notification), {"consumer": "bell", "event_id": event})

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.store import StoreConformance
 from services.access import fresh_database
@@ -37,7 +37,7 @@ def database_with_unused_outbox(request: pytest.FixtureRequest, factory: pytest.
 
 @contextmanager
 def _unused_outbox(url: str) -> Iterator[str]:
-    engine = relay_engine(url)
+    engine = create_own_engine(url)
     install(engine, ["outbox"])
     yield url
     assert _count_used_rows(engine) == {}

@@ -19,7 +19,7 @@ from dataclasses import replace
 import pytest
 from sqlalchemy import Engine, text
 
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.effects.calls import idempotency_key
 from pillarbox.ops.repair.effects import Decision, in_doubt, resolve
@@ -47,10 +47,10 @@ class Billing:
         self.database, self.effects, self.banks = database, effects, banks
 
     def engine(self) -> Engine:
-        return relay_engine(self.effects)
+        return create_own_engine(self.effects)
 
     def paid(self, event_id: str) -> list[int]:
-        engine = relay_engine(self.database)
+        engine = create_own_engine(self.database)
         with engine.connect() as connection:
             rows = connection.execute(text("SELECT receipt FROM paid WHERE event_id = :id"), {"id": event_id})
             receipts = [int(row[0]) for row in rows]
@@ -87,10 +87,10 @@ def billing_on(
                     url = stack.enter_context(fresh_database(require_server(request, name).url))
                 effects = f"sqlite:///{folder / 'effects.db'}" if name == "sqlite" else url
                 for database in {url, effects}:
-                    engine = relay_engine(database)
+                    engine = create_own_engine(database)
                     install(engine, ["inbox"])
                     engine.dispose()
-                engine = relay_engine(url)
+                engine = create_own_engine(url)
                 with engine.begin() as connection:
                     connection.execute(text("CREATE TABLE paid (event_id VARCHAR(100), receipt INTEGER)"))
                 engine.dispose()

@@ -89,7 +89,7 @@ def _park_the_poison(harness: RelayHarness, broker: str) -> None:
     """Have the poison event rejected once, so that it waits for a retry with another event held behind it."""
     harness.add("k3", payload=b"poison")
     harness.add("k3")
-    with relay(harness.url, broker, LEASE, "harmless", harmless=True).started():
+    with relay(harness.url, broker, LEASE, "harmless", harmless=True).running():
         wait_until(
             lambda: harness.scalar("SELECT COUNT(*) FROM pillarbox_parked WHERE state IN ('RETRY', 'HELD')") == 2, 20
         )

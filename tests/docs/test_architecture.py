@@ -27,3 +27,12 @@ def test_each_guarantee_names_functions_and_tests_that_exist(guarantee: str) -> 
     for folder, names in ((PACKAGE, functions), (ROOT, tests)):
         for path, name in names:
             assert re.search(rf"\b(def|class) {name}\b", (folder / path).read_text(encoding="utf-8")), f"{path}: {name}"
+
+
+def test_only_the_core_changes_the_queue_the_holds_and_the_leases() -> None:
+    tables = "(?:ready|parked|hold|partition|receipt)"
+    write = re.compile(
+        rf"(?:UPDATE|INSERT INTO|DELETE FROM) pillarbox_{tables}\b|(?:update|insert|delete)\(outbox_{tables}\)"
+    )
+    writers = {path.relative_to(PACKAGE) for path in PACKAGE.rglob("*.py") if write.search(path.read_text("utf-8"))}
+    assert {path.parts[0] for path in writers} <= {"core", "db"}  # `db` creates the partitions and has the dialects.

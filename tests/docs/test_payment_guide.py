@@ -7,6 +7,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -16,14 +17,14 @@ import pytest
 from sqlalchemy import select, text
 from sqlalchemy.ext.asyncio import async_sessionmaker
 
-from pillarbox import FailurePolicy, Pillarbox, RetryPolicy, relay_for
+from pillarbox import Event, FailurePolicy, Pillarbox, RetryPolicy, relay_for
 from pillarbox.brokers.database.source import DatabaseSource
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.db import clock
-from pillarbox.support import faultpoints, test_mode
+from pillarbox.support import faultpoints
 from services.access import fresh_database
 from services.waiting import wait_until
-from tests.support.docs.guides import write_files
+from tests.support.docs.payments import import_payment_guide
 from tests.support.outbox.shop import open_async_engine
 from tests.support.plugins.services_fixtures import require_server
 from tests.support.servers.payment_server import Bank, payment_server
@@ -52,8 +53,8 @@ class Checkout:
         with self.shop.SessionLocal.begin() as session:
             function(session, session.get(self.shop.Order, self.id))
 
-    def request_payment(self) -> None:
-        self._call(self.guide.request_payment)
+    def request_payment(self, attempt: int = 1) -> None:
+        self._call(partial(self.guide.request_payment, attempt=attempt))
 
     def cancel(self) -> None:
         self._call(lambda _, order: setattr(order, "status", "canceled"))
@@ -78,7 +79,7 @@ class Checkout:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        with relay_for(self.shop.engine, "database").started(), self.guide.billing.start():
+        with relay_for(self.shop.engine, "database").running(), self.guide.billing.start():
             yield
 
     def wait_for(self, event_type: str) -> None:
@@ -129,29 +130,13 @@ def checkout(
     request: pytest.FixtureRequest, database: str, bank: Bank, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Checkout]:
     """Import the guide's files. Only the leases and the delays between retries are shorter than by default."""
-    write_files("payments", tmp_path)
-    (tmp_path / "shop.py").write_text(Path(__file__).with_name("payment_shop.py").read_text())
-    if request.param == "slow form":
-        before, _, rest = (tmp_path / "billing.py").read_text().partition('@billing.on("payment.requested")')
-        after = rest.partition("\n\n")[2]
-        (tmp_path / "billing.py").write_text(f"{before}{(tmp_path / 'slow_pay.py').read_text()}\n{after}")
-    monkeypatch.setenv("SHOP_DATABASE", database)
-    monkeypatch.setenv("SHOP_PROVIDER", bank.url)
     monkeypatch.setenv("PILLARBOX_CONSUMER__LEASE", "2")
     monkeypatch.setitem(DatabaseSource.__init__.__kwdefaults__ or {}, "lease", 1.0)
     monkeypatch.setattr("pillarbox.brokers.database.source._LEASE_MARGIN", 0.2)
-    monkeypatch.setattr(test_mode, "enabled", False)
-    modules = {name: ModuleType(name) for name in ("shop", "billing", "checkout")}
-    for name, module in modules.items():
-        monkeypatch.setitem(sys.modules, name, module)
-        exec((tmp_path / f"{name}.py").read_text(), vars(module))
-    shop, retry = modules["shop"], RetryPolicy(base=0.05, cap=0.1, max_attempts=10_000)
-    runtime_of(modules["billing"].billing).failures = FailurePolicy(retry=retry)
-    shop.pillarbox.install()
-    shop.Base.metadata.create_all(shop.engine)
-    yield Checkout(modules, bank)
-    shop.provider.close()
-    shop.engine.dispose()
+    with import_payment_guide(database, bank, tmp_path, monkeypatch, slow_form=request.param == "slow form") as modules:
+        retry = RetryPolicy(base=0.05, cap=0.1, max_attempts=10_000)
+        runtime_of(modules["billing"].billing).failures = FailurePolicy(retry=retry)
+        yield Checkout(modules, bank)
 
 
 @pytest.mark.parametrize(
@@ -173,11 +158,29 @@ def test_a_killed_handler_charges_saves_and_announces_once(checkout: Checkout, p
 
 def test_a_decline_is_saved_and_a_second_successful_payment_is_refunded(checkout: Checkout) -> None:
     checkout.shop.network.faults = ("decline", "")
-    for _ in range(3):
-        checkout.request_payment()
+    for attempt in (1, 2, 3):
+        checkout.request_payment(attempt)
     with checkout.running():
         checkout.wait_for("payment.unwanted")
     checkout.assert_result("paid", ["declined", "accepted", "refunded"])
+
+
+def test_a_second_request_for_a_payment_or_a_refund_calls_nothing(checkout: Checkout) -> None:
+    network = checkout.shop.network
+    network.faults = ("decline", "")
+    for attempt in (1, 1, 2, 2, 3):
+        checkout.request_payment(attempt)
+    with checkout.running():
+        checkout.wait_for("payment.unwanted")
+        checkout.assert_result("paid", ["declined", "accepted", "refunded"])
+
+        network.faults = ("down",)  # A provider forgets its keys after some time, so it must not be asked again.
+        with checkout.shop.SessionLocal.begin() as session:
+            unwanted = Event({"payment_id": f"order-{checkout.id}-3"}, type="payment.unwanted", key=str(checkout.id))
+            checkout.shop.pillarbox.add(session, unwanted, to="orders")
+        checkout.request_payment(2)
+        wait_until(lambda: checkout.guide.billing.stats.applied == 8, WAIT)
+    assert [len(checkout.bank.refunds(charge["id"])) for charge in checkout.bank.charges(str(checkout.id))] == [0, 1]
 
 
 def test_a_retry_refunds_an_order_that_was_canceled_after_the_charge(checkout: Checkout) -> None:
@@ -213,7 +216,7 @@ def test_a_payment_after_the_timeout_is_refunded(checkout: Checkout) -> None:
 
 
 @pytest.mark.parametrize("checkout", ["with a session"], indirect=True)
-def test_the_async_handler_saves_a_decline_and_charges_once_after_a_timeout(
+def test_the_async_handler_saves_a_decline_and_charges_once_after_a_timeout_and_a_second_request(
     checkout: Checkout, database: str, tmp_path: Path
 ) -> None:
     shop, billing = checkout.shop, vars(sys.modules["billing"])
@@ -229,8 +232,8 @@ def test_the_async_handler_saves_a_decline_and_charges_once_after_a_timeout(
     billing.update(pillarbox=pillarbox, billing=consumer, provider=provider)
     exec((tmp_path / "async_pay.py").read_text(), billing)
     shop.network.faults = ("decline", "timeout", "down", "")
-    for _ in range(2):
-        checkout.request_payment()
-    with relay_for(shop.engine, "database").started(), consumer.start():
-        wait_until(lambda: consumer.stats.applied == 2, WAIT)
+    for attempt in (1, 1, 2, 2):
+        checkout.request_payment(attempt)
+    with relay_for(shop.engine, "database").running(), consumer.start():
+        wait_until(lambda: consumer.stats.applied == 4, WAIT)
     checkout.assert_result("paid", ["declined", "accepted"])

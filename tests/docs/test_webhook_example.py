@@ -68,7 +68,7 @@ def test_only_events_that_the_endpoint_accepted_are_marked_as_sent(sqlite_url: s
         with engine.begin() as connection:
             for destination in expected:
                 Outbox().add(connection, Event({}, type="order.paid"), to=destination)
-        with relay_for(sqlite_url, example["Webhook"]()).started():
+        with relay_for(sqlite_url, example["Webhook"]()).running():
             wait_until(lambda: statuses() == expected)
     engine.dispose()
 

@@ -125,7 +125,7 @@ def test_async_psycopg_renews_the_lease_of_a_slow_handler(postgres_url: str) -> 
         expiry_times.update(select(engine, "SELECT due_at FROM pillarbox_inbox_hold WHERE claim IS NOT NULL"))
         return len(expiry_times) >= 3
 
-    with relay_for(engine, "database").started(), mailer.start(60) as running:
+    with relay_for(engine, "database").running(), mailer.start(60) as running:
         wait_until(was_renewed_twice)
         may_finish.set()
         wait_until(lambda: running.stats.applied == 1)

@@ -220,7 +220,7 @@ def test_events_for_a_missing_topic_are_redirected(workload: Workload) -> None:
     wrong = unique("misspelled")
     workload.add_round(to=wrong)
     workload.add_round(to=wrong)
-    with relay_for(workload.outbox.url, workload.broker).started():
+    with relay_for(workload.outbox.url, workload.broker).running():
         workload.wait_for_status(lambda status: "destination-missing" in str(status["findings"]))
         Page("destination-missing", workload, WRONG=wrong, RIGHT=workload.topic).run("redirect", "--yes")
 

@@ -1,8 +1,10 @@
 """Procedures that publish or process events again."""
 
 import json
+import re
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -39,6 +41,82 @@ def test_a_late_handler_gets_the_events_that_were_dropped(workload: Workload) ->
     workload.assert_applied_once_in_order(workload.mail)
 
 
+@runs_on("rabbitmq", "kafka", "database", in_ci="rabbitmq")
+def test_requeue_names_the_consumers_that_would_handle_the_events_and_asks(workload: Workload) -> None:
+    stock, mail = workload.stock, workload.mail
+    workload.inbox = workload.create_database().create_tables()
+    workload.add_round()
+    workload.work(stock)
+    if workload.broker.startswith("amqp"):  # `init` has already created this queue.
+        with open_channel(workload.broker) as channel:
+            channel.queue_purge(f"{mail.name}.{workload.topic}")
+    mail.start_at, mail.handles, mail.ignores = "latest", (COMMON,), (RARE,)
+    workload.consume(mail)
+    workload.add_round(rare=False)
+    workload.work()
+    workload.inbox.execute(f"DELETE FROM pillarbox_inbox_event WHERE consumer = '{stock.name}'")
+    Page("reprocess", workload, NAME=stock.name).run("reconcile", *workload.inbox_option, code=1)
+
+    requeue = ["requeue", "--include-unapplied", "--file", "again.jsonl"]
+    asked, dry_run = (workload.run(*requeue, *workload.inbox_option, *more) for more in ([], ["--dry-run"]))
+    assert (asked.code, dry_run.code) == (2, 0)
+    for result in (asked, dry_run):
+        assert f"{stock.name}: gets 11 events; 11 without an inbox record\n" in result.err
+        assert f"{mail.name}: gets 11 events; 6 without an inbox record, of which 1 without a handler" in result.err
+        assert "There may be other subscribers" in result.err
+    unchecked = workload.run(*requeue, "--dry-run").err
+    assert re.search(rf"{mail.name}\S*: gets 11 events; not checked", unchecked), unchecked
+    assert workload.outbox.execute("SELECT id FROM pillarbox_repair") == []
+
+    unreachable = ["--inbox", "postgresql://nobody@127.0.0.1:1/inbox"]
+    confirmed = workload.run(*requeue, *unreachable, "--yes", "--json")
+    assert (confirmed.json["requeued"], "PB-004" in confirmed.err) == (11, True)
+    assert {consumer["unrecorded"] for consumer in confirmed.json["consumers"]} == {None}
+
+
+@runs_on("rabbitmq", "mysql+database", in_ci="rabbitmq")
+@pytest.mark.parametrize("remedy", ["handler", pytest.param("ignore", marks=pytest.mark.long)])
+def test_a_dropped_type_is_a_warning_until_it_is_handled_or_ignored(workload: Workload, remedy: str) -> None:
+    stock, mail = workload.stock, workload.mail
+    workload.inbox = workload.create_database().create_tables()
+    stock.handles = (COMMON, RARE.removesuffix("d"))
+    mail.handles, mail.ignores = (COMMON,), ("order.ref*",)
+
+    def find_drops() -> list[dict[str, Any]]:
+        findings = workload.run("status", "--json", "--database", workload.inbox.url).json["findings"]
+        return [finding for finding in findings if finding["cause"] == "consumer-drops-events"]
+
+    workload.add_round()
+    workload.work(mail)
+    log = workload.run("consume", stock.name, "--until-empty").err
+    assert f"reading {workload.topic}, with handlers for order.changed, order.refunde\n" in log
+    assert re.search(r"WARNING.* drops events of type 'order.refunded'", log)
+    (finding,) = find_drops()
+    assert (finding["severity"], finding["subject"], finding["events"]) == ("warning", stock.name, 1)
+    assert finding["evidence"] == [f"it has no handler for {RARE!r}, but has one for the similar type 'order.refunde'"]
+    assert f"`consumer.ignore({RARE!r})`" in finding["advice"]
+
+    workload.inbox.execute("DELETE FROM pillarbox_inbox_consumer")  # Old heartbeats are deleted after a restart.
+    workload.add_round()
+    workload.work()
+    assert len(find_drops()) == 1
+    assert workload.list_parked(stock) == []
+
+    page = Page("consumer-drops-events", workload)
+    if remedy == "ignore":
+        page.says("add `consumer.ignore")
+        stock.ignores = ("order.ref*",)
+        workload.consume(stock)
+    else:
+        page.says("Follow the numbered steps of `pillarbox runbook new-consumer`")
+        stock.handles = (COMMON, RARE)
+        with workload.running(stock):
+            Page("new-consumer", workload, NAME=stock.name).reconcile_and_requeue()
+        workload.work()
+        workload.assert_applied_once(stock)
+    assert find_drops() == []
+
+
 @runs_on("database", "kafka")
 @pytest.mark.parametrize("runbook", ["new-consumer", "consumer-missed-events"])
 def test_one_consumer_gets_an_event_that_another_must_still_skip(
@@ -59,8 +137,10 @@ def test_one_consumer_gets_an_event_that_another_must_still_skip(
     stock.handles, stock.ignores = (COMMON, RARE), ()
     with workload.running(stock):
         page.run("reconcile", code=1)
-        Page(runbook, workload).says("return immediately if `event.id` is the `event_id` of such a line")
-        Page(runbook, workload).says("it must skip only that event")
+        page.says("Check the file with `pillarbox runbook requeue`")
+        check = Page("requeue", workload, FILE="missed.jsonl")
+        assert f"{mail.name}: gets 2 events; 1 without an inbox record" in check.run("requeue").err
+        check.says("return immediately if `event.id` is the `event_id` of such a line")
         for line in map(json.loads, (tmp_path / "missed.jsonl").read_text().splitlines()):
             if line["sent_at"] and datetime.fromisoformat(line["sent_at"]) < deployed_at:
                 mail.skipped_ids.add(line["event_id"])

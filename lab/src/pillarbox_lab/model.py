@@ -104,7 +104,7 @@ class CommitFails(Model, frozen=True):
 Fault = Kill | Fail | Freeze | LoseResponse | CommitFails
 
 
-class Outcome(StrEnum):
+class FaultResult(StrEnum):
     """The result of a fault for one event. An event can have several outcomes, but NOTHING excludes all others."""
 
     GHOST = "ghost"  # the message was published, but the business row does not exist
@@ -126,9 +126,9 @@ class Planned(Model, frozen=True):
     """
 
     fault: Fault
-    expected: frozenset[Outcome]
+    expected: frozenset[FaultResult]
     why: str
-    possible: frozenset[Outcome] = frozenset()
+    possible: frozenset[FaultResult] = frozenset()
 
 
 class Impossible(Model, frozen=True):
@@ -143,7 +143,7 @@ class NotRun(Model, frozen=True):
     `expected` and `why` have the same meaning as in `Planned`.
     """
 
-    expected: frozenset[Outcome]
+    expected: frozenset[FaultResult]
     why: str
     reason: str
 
@@ -217,7 +217,7 @@ class Verdict(Model, frozen=True):
     event_id: EventId
     database: bool
     broker: bool | None
-    outcomes: frozenset[Outcome]
+    outcomes: frozenset[FaultResult]
     applied: Mapping[str, int] = {}
     sentence: str = ""
 
@@ -296,17 +296,19 @@ class CellResult(Model, frozen=True):
         """Whether the cell ran to completion."""
         return isinstance(self.plan, Planned) and self.error is None
 
-    def count(self, outcome: Outcome) -> int:
+    def count(self, outcome: FaultResult) -> int:
         """Count the events that had this outcome."""
         return sum(outcome in verdict.outcomes for verdict in self.verdicts)
 
     @property
-    def surprises(self) -> frozenset[Outcome]:
+    def surprises(self) -> frozenset[FaultResult]:
         """The outcomes that were observed but not expected, or expected but not observed."""
         if not isinstance(self.plan, Planned) or not self.ran:
             return frozenset()
-        observed = frozenset(outcome for verdict in self.verdicts for outcome in verdict.outcomes) - {Outcome.NOTHING}
-        expected = self.plan.expected - {Outcome.NOTHING}
+        observed = frozenset(outcome for verdict in self.verdicts for outcome in verdict.outcomes) - {
+            FaultResult.NOTHING
+        }
+        expected = self.plan.expected - {FaultResult.NOTHING}
         unexpected = observed - expected - self.plan.possible
         missing = expected - observed
         return unexpected | missing

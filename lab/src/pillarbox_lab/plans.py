@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from pillarbox.support.text.i18n import gettext
 from pillarbox_lab import windows
-from pillarbox_lab.model import Fail, Fault, Impossible, LoseResponse, NotRun, Outcome, Plan, Planned
+from pillarbox_lab.model import Fail, Fault, FaultResult, Impossible, LoseResponse, NotRun, Plan, Planned
 
 _NO_TRANSACTION_CHECK: Final = Impossible(
     gettext("The broker never checks a transaction's state with the application, so any downtime is the same as W2.")
@@ -76,12 +76,12 @@ class MatrixColumn:
         return None
 
 
-def planned(fault: Fault, *expected: Outcome, why: str, possible: frozenset[Outcome] = frozenset()) -> Planned:
+def planned(fault: Fault, *expected: FaultResult, why: str, possible: frozenset[FaultResult] = frozenset()) -> Planned:
     """Create the plan of a cell that runs. If no outcome is given, the fault is expected to do no harm.
 
     `possible` lists further outcomes that can occur depending on timing.
     """
-    return Planned(fault, frozenset(expected or {Outcome.NOTHING}), why, possible)
+    return Planned(fault, frozenset(expected or {FaultResult.NOTHING}), why, possible)
 
 
 def to_in_process_fault(fault: LoseResponse) -> Fail:

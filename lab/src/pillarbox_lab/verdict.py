@@ -25,7 +25,7 @@ from functools import reduce
 from typing import Final
 
 from pillarbox.support.text.i18n import gettext
-from pillarbox_lab.model import Facts, NotVisible, Outcome, Row, Verdict
+from pillarbox_lab.model import Facts, FaultResult, NotVisible, Row, Verdict
 
 
 class OutboxState(Enum):
@@ -37,13 +37,13 @@ class OutboxState(Enum):
     UNKNOWN = gettext("the outbox could not be read")
 
 
-OUTCOME_NAMES: Final[Mapping[Outcome, str]] = {
-    Outcome.GHOST: gettext("ghost"),
-    Outcome.LOSS: gettext("loss"),
-    Outcome.DUPLICATE: gettext("duplicate"),
-    Outcome.APPLIED_TWICE: gettext("applied twice"),
-    Outcome.NOT_APPLIED: gettext("not applied"),
-    Outcome.NOTHING: gettext("no anomaly"),
+OUTCOME_NAMES: Final[Mapping[FaultResult, str]] = {
+    FaultResult.GHOST: gettext("ghost"),
+    FaultResult.LOSS: gettext("loss"),
+    FaultResult.DUPLICATE: gettext("duplicate"),
+    FaultResult.APPLIED_TWICE: gettext("applied twice"),
+    FaultResult.NOT_APPLIED: gettext("not applied"),
+    FaultResult.NOTHING: gettext("no anomaly"),
 }
 
 _WAITING_STATUSES: Final = frozenset({"PENDING", "PROCESSING", "RETRY", "SCHEDULED", "HELD"})
@@ -62,7 +62,7 @@ def judge(facts: Facts, consumers: Sequence[str]) -> Verdict:
     copies = None if isinstance(facts.records, NotVisible) else len(facts.records)
     applied = {consumer: len(facts.effects.get(consumer, ())) for consumer in consumers}
     state = outbox_state(facts.outbox)
-    outcomes = frozenset(_classify(committed, copies, applied, state)) or frozenset({Outcome.NOTHING})
+    outcomes = frozenset(_classify(committed, copies, applied, state)) or frozenset({FaultResult.NOTHING})
     return Verdict(
         facts.event_id,
         database=committed,
@@ -83,7 +83,9 @@ def outbox_state(outbox: Row | NotVisible | None) -> OutboxState:
     return OutboxState.DEAD_LETTERED if status in _DEAD_LETTER_STATUSES else OutboxState.NONE
 
 
-def _classify(committed: bool, copies: int | None, applied: Mapping[str, int], state: OutboxState) -> Iterator[Outcome]:
+def _classify(
+    committed: bool, copies: int | None, applied: Mapping[str, int], state: OutboxState
+) -> Iterator[FaultResult]:
     """Yield an event's anomalies.
 
     ``copies`` is the number of its messages in the broker, or None if the broker could not be read. ``applied`` has the
@@ -91,19 +93,19 @@ def _classify(committed: bool, copies: int | None, applied: Mapping[str, int], s
     """
     was_applied = any(applied.values())
     if not committed and (copies or was_applied):
-        yield Outcome.GHOST
+        yield FaultResult.GHOST
     if committed and copies == 0 and not was_applied and state is OutboxState.NONE:
-        yield Outcome.LOSS
+        yield FaultResult.LOSS
     if copies is not None and copies > 1:
-        yield Outcome.DUPLICATE
+        yield FaultResult.DUPLICATE
     if any(times > 1 for times in applied.values()):
-        yield Outcome.APPLIED_TWICE
+        yield FaultResult.APPLIED_TWICE
     if copies and not all(applied.values()):
-        yield Outcome.NOT_APPLIED
+        yield FaultResult.NOT_APPLIED
 
 
 def _describe(
-    facts: Facts, copies: int | None, applied: Mapping[str, int], state: OutboxState, outcomes: frozenset[Outcome]
+    facts: Facts, copies: int | None, applied: Mapping[str, int], state: OutboxState, outcomes: frozenset[FaultResult]
 ) -> str:
     clauses: list[str] = [
         gettext("The database has the row") if facts.business is not None else gettext("The database has no row"),
@@ -114,7 +116,9 @@ def _describe(
     if copies != 0 or any(applied.values()):  # a consumer may have received the event
         clauses += [_describe_consumer(consumer, times) for consumer, times in applied.items()]
     description = reduce(lambda first, second: gettext("{first}; {second}", first=first, second=second), clauses)
-    names = [OUTCOME_NAMES[outcome] for outcome in Outcome if outcome in outcomes and outcome is not Outcome.NOTHING]
+    names = [
+        OUTCOME_NAMES[outcome] for outcome in FaultResult if outcome in outcomes and outcome is not FaultResult.NOTHING
+    ]
     if not names:
         return gettext("{description}.", description=description)
     return gettext("{description}: {outcomes}.", description=description, outcomes=join_with_commas(names))
@@ -193,15 +197,15 @@ def tally_outcomes(
         for event_id in committed | copies.keys() | effects.keys()
         for outcome in _classify(event_id in committed, copies[event_id], {"": effects[event_id]}, OutboxState.NONE)
         # NOT_APPLIED is counted as a loss below, but an event without a business row cannot be lost.
-        if outcome is not Outcome.NOT_APPLIED or event_id in committed
+        if outcome is not FaultResult.NOT_APPLIED or event_id in committed
     )
     return Tally(
         orders=len(committed),
         events=events,
         published=len(copies),
         applied=len(effects),
-        ghosts=outcomes[Outcome.GHOST],
-        losses=outcomes[Outcome.LOSS] + outcomes[Outcome.NOT_APPLIED],
+        ghosts=outcomes[FaultResult.GHOST],
+        losses=outcomes[FaultResult.LOSS] + outcomes[FaultResult.NOT_APPLIED],
         duplicates_delivered=None if deliveries is None else max(0, deliveries - len(effects)),
-        applied_twice=outcomes[Outcome.APPLIED_TWICE],
+        applied_twice=outcomes[FaultResult.APPLIED_TWICE],
     )

@@ -134,7 +134,7 @@ def check_server(connection: Connection) -> Capabilities:
     if dialect_of(connection).has_server and level != "READ COMMITTED":
         raise ConfigError(
             f"A relay needs the isolation level READ COMMITTED, but its engine uses {level}.",
-            fix="Use relay_engine(url).",
+            fix="Use create_own_engine(url).",
         )
     check_schema(connection)
     return detect_capabilities(connection)

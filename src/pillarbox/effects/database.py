@@ -20,7 +20,7 @@ from pillarbox.db.application.borrowing import is_borrowing
 from pillarbox.db.application.database_argument import ApplicationDatabase, call_if_function, database_of
 from pillarbox.db.application.outer_transactions import OuterTransaction, find_outer_transaction
 from pillarbox.db.connections.credentials import Database, url_of
-from pillarbox.db.connections.engines import is_in_memory, relay_engine
+from pillarbox.db.connections.engines import create_own_engine, is_in_memory
 from pillarbox.db.connections.sharing import database_key
 from pillarbox.db.connections.transactions import MAX_TRIES, Transactions
 from pillarbox.db.dialects import dialect_of
@@ -41,7 +41,7 @@ class _Pool:
     """The connections of one process to one database. They are closed when no ``Effects`` object uses them."""
 
     def __init__(self, database: Database) -> None:
-        engine = relay_engine(database, pool_size=POOL_SIZE)
+        engine = create_own_engine(database, pool_size=POOL_SIZE)
         if test_mode.is_enabled():  # An idle connection would prevent the test from dropping its database.
             event.listen(engine, "checkin", _close_connection)
         self.transactions = Transactions(engine, tries=MAX_TRIES if dialect_of(engine).has_server else _SQLITE_TRIES)

@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
 
 from pillarbox.db.connections.credentials import Database, url_of
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.errors import parse_url, require_sqlite_file, translate_error
 from pillarbox.db.inspection import check_installation, check_schema
@@ -26,7 +26,7 @@ def open_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None
     """Create the engine for the configured database, and translate driver errors in the block into PillarboxErrors."""
     database = resolve_database(config)
     url = url_of(database)
-    engine = relay_engine(database, pool_size=pool_size, timeouts=timeouts, table_prefix=config.table_prefix)
+    engine = create_own_engine(database, pool_size=pool_size, timeouts=timeouts, table_prefix=config.table_prefix)
     try:
         yield engine
     except (SQLAlchemyError, RuntimeError) as error:

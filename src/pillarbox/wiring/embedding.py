@@ -106,7 +106,7 @@ class EmbeddedRelay:
     def _start_relay(self, database: Database) -> None:
         self._stop_relay()
         relay = create_embedded_relay(self._load_config(database))
-        self.relay, self._relay_url = self._relay_stack.enter_context(relay.started()), url_of(database)
+        self.relay, self._relay_url = self._relay_stack.enter_context(relay.running()), url_of(database)
 
     def _stop_relay(self) -> None:
         self.relay = self._relay_url = None

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, cast
 
 from sqlalchemy import Engine
 
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.errors import ObjectImportError
 from pillarbox.wiring.databases import open_checked_engine, resolve_database
 
@@ -67,6 +67,6 @@ def create_pruner(config: Config, relay_id: str, database_broker: Location | Non
         return None
     settings = prune_settings(config, load_archive_function(config.retention.archive))
     database, prefix = resolve_database(config), config.table_prefix
-    create_engine = partial(relay_engine, database, pool_size=1, timeouts=Timeouts(lock=1), table_prefix=prefix)
+    create_engine = partial(create_own_engine, database, pool_size=1, timeouts=Timeouts(lock=1), table_prefix=prefix)
     prune_broker = partial(maintenance.prune, database_broker) if database_broker else None
     return BackgroundPruner(create_engine, settings, relay_id, prune_broker)

@@ -11,7 +11,7 @@ import pytest
 
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
-from pillarbox_lab.model import CellKey, CellResult, Kill, Outcome, Planned, Run
+from pillarbox_lab.model import CellKey, CellResult, FaultResult, Kill, Planned, Run
 from pillarbox_lab.processes import Process
 
 ROUNDS = 3
@@ -42,19 +42,19 @@ def test_every_cell_finishes_with_its_expected_outcome(run: Run) -> None:
 @pytest.mark.parametrize(
     ("window", "strategy", "outcome"),
     [
-        ("W1", "S1", Outcome.GHOST),
-        ("B1", "S1", Outcome.GHOST),
-        ("W3", "S1", Outcome.GHOST),
-        ("W2", "S2", Outcome.LOSS),
-        ("W2", "S3", Outcome.LOSS),
-        ("W3", "S3", Outcome.DUPLICATE),
-        ("W3r", "S5", Outcome.DUPLICATE),
-        ("W4", "C0", Outcome.APPLIED_TWICE),
-        ("W4r", "C1", Outcome.APPLIED_TWICE),
-        ("W4", "CA", Outcome.NOT_APPLIED),
+        ("W1", "S1", FaultResult.GHOST),
+        ("B1", "S1", FaultResult.GHOST),
+        ("W3", "S1", FaultResult.GHOST),
+        ("W2", "S2", FaultResult.LOSS),
+        ("W2", "S3", FaultResult.LOSS),
+        ("W3", "S3", FaultResult.DUPLICATE),
+        ("W3r", "S5", FaultResult.DUPLICATE),
+        ("W4", "C0", FaultResult.APPLIED_TWICE),
+        ("W4r", "C1", FaultResult.APPLIED_TWICE),
+        ("W4", "CA", FaultResult.NOT_APPLIED),
     ],
 )
-def test_fault_affects_every_event(run: Run, window: str, strategy: str, outcome: Outcome) -> None:
+def test_fault_affects_every_event(run: Run, window: str, strategy: str, outcome: FaultResult) -> None:
     assert find_cell(run, window, strategy).count(outcome) == ROUNDS
 
 
@@ -65,8 +65,8 @@ def test_every_cell_reports_that_its_fault_affected_an_event(run: Run) -> None:
 def test_outbox_has_no_losses_or_ghost_messages_and_each_event_is_applied_once(run: Run) -> None:
     for cell in planned_cells(run):
         if cell.key.strategy == "S5":
-            assert not cell.count(Outcome.LOSS), cell.key
-            assert not cell.count(Outcome.GHOST), cell.key
+            assert not cell.count(FaultResult.LOSS), cell.key
+            assert not cell.count(FaultResult.GHOST), cell.key
             for verdict in cell.verdicts:
                 assert verdict.applied["C2"] == (1 if verdict.database else 0), (cell.key, verdict)
 

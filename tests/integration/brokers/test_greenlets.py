@@ -39,7 +39,7 @@ APPLICATION = """
     with Session(engine) as session, session.begin():
         outbox.add(session, Event({}, type="order.created"), to="orders")
     relay = relay_for("sqlite:///shop.db", "kafka://127.0.0.1:1")
-    with relay.started():
+    with relay.running():
         while relay.stats.outages == 0 or relay.stats.claimed == 0:  # wait for a failed connect and a probe
             gevent.sleep(0.05)
     print(sorted(name for name, on_event_loop in calls if on_event_loop), bool(calls))
@@ -51,11 +51,11 @@ IDLE_APPLICATION = """
     import gevent
     from pillarbox import install, relay_for
     from pillarbox.brokers.memory.publisher import MemoryPublisher
-    from pillarbox.db.connections.engines import relay_engine
+    from pillarbox.db.connections.engines import create_own_engine
     from pillarbox.core.relay.sql import wakeup
 
-    install(relay_engine(sys.argv[1]), ["outbox"])
-    with relay_for(sys.argv[1], MemoryPublisher()).started():
+    install(create_own_engine(sys.argv[1]), ["outbox"])
+    with relay_for(sys.argv[1], MemoryPublisher()).running():
         while not wakeup._connected_watchers:
             gevent.sleep(0.01)
         for _ in range(20):

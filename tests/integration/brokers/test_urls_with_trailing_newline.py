@@ -22,5 +22,5 @@ def test_relay_and_consumer_ignore_a_trailing_newline(postgres_url: str, rabbitm
     with engine.begin() as connection:
         Outbox(bind=engine).add(connection, Event({"n": 1}, type="order.created"), to="orders")
     engine.dispose()
-    with consumer.start(), relay_for(database, f"{rabbitmq4_url}\n").started():
+    with consumer.start(), relay_for(database, f"{rabbitmq4_url}\n").running():
         wait_until(lambda: consumer.stats.applied == 1, 30)

@@ -10,7 +10,7 @@ from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.exc import DBAPIError, OperationalError
 
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import Timeouts, relay_engine, sqlite_engine, use_explicit_begin
+from pillarbox.db.connections.engines import Timeouts, create_own_engine, sqlite_engine, use_explicit_begin
 from pillarbox.db.errors import translate_error
 from pillarbox.db.inspection import check_schema
 from pillarbox.errors import (
@@ -28,7 +28,7 @@ from tests.support.outbox.sql_outbox import SqlOutbox
 
 
 def connection_error(url: str) -> PillarboxError:
-    engine = relay_engine(url, timeouts=Timeouts(connect=2))
+    engine = create_own_engine(url, timeouts=Timeouts(connect=2))
     with pytest.raises(DBAPIError) as caught, engine.connect():
         pass
     return translate_error(caught.value, url)
@@ -46,7 +46,7 @@ def test_a_relay_session_uses_read_committed_and_utc(outbox: SqlOutbox) -> None:
 
 def test_waiting_for_a_lock_times_out(outbox: SqlOutbox) -> None:
     outbox.add([event()])
-    engine = relay_engine(outbox.url, timeouts=Timeouts(lock=1, statement=FOREVER))
+    engine = create_own_engine(outbox.url, timeouts=Timeouts(lock=1, statement=FOREVER))
     change = "UPDATE pillarbox_ready SET attempts = 1"
     with outbox.engine.begin() as holder:
         holder.exec_driver_sql(change)
@@ -62,7 +62,7 @@ def test_waiting_for_a_lock_times_out(outbox: SqlOutbox) -> None:
 def test_a_slow_statement_times_out(outbox: SqlOutbox) -> None:
     if outbox.dialect == "sqlite":
         return  # there is no server to wait for
-    engine = relay_engine(outbox.url, timeouts=Timeouts(statement=1))
+    engine = create_own_engine(outbox.url, timeouts=Timeouts(statement=1))
     sleep = f"SELECT SLEEP({FOREVER}) FROM pillarbox_meta FOR UPDATE"
     if outbox.dialect == "postgresql":
         sleep = f"SELECT pg_sleep({FOREVER})"
@@ -74,7 +74,7 @@ def test_a_slow_statement_times_out(outbox: SqlOutbox) -> None:
 @pytest.mark.services
 def test_the_client_times_out_when_postgresql_does_not_respond(postgres_url: str) -> None:
     """Simulate a frozen server by disabling the server-side timeout and running a statement that never returns."""
-    engine = relay_engine(postgres_url, timeouts=Timeouts(statement=1))
+    engine = create_own_engine(postgres_url, timeouts=Timeouts(statement=1))
     with engine.connect() as connection:
         connection.exec_driver_sql("SET statement_timeout = 0")
         with pytest.raises(OperationalError, match="no answer from the server within 2 s") as caught:
@@ -130,7 +130,7 @@ def test_check_schema_detects_missing_tables_and_a_wrong_version(outbox: SqlOutb
 
 
 def test_a_store_reports_missing_tables(tmp_path: Path) -> None:
-    store = SqlStore(relay_engine(f"sqlite:///{tmp_path / 'empty.db'}"), relay_id="a", lease=60.0)
+    store = SqlStore(create_own_engine(f"sqlite:///{tmp_path / 'empty.db'}"), relay_id="a", lease=60.0)
     for _ in range(2):
         with pytest.raises(TablesMissingError):
             store.register(60.0)

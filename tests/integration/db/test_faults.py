@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Delivery, PendingWork, Settlement, SettleResult, Span
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.errors import DatabaseBusyError
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, park
 from pillarbox_lab.conformance.store_harness import event as message
@@ -67,7 +67,7 @@ class Harness:
 
     def __init__(self, outbox: SqlOutbox) -> None:
         self.outbox = outbox
-        self.engine = relay_engine(outbox.url)
+        self.engine = create_own_engine(outbox.url)
         self.store = SqlStore(self.engine, relay_id="a", lease=60.0, pause=lambda _: None)
         self.relay = ManualRelay(self.store).enter()
         self.faults = FaultInjector(self.engine)
@@ -207,7 +207,7 @@ def release_and_acquire(relay: ManualRelay, numbers: list[int]) -> list[int]:
 @each_server
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_a_lock_conflict_is_retried_and_raises_database_busy_if_it_persists(outbox: SqlOutbox) -> None:
-    engine = relay_engine(outbox.url, timeouts=Timeouts(lock=1))
+    engine = create_own_engine(outbox.url, timeouts=Timeouts(lock=1))
     store = SqlStore(engine, relay_id="a", lease=60.0, pause=lambda _: None)
     outbox.add([message(key="k")])
     relay = ManualRelay(store).enter()

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import AccessDeniedError, ConfigError
 from services.own_postgres import own_postgres
 from services.waiting import wait_until
@@ -36,7 +36,7 @@ def postgres() -> Iterator[Server]:
         rules.write_text("host all app 127.0.0.1/32 scram-sha-256\n" + rules.read_text())
         admin.execute("CREATE ROLE app SUPERUSER LOGIN")
         admin.execute("SELECT pg_reload_conf()")
-        install(relay_engine(server.url))
+        install(create_own_engine(server.url))
         numbers = itertools.count()
 
         def token() -> str:
@@ -91,7 +91,7 @@ def test_a_relay_gets_a_new_token_for_each_connection(postgres: Server, make: Ca
         postgres.url.set(username="pillarbox")
     )  # needs no token; requesting one would invalidate the relay's
     relay = relay_for(make(postgres), MemoryPublisher())  # all cases share one outbox, so they need the same broker
-    with relay.started():
+    with relay.running():
         for sent in (1, 2):
             add_event(writer)
             wait_until(lambda sent=sent: relay.stats.sent == sent)  # type: ignore[misc]
@@ -106,7 +106,7 @@ def test_a_relay_gets_a_new_token_for_each_connection(postgres: Server, make: Ca
 def test_a_relay_uses_the_credentials_of_a_mysql_application_engine(
     mysql_url: str, method: str, tmp_path: Path
 ) -> None:
-    install(relay_engine(mysql_url))
+    install(create_own_engine(mysql_url))
     url = make_url(mysql_url)
     login = {"host": url.host, "port": url.port, "user": url.username, "database": url.database}
     without_password, password = url.set(password=None), {"password": url.password}
@@ -139,5 +139,5 @@ def test_PB_001_an_ssl_context_is_refused_instead_of_ignored(postgres: Server) -
     engine = create_async_engine(
         postgres.url.set(drivername="postgresql+asyncpg"), connect_args={"ssl": ssl.create_default_context()}
     )
-    with pytest.raises(ConfigError, match="SSLContext"), relay_engine(engine).connect():
+    with pytest.raises(ConfigError, match="SSLContext"), create_own_engine(engine).connect():
         pass

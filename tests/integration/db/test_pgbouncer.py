@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, ConsumerSettings, Event, Inbox, Outbox, Received, install, relay_for
 from pillarbox.core.relay.sql.wakeup import create_detector
 from pillarbox.core.retention.lock import create_prune_lock
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import StatementRejectedError
 from services.waiting import wait_until
 from tests.support.servers.own_pgbouncer import IGNORES_OPTIONS, REFUSES_OPTIONS, pooled_url
@@ -59,7 +59,7 @@ def test_outbox_relay_inbox_and_consumer_work_and_leave_no_session_state(
         f"database+sqlite:///{tmp_path}/log.db",
     )
     before = session_states(observer)
-    install(relay_engine(pooled_url))
+    install(create_own_engine(pooled_url))
     with observer.begin() as connection:
         connection.execute(text("CREATE TABLE applied (event_id text)"))
     outbox, inbox = Outbox(engine), Inbox("shop", engine)
@@ -78,7 +78,7 @@ def test_outbox_relay_inbox_and_consumer_work_and_leave_no_session_state(
         session.execute(text("INSERT INTO applied VALUES (:id)"), {"id": str(event.id)})
 
     add(0)
-    with relay_for(pooled_url, broker).started(), consumer.start():
+    with relay_for(pooled_url, broker).running(), consumer.start():
         writer = threading.Thread(target=add, args=(EVENTS // 2,))
         writer.start()
         wait_until(lambda: consumer.stats.applied >= EVENTS, 60)
@@ -109,7 +109,7 @@ def test_an_async_consumer_works_behind_a_pooler(pooled_url: str, tmp_path: Path
     with engine.begin() as connection:
         events = [Event({"n": n}, type="order.created", key=str(n)) for n in range(EVENTS)]
         Outbox(engine).add_all(connection, events, to="orders")
-    with relay_for(pooled_url, broker).started(), consumer.start():
+    with relay_for(pooled_url, broker).running(), consumer.start():
         wait_until(lambda: consumer.stats.applied >= EVENTS, 60)
     engine.dispose()
 
@@ -137,7 +137,7 @@ def test_a_prepared_statement_conflict_names_the_pooler_as_the_cause(pooled_url:
 
 @pytest.mark.parametrize("pooled_url", [IGNORES_OPTIONS], indirect=True, ids=["ignores-options"])
 def test_the_prune_lock_is_exclusive_and_listen_is_disabled_behind_a_pooler(pooled_url: str) -> None:
-    engine, pruner_engine = client_engine(pooled_url), relay_engine(f"{pooled_url}?prepare_threshold=0")
+    engine, pruner_engine = client_engine(pooled_url), create_own_engine(f"{pooled_url}?prepare_threshold=0")
     install(pruner_engine)
     before = session_states(engine)
     first, second = create_prune_lock(pruner_engine), create_prune_lock(pruner_engine)

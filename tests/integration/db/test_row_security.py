@@ -10,14 +10,14 @@ from sqlalchemy import Engine, make_url, text
 
 from pillarbox import Event, Outbox, install
 from pillarbox.core.relay.sql.leases import add_missing_partitions
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.inspection import check_schema
 from pillarbox.errors import AccessDeniedError
 
 
 @pytest.fixture
 def owner(postgres_url: str) -> Iterator[Engine]:
-    engine = relay_engine(postgres_url)
+    engine = create_own_engine(postgres_url)
     install(engine)
     yield engine
     engine.dispose()
@@ -31,7 +31,7 @@ def user(owner: Engine) -> Iterator[Engine]:
         connection.execute(text(f"CREATE ROLE {name} LOGIN"))
         connection.execute(text(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {name}"))
         connection.execute(text(f"GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {name}"))
-    engine = relay_engine(make_url(owner.url).set(username=name))
+    engine = create_own_engine(make_url(owner.url).set(username=name))
     yield engine
     engine.dispose()
     with owner.begin() as connection:

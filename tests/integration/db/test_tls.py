@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pillarbox import install
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db.connections.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.network_timeouts import copy_engine_with_timeouts
 from pillarbox.errors import ConfigError
 from pillarbox.ops.debezium.manager import identify_connector
@@ -60,7 +60,7 @@ def first_row_as_async_consumer(url: str, sql: str = "SELECT 1") -> Any:
 
 
 def settings_for(database: Engine | str, broker: str = "kafka://host", **overrides: str) -> dict[str, str]:
-    engine = relay_engine(database)
+    engine = create_own_engine(database)
     with engine.connect() as connection:
         table, name = identify_connector(connection, None)
     engine.dispose()
@@ -73,7 +73,7 @@ def settings_for(database: Engine | str, broker: str = "kafka://host", **overrid
 )
 def test_postgres_without_tls_is_refused(postgres_url: str, driver: str, query: str) -> None:
     with pytest.raises(exc.OperationalError, match="server does not support SSL"):
-        first_row(relay_engine(with_driver(postgres_url, driver, query)))
+        first_row(create_own_engine(with_driver(postgres_url, driver, query)))
 
 
 def test_consumers_and_async_engines_refuse_postgres_without_tls(postgres_url: str) -> None:
@@ -85,7 +85,7 @@ def test_consumers_and_async_engines_refuse_postgres_without_tls(postgres_url: s
         with_driver(postgres_url, "asyncpg"), connect_args={"dsn": "postgres://?sslmode=require"}
     )
     with pytest.raises(ConfigError, match="dsn"):
-        first_row(relay_engine(engine))
+        first_row(create_own_engine(engine))
 
 
 def test_debezium_gets_the_tls_of_connect_args(certificates: Path) -> None:
@@ -121,13 +121,13 @@ def test_mysql_rejects_a_certificate_of_another_authority_or_host(
     arguments = {name: value.format(**paths) if isinstance(value, str) else value for name, value in arguments.items()}
     application = create_engine(f"{mysql_with_tls}?{query.format(**paths)}", connect_args=arguments)
     with pytest.raises(exc.OperationalError, match="CERTIFICATE_VERIFY_FAILED"):
-        first_row(relay_engine(application))
+        first_row(create_own_engine(application))
 
 
 def test_mysql_accepts_a_certificate_of_the_given_ca(mysql_with_tls: str, certificates: Path) -> None:
     query = f"ssl_ca={certificates}/ca.pem&ssl_verify_identity=true"
     url = with_driver(mysql_with_tls.replace("127.0.0.1", "localhost"), "asyncmy", query)
-    assert first_row(relay_engine(url), CIPHER)[1]
+    assert first_row(create_own_engine(url), CIPHER)[1]
     assert first_row_as_async_consumer(url, CIPHER)[1]
 
 
@@ -144,11 +144,11 @@ def test_the_documented_mysql_options_verify_the_host_in_the_application_and_in_
     with pytest.raises(exc.OperationalError, match="IP address mismatch"):
         connect()
     with pytest.raises(exc.OperationalError, match="IP address mismatch"):
-        first_row(relay_engine(application))
+        first_row(create_own_engine(application))
 
 
 @pytest.mark.parametrize("query", ["", "ssl_mode=REQUIRED"])
-@pytest.mark.parametrize("open_engine", [relay_engine, copy_engine_with_timeouts], ids=["relay", "consumer"])
+@pytest.mark.parametrize("open_engine", [create_own_engine, copy_engine_with_timeouts], ids=["relay", "consumer"])
 def test_mysql_encrypts_without_loading_certificates_that_it_does_not_verify(
     mysql_with_tls: str, open_engine: Callable[[Engine], Engine], query: str
 ) -> None:
@@ -163,7 +163,7 @@ def test_mysql_uses_a_replaced_ca_file_without_a_restart(
     mysql_with_tls: str, certificates: Path, tmp_path: Path
 ) -> None:
     ca = shutil.copy(certificates / "other/ca.pem", tmp_path)
-    engine = relay_engine(f"{mysql_with_tls}?ssl_ca={ca}&ssl_mode=VERIFY_CA")
+    engine = create_own_engine(f"{mysql_with_tls}?ssl_ca={ca}&ssl_mode=VERIFY_CA")
     with pytest.raises(exc.OperationalError, match="CERTIFICATE_VERIFY_FAILED"):
         first_row(engine)
     shutil.copy(certificates / "ca.pem", ca)
@@ -204,7 +204,7 @@ def test_a_server_without_tls_is_asked_for_it_only_once(database_url: str, monke
     wait_for_removals()  # Otherwise the spy could also see the connection that drops the previous test's database.
     spy = Mock(wraps=pymysql.connect)
     monkeypatch.setattr(pymysql, "connect", spy)
-    engine = relay_engine(database_url)
+    engine = create_own_engine(database_url)
     assert [first_row(engine, CIPHER)[1] for _ in range(3)] == ["", "", ""]
     assert ["ssl" in call.kwargs for call in spy.call_args_list] == [True, False, False, False]
 
@@ -214,7 +214,7 @@ def test_mysql_drivers_refuse_a_server_without_tls(database_url: str) -> None:
     if get_version("mariadb") != "10.11":
         pytest.skip("MariaDB 11 generates a certificate")
     with pytest.raises(exc.OperationalError, match="SSL is required"):
-        first_row(relay_engine(f"{database_url}?ssl=true"))
+        first_row(create_own_engine(f"{database_url}?ssl=true"))
     with pytest.raises(exc.OperationalError, match="SSL is required"):
         first_row_as_async_consumer(with_driver(database_url, "aiomysql", "ssl_check_hostname=false"))
     with pytest.raises((exc.OperationalError, ssl.SSLError, ConnectionError)):
@@ -227,7 +227,7 @@ def test_mysql_drivers_refuse_a_server_without_tls(database_url: str) -> None:
 )
 def test_mysql_options_that_would_be_ignored_are_refused(mysql_url: str, arguments: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match="TLS"):
-        first_row(relay_engine(create_engine(mysql_url, connect_args=arguments)))
+        first_row(create_own_engine(create_engine(mysql_url, connect_args=arguments)))
 
 
 def test_debezium_gets_the_tls_of_mysql_and_kafka_or_is_refused(mysql_with_tls: str, certificates: Path) -> None:

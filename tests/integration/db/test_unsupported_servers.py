@@ -12,7 +12,7 @@ from sqlalchemy import Engine, create_engine, event, make_url, text
 
 from pillarbox import Event, Outbox, install
 from pillarbox.db.connections import persistent_connection as relay_connection
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import (
     AccessDeniedError,
@@ -45,7 +45,7 @@ def rewrite_sql() -> Iterator[dict[str, str]]:
 
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
 def test_a_rejected_statement_is_not_reported_as_an_unreachable_server(database_url: str) -> None:
-    engine = relay_engine(database_url)
+    engine = create_own_engine(database_url)
     with pytest.raises(
         StatementRejectedError, match=r"PB-157.*`SELECT unsupported\(\)` with error.*unsupported"
     ) as error:
@@ -55,7 +55,7 @@ def test_a_rejected_statement_is_not_reported_as_an_unreachable_server(database_
 
 
 def test_a_statement_timeout_is_not_reported_as_an_unreachable_server(postgres_url: str) -> None:
-    engine, sql = relay_engine(postgres_url), "SET LOCAL statement_timeout = 1; SELECT pg_sleep(5)"
+    engine, sql = create_own_engine(postgres_url), "SET LOCAL statement_timeout = 1; SELECT pg_sleep(5)"
     with pytest.raises(DatabaseUnavailableError, match=r"PB-004.*57014.*statement timeout") as error:
         Transactions(engine).read(lambda connection: connection.execute(text(sql)))
     engine.dispose()
@@ -120,7 +120,7 @@ def test_a_cached_sequence_is_refused_by_init_writers_and_relays(postgres_url: s
 
 def test_a_running_relay_stops_while_the_sequence_is_cached(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_connection, "MAX_CONNECTION_AGE", 0.2)
-    with open_outbox_harness(postgres_url) as world, world.relay().started() as relay:
+    with open_outbox_harness(postgres_url) as world, world.relay().running() as relay:
         world.add()
         wait_until(lambda: world.arrived == [1])
         world.sql("ALTER SEQUENCE pillarbox_event_id_seq CACHE 30000")

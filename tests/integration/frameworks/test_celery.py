@@ -58,7 +58,7 @@ def check_tasks_in_worker(database, broker, backend, folder, publisher):
         options = {"priority": 3, "serializer": "pickle", "compression": "gzip", "time_limit": 60.5}
         described = commit(describe.s({1j}).set(**options))  # its queue does not exist yet
         with (
-            relay_for(database, broker if publisher == "relay" else CeleryPublisher(app)).started(),
+            relay_for(database, broker if publisher == "relay" else CeleryPublisher(app)).running(),
             worker(folder, "-m", "tests.support.programs.celery_worker", database, broker, backend),
         ):
             expected = {"routing_key": "routed", "priority": 3, "value": "{1j}", "limits": [60.5, None]}
@@ -93,7 +93,7 @@ def test_the_rpc_result_backend_works(mysql_url, rabbitmq_url, tmp_path):
         with Session(engine) as session, session.begin():
             task_id = delay(session, app.tasks["double"], 4)
         with (
-            relay_for(mysql_url, rabbitmq_url).started(),
+            relay_for(mysql_url, rabbitmq_url).running(),
             worker(tmp_path, "-m", "tests.support.programs.celery_worker", mysql_url, rabbitmq_url, "rpc://"),
         ):
             wait_until(lambda: logged_work(engine) == ["4"], 60)
@@ -309,7 +309,7 @@ def test_an_outage_of_the_task_or_event_broker_does_not_block_the_other(engine, 
                 text("SELECT event_type FROM pillarbox_receipt JOIN pillarbox_event USING (id)")
             ).all()
 
-    with application(engine, tasks) as app, relay_for(engine, CeleryPublisher(app, events=events)).started():
+    with application(engine, tasks) as app, relay_for(engine, CeleryPublisher(app, events=events)).running():
         for n in (1, 2, 3):
             with Session(engine) as session, session.begin():
                 Outbox().add(session, Event({}, type="order.placed"), "orders")

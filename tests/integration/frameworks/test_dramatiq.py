@@ -35,7 +35,7 @@ def drain_queue(broker):
 
 def test_a_kill_after_the_commit_and_a_retry_leave_one_effect_each(mysql_url, rabbitmq_url, tmp_path):
     command = ("-m", "tests.support.programs.dramatiq_worker", mysql_url, rabbitmq_url)
-    with installed_engine(mysql_url) as engine, relay_for(mysql_url, rabbitmq_url).started():
+    with installed_engine(mysql_url) as engine, relay_for(mysql_url, rabbitmq_url).running():
         reserve = actor_on(StubBroker(), engine)
         with Session(engine) as session:
             send(session, reserve, "ghost")
@@ -64,7 +64,7 @@ def test_the_publisher_enqueues_due_messages_and_rejects_other_events(engine):
             rows = connection.execute(text(f"SELECT event_id, status FROM {DELIVERIES}")).all()
         return {(message_id, "SENT"), (str(other_event.id), "DEAD")} <= set(rows)
 
-    with relay_for(engine, DramatiqPublisher(reserve.broker)).started():
+    with relay_for(engine, DramatiqPublisher(reserve.broker)).running():
         wait_until(settled)
     drain_queue(reserve.broker)
     assert logged_work(engine) == ["now"]
@@ -146,5 +146,5 @@ def test_a_middleware_runs_after_the_commit_and_its_refusal_delays_no_other_mess
         with engine.connect() as connection:
             return sorted(connection.scalars(text(f"SELECT status FROM {DELIVERIES}")))
 
-    with relay_for(engine, DramatiqPublisher(reserve.broker)).started():
+    with relay_for(engine, DramatiqPublisher(reserve.broker)).running():
         wait_until(lambda: statuses() == ["RETRY"] * 2 + ["SENT"] * 4)

@@ -41,7 +41,7 @@ def test_an_example_bills_its_order(framework, postgres_url, rabbitmq4_url, tmp_
         wait_until(lambda: inspect(engine).has_table("bills"), 60)
         with worker(tmp_path, "-c", f"import asyncio, shop; {order}", **variables) as customer:
             assert customer.wait(60) == 0
-        with relay_for(postgres_url, rabbitmq4_url).started(), engine.connect() as connection:
+        with relay_for(postgres_url, rabbitmq4_url).running(), engine.connect() as connection:
             wait_until(lambda: connection.scalars(text("SELECT * FROM bills")).all() == [7], 60)
 
 

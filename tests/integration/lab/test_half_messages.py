@@ -7,7 +7,7 @@ import pytest
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
-from pillarbox_lab.model import Outcome
+from pillarbox_lab.model import FaultResult
 from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 from pillarbox_lab.sandboxes.reservations import reserve_name
 from pillarbox_lab.sandboxes.rocketmq_admin import create_topic, delete_topic, list_topics, parse_endpoints
@@ -38,7 +38,7 @@ def test_half_message_survives_every_fault_except_long_downtime(postgres_url: st
         assert cells[window].after["check_backs"] >= 3
         assert [verdict.applied["C2"] for verdict in cells[window].verdicts] == [1, 1, 1], window
     assert cells["W3"].after["half_messages"] >= 6
-    assert cells["B5"].count(Outcome.LOSS) == cells["B5"].after["given_up"] == 3
+    assert cells["B5"].count(FaultResult.LOSS) == cells["B5"].after["given_up"] == 3
     assert cells["B5"].after["check_backs"] == 3 * 15
     assert not [name for name in list_topics(parse_endpoints(rocketmq_url).broker) if name.startswith("pillarbox_lab_")]
 

@@ -4,7 +4,7 @@ import pytest
 
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
-from pillarbox_lab.model import NotRun, Outcome
+from pillarbox_lab.model import FaultResult, NotRun
 from services.access import read_settings
 from services.connect import Connect
 from services.layout import Layout
@@ -17,7 +17,7 @@ def test_events_whose_kafka_acknowledgements_are_lost_are_sent_again(mysql_url: 
     run = run_lab(LabOptions(mysql_url, kafka_url, windows=("W3",), strategies=("S5",), rounds=2))
 
     assert_expected_outcomes(run)
-    assert [cell.count(Outcome.DUPLICATE) for cell in run.cells] == [2]
+    assert [cell.count(FaultResult.DUPLICATE) for cell in run.cells] == [2]
 
 
 def test_cell_is_skipped_with_a_reason_if_logical_replication_is_off(kafka_url: str) -> None:

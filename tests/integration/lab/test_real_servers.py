@@ -5,7 +5,7 @@ import pytest
 from pillarbox_lab.kafka.proxies import KafkaProxies
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
-from pillarbox_lab.model import CellKey, CellResult, Outcome
+from pillarbox_lab.model import CellKey, CellResult, FaultResult
 from pillarbox_lab.proxy import FaultProxy
 from services.access import read_settings
 from services.connect import Connect
@@ -28,32 +28,32 @@ def run_cells(database: str, broker: str, *cells: str, rounds: int = 2) -> dict[
 
 def test_mysql_and_kafka_lose_events_after_commit_except_with_the_outbox(mysql_url: str, kafka_url: str) -> None:
     cells = run_cells(mysql_url, kafka_url, "W2-S2", "B4-S4", "W2-S5")
-    assert cells["W2-S2"].count(Outcome.LOSS) == 2
-    assert cells["W2-S4"].count(Outcome.LOSS) == 2
-    assert cells["B4-S4"].count(Outcome.LOSS) == 2
-    assert cells["W2-S5"].count(Outcome.NOTHING) == 2
+    assert cells["W2-S2"].count(FaultResult.LOSS) == 2
+    assert cells["W2-S4"].count(FaultResult.LOSS) == 2
+    assert cells["B4-S4"].count(FaultResult.LOSS) == 2
+    assert cells["W2-S5"].count(FaultResult.NOTHING) == 2
     assert cells["W2-S2"].before["replication_factor"] == 3
     assert cells["W2-S2"].settings["sender.idempotence"] is True
 
 
 def test_lost_responses_on_postgresql_and_rabbitmq(postgres_url: str, rabbitmq_url: str) -> None:
     cells = run_cells(postgres_url, rabbitmq_url, "W3-S5", "B2-S2")
-    assert cells["W3-S5"].count(Outcome.DUPLICATE) > 0
+    assert cells["W3-S5"].count(FaultResult.DUPLICATE) > 0
     assert cells["W3-S5"].settings["fault_server"] == "broker"
-    assert cells["B2-S2"].count(Outcome.LOSS) == 2
-    assert cells["B2-S5"].count(Outcome.NOTHING) == 2
+    assert cells["B2-S2"].count(FaultResult.LOSS) == 2
+    assert cells["B2-S5"].count(FaultResult.NOTHING) == 2
 
 
 def test_only_events_that_the_broker_stored_count_as_affected(postgres_url: str, rabbitmq_url: str) -> None:
     """Without confirmations from RabbitMQ, the relay sends only the first event of each key."""
     cell = run_cells(postgres_url, rabbitmq_url, "W3-S5", rounds=40)["W3-S5"]
-    assert cell.settings["affected_events"] == cell.count(Outcome.DUPLICATE) < 40
+    assert cell.settings["affected_events"] == cell.count(FaultResult.DUPLICATE) < 40
 
 
 def test_racing_rabbitmq_consumers_apply_twice_without_an_inbox(postgres_url: str, rabbitmq_url: str) -> None:
     cells = run_cells(postgres_url, rabbitmq_url, "W4r-C1", "W4r-C2")
-    assert cells["W4r-C1"].count(Outcome.APPLIED_TWICE) == 2
-    assert cells["W4r-C2"].count(Outcome.NOTHING) == 2
+    assert cells["W4r-C1"].count(FaultResult.APPLIED_TWICE) == 2
+    assert cells["W4r-C2"].count(FaultResult.NOTHING) == 2
 
 
 def test_kafka_transaction_covers_the_output_but_not_the_row_or_sms(mysql_url: str, kafka_url: str) -> None:
@@ -69,9 +69,9 @@ def test_kafka_transaction_covers_the_output_but_not_the_row_or_sms(mysql_url: s
 
 def test_killed_and_racing_kafka_consumers(mysql_url: str, kafka_url: str) -> None:
     cells = run_cells(mysql_url, kafka_url, "W4-C2", "W4r-C1", "W4-CA")
-    assert cells["W4r-C1"].count(Outcome.APPLIED_TWICE) == 2
-    assert cells["W4r-C2"].count(Outcome.NOTHING) == 2
-    assert cells["W4-CA"].count(Outcome.NOT_APPLIED) == 2
+    assert cells["W4r-C1"].count(FaultResult.APPLIED_TWICE) == 2
+    assert cells["W4r-C2"].count(FaultResult.NOTHING) == 2
+    assert cells["W4-CA"].count(FaultResult.NOT_APPLIED) == 2
 
 
 def test_kafka_responses_are_dropped_on_the_network(mysql_url: str) -> None:
@@ -91,15 +91,15 @@ def test_kafka_responses_are_dropped_on_the_network(mysql_url: str) -> None:
     cells = {cell.key.strategy: cell for cell in run.cells if cell.ran}
     assert set(cells) == {"S1", "S2", "S3", "S4", "S5"}
     assert cells["S1"].settings["fault"] == "LoseResponse"
-    assert cells["S1"].count(Outcome.GHOST) == 3
+    assert cells["S1"].count(FaultResult.GHOST) == 3
 
 
 @pytest.mark.parametrize(
     ("window", "strategy", "outcome"),
-    [("W3", "S1", Outcome.GHOST), ("W3", "S4", Outcome.NOTHING), ("B2", "S2", Outcome.LOSS)],
+    [("W3", "S1", FaultResult.GHOST), ("W3", "S4", FaultResult.NOTHING), ("B2", "S2", FaultResult.LOSS)],
 )
 def test_slow_request_reaches_the_server_although_another_response_is_dropped_first(
-    mysql_url: str, kafka_url: str, monkeypatch: pytest.MonkeyPatch, window: str, strategy: str, outcome: Outcome
+    mysql_url: str, kafka_url: str, monkeypatch: pytest.MonkeyPatch, window: str, strategy: str, outcome: FaultResult
 ) -> None:
     drop_responses = FaultProxy.drop_responses
 

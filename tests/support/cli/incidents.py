@@ -19,7 +19,7 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from sqlalchemy import NullPool, create_engine, make_url
 
 from pillarbox import Event, Outbox
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox_lab.proxy import FaultProxy
 from services.layout import Layout
 from services.own_mysql import own_mysql
@@ -117,7 +117,7 @@ class Deployment:
             self.start_relay()
 
     def add(self, count: int, text: str = "fine", *, type_: str = "order.created", key: str | None = None) -> None:
-        engine = relay_engine(self.shop.database)
+        engine = create_own_engine(self.shop.database)
         with engine.begin() as connection:
             events = [
                 Event({"text": text}, type=type_, aggregate=("order", key or f"{type_}-{n}")) for n in range(count)

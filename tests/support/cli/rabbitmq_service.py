@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from pillarbox import Event, Outbox
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from tests.support.cli.processes import Cli
 from tests.support.cli.shop import Shop
 
@@ -45,7 +45,7 @@ class Service:
         (self.cli.folder / "shop.py").write_text(text)
 
     def add(self, *event_types: str) -> None:
-        engine = relay_engine(self.shop.database)
+        engine = create_own_engine(self.shop.database)
         with engine.begin() as connection:
             for event_type in event_types:
                 Outbox().add(connection, Event({"n": self.added}, type=event_type, aggregate=("order", 1)), to="orders")

@@ -13,7 +13,7 @@ from pillarbox import Event, Outbox, install
 from pillarbox.core.inbox import parking
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import FailureCause
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.store_harness import ManualRelay, park
 
@@ -46,7 +46,7 @@ class Shop:
 
     @classmethod
     def create(cls, database: str, broker: str, table_prefix: str = "") -> Shop:
-        engine = relay_engine(database)
+        engine = create_own_engine(database)
         install(engine, table_prefix=table_prefix)
         engine.dispose()
         if broker.startswith("database+sqlite:"):
@@ -61,7 +61,7 @@ class Shop:
         self, count: int, *, event_type: str = "order.created", to: str = "orders", available_at: datetime | None = None
     ) -> list[str]:
         """Commit ``count`` events and return their IDs."""
-        engine = relay_engine(self.database)
+        engine = create_own_engine(self.database)
         outbox = Outbox(bind=engine, table_prefix=self.table_prefix)
         with engine.begin() as connection:
             queued = [
@@ -78,7 +78,7 @@ class Shop:
 
     def park(self, *events: parking.NewEvent, consumer: str = "stock") -> None:
         """Park events as a consumer does. See `parked_event`."""
-        engine = relay_engine(self.database)
+        engine = create_own_engine(self.database)
         with engine.begin() as connection:
             parking.park(connection, consumer, events)
         engine.dispose()
@@ -100,7 +100,7 @@ class Shop:
     @contextmanager
     def _relay(self) -> Iterator[ManualRelay]:
         """Yield a hand-driven relay that owns all partitions. Replayed events are made ready first."""
-        engine = relay_engine(self.database, table_prefix=self.table_prefix)
+        engine = create_own_engine(self.database, table_prefix=self.table_prefix)
         relay = ManualRelay(SqlStore(engine, relay_id="by hand", lease=60.0)).enter()
         relay.store.move_due(relay.leases, 10_000)
         yield relay
@@ -109,14 +109,14 @@ class Shop:
 
     def execute(self, sql: str) -> None:
         """Execute a statement. Write table names without their prefix."""
-        engine = relay_engine(self.database, table_prefix=self.table_prefix)
+        engine = create_own_engine(self.database, table_prefix=self.table_prefix)
         with engine.begin() as connection:
             connection.execute(text(sql))
         engine.dispose()
 
     def rows(self, sql: str) -> list[tuple[object, ...]]:
         """Return the rows of a query. Write table names without their prefix."""
-        engine = relay_engine(self.database, table_prefix=self.table_prefix)
+        engine = create_own_engine(self.database, table_prefix=self.table_prefix)
         try:
             with engine.connect() as connection:
                 return [tuple(row) for row in connection.execute(text(sql))]

@@ -7,7 +7,7 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.context import ConsumerContext
-from pillarbox.core.consumer.jobs import Claim, ClaimKind, ClaimResult, Job, Mode, Outcome, Park
+from pillarbox.core.consumer.jobs import Claim, ClaimKind, ClaimResult, Job, Mode, Park, WorkerResult
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.core.consumer.scheduling.worker_limits import Limits
 from pillarbox.core.consumer.work_queue import WorkQueue
@@ -69,7 +69,7 @@ class QueueHarness:
     def take_all(self) -> list[Job]:
         return [job for jobs in iter(self.take, []) for job in jobs]
 
-    def settle(self, step: Outcome) -> None:
+    def settle(self, step: WorkerResult) -> None:
         (job,) = self.take()
         self.queue.settle([(job, step)])
 

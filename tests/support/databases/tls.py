@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox import install
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from services.layout import user_for
 from services.own_mysql import own_mysql
 from tests.support.servers.certificates import Authority
@@ -33,5 +33,5 @@ def certificates() -> Iterator[Path]:
 @pytest.fixture(scope="module")
 def mysql_with_tls(certificates: Path) -> Iterator[str]:
     with own_mysql(f"--ssl-cert={certificates}/mysql.pem", f"--ssl-key={certificates}/mysql.key") as server:
-        install(relay_engine(server.url))
+        install(create_own_engine(server.url))
         yield server.url

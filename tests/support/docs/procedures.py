@@ -38,8 +38,10 @@ class Page:
         return re.findall(r"`(\w+)`", self._unread.partition(". ")[0])
 
     def run(self, start: str, *options: str, code: int = 0) -> Finished:
-        """Run the next `pillarbox` command with this beginning, and check its exit code."""
+        """Run the next `pillarbox` command with this beginning, and check its exit code. `requeue` is confirmed."""
         _, *arguments = shlex.split(self.read_command(f"pillarbox {start}"))
+        if "--include-unapplied" in arguments:
+            options += ("--yes", *self._workload.inbox_option)
         result = self._workload.run(*arguments, *options)
         assert result.code == code, result.out + result.err
         return result

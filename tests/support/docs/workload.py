@@ -21,7 +21,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 from sqlalchemy import Column, Integer, MetaData, String, Table, create_engine, text
@@ -90,6 +90,7 @@ class Service:
         role: The service's name in the ledger. The consumer's `name` is unique, because tests share the brokers.
         errors: The exception that the handler raises for a key.
         skipped_ids: The IDs of the events for which the handler returns immediately.
+        add_follow_up: The handler calls it with its session, and the event's key and number.
     """
 
     role: str
@@ -100,6 +101,8 @@ class Service:
     errors: dict[str, type[Exception]] = field(default_factory=dict)
     skipped_ids: set[str] = field(default_factory=set)
     failures: FailurePolicy = FAILURES
+    start_at: Literal["earliest", "latest"] = "earliest"
+    add_follow_up: Callable[[Session, str, int], None] = lambda *_: None
 
     def handle(self, event: Received, session: Session) -> None:
         if event.id in self.skipped_ids:
@@ -108,6 +111,7 @@ class Service:
 
     def apply(self, key: str, number: int, session: Session) -> None:
         session.execute(ledger.insert().values(service=self.role, event_key=key, number=number))
+        self.add_follow_up(session, key, number)
         if key in self.errors:
             raise self.errors[key]
 
@@ -225,7 +229,9 @@ class Workload:
         return Pillarbox(self.inbox.engine, broker=broker)
 
     def _create_consumer(self, application: Pillarbox, service: Service) -> Consumer:
-        consumer = application.consumer(service.name, sources=service.sources, failures=service.failures)
+        consumer = application.consumer(
+            service.name, sources=service.sources, failures=service.failures, start_at=service.start_at
+        )
         for event_type in service.handles:
             consumer.on(event_type)(service.handle)
         for event_type in service.ignores:

@@ -12,11 +12,11 @@ from pillarbox_lab.model import (
     Exit,
     Facts,
     Fail,
+    FaultResult,
     Impossible,
     Kill,
     NotRun,
     NotVisible,
-    Outcome,
     Planned,
     Record,
     Row,
@@ -91,7 +91,8 @@ def ghost_cell() -> CellResult:
     )
     sentence = "The broker has a message about an alarm that was never committed."
     verdicts = tuple(
-        Verdict(event_id, False, True, frozenset({Outcome.GHOST}), {"notification": 1}, sentence) for event_id in ids
+        Verdict(event_id, False, True, frozenset({FaultResult.GHOST}), {"notification": 1}, sentence)
+        for event_id in ids
     )
     timeline = tuple(
         entry
@@ -112,7 +113,7 @@ def ghost_cell() -> CellResult:
     why = "The row is rolled back, but the broker keeps the message."
     return CellResult(
         CellKey("W1", "S1"),
-        Planned(Fail("s1.acknowledged"), frozenset({Outcome.GHOST}), why),
+        Planned(Fail("s1.acknowledged"), frozenset({FaultResult.GHOST}), why),
         facts,
         verdicts,
         timeline,
@@ -145,7 +146,7 @@ def outbox_cell(window: str = "W3r", strategy: str = "S5-row", *, duplicates: in
         )
 
     def verdict(n: int, event_id: EventId) -> Verdict:
-        outcomes = frozenset({Outcome.DUPLICATE} if n < duplicates else {Outcome.NOTHING})
+        outcomes = frozenset({FaultResult.DUPLICATE} if n < duplicates else {FaultResult.NOTHING})
         return Verdict(event_id, True, True, outcomes, {"notification": 1}, "Published twice, applied once.")
 
     first = ids[0]
@@ -177,7 +178,7 @@ def outbox_cell(window: str = "W3r", strategy: str = "S5-row", *, duplicates: in
     why = "The next relay publishes the event again, and the inbox filters out the duplicate."
     return CellResult(
         CellKey(window, strategy),
-        Planned(Kill("relay.after-confirm"), frozenset({Outcome.DUPLICATE}), why),
+        Planned(Kill("relay.after-confirm"), frozenset({FaultResult.DUPLICATE}), why),
         tuple(facts(n, event_id) for n, event_id in enumerate(ids)),
         tuple(verdict(n, event_id) for n, event_id in enumerate(ids)),
         timeline,
@@ -215,10 +216,11 @@ def loss_cell(window: str = "W2", strategy: str = "S2", *, hostile: bool = False
     why = "The row is committed, but the message existed only in the killed process's memory."
     return CellResult(
         CellKey(window, strategy),
-        Planned(Kill("s2.committed"), frozenset({Outcome.LOSS}), text if hostile else why),
+        Planned(Kill("s2.committed"), frozenset({FaultResult.LOSS}), text if hostile else why),
         facts,
         tuple(
-            Verdict(event_id, True, False, frozenset({Outcome.LOSS}), {"notification": 0}, "Lost.") for event_id in ids
+            Verdict(event_id, True, False, frozenset({FaultResult.LOSS}), {"notification": 0}, "Lost.")
+            for event_id in ids
         ),
         timeline,
         tuple(Exit("application", 5000 + n, "signal 9", START + n) for n in range(20)),
@@ -231,7 +233,7 @@ def loss_cell(window: str = "W2", strategy: str = "S2", *, hostile: bool = False
 def clean_cell(window: str, strategy: str, why: str) -> CellResult:
     """Return a cell without any anomaly."""
     base = outbox_cell(window, strategy, duplicates=0)
-    return replace(base, plan=Planned(Kill("s5.added"), frozenset({Outcome.NOTHING}), why))
+    return replace(base, plan=Planned(Kill("s5.added"), frozenset({FaultResult.NOTHING}), why))
 
 
 def applied_twice_cell(strategy: str = "C1") -> CellResult:
@@ -240,16 +242,18 @@ def applied_twice_cell(strategy: str = "C1") -> CellResult:
     verdicts = tuple(
         replace(
             verdict,
-            outcomes=frozenset({Outcome.APPLIED_TWICE, Outcome.DUPLICATE} if n < 17 else {Outcome.DUPLICATE}),
+            outcomes=frozenset(
+                {FaultResult.APPLIED_TWICE, FaultResult.DUPLICATE} if n < 17 else {FaultResult.DUPLICATE}
+            ),
             applied={"notification": 2 if n < 17 else 1},
         )
         for n, verdict in enumerate(base.verdicts)
     )
     plan = Planned(
         Kill("c1.looked"),
-        frozenset({Outcome.APPLIED_TWICE}),
+        frozenset({FaultResult.APPLIED_TWICE}),
         "Both consumers check before either has written.",
-        frozenset({Outcome.DUPLICATE}),
+        frozenset({FaultResult.DUPLICATE}),
     )
     return replace(base, plan=plan, verdicts=verdicts)
 
@@ -259,11 +263,11 @@ def unreadable_broker_cell() -> CellResult:
     base = loss_cell("W3", "S3")
     facts = tuple(replace(facts, records=NotVisible("the queue has already been consumed")) for facts in base.facts)
     verdicts = tuple(
-        replace(verdict, broker=None, outcomes=frozenset({Outcome.DUPLICATE})) for verdict in base.verdicts
+        replace(verdict, broker=None, outcomes=frozenset({FaultResult.DUPLICATE})) for verdict in base.verdicts
     )
     plan = Planned(
         Fail("sender.acknowledged"),
-        frozenset({Outcome.DUPLICATE}),
+        frozenset({FaultResult.DUPLICATE}),
         "The sender treats the lost response as a failure and sends the message again.",
     )
     return replace(base, facts=facts, verdicts=verdicts, plan=plan)
@@ -275,7 +279,7 @@ def unexpected_loss_cell() -> CellResult:
     lost = replace(
         base.verdicts[3],
         broker=False,
-        outcomes=frozenset({Outcome.LOSS}),
+        outcomes=frozenset({FaultResult.LOSS}),
         applied={"notification": 0},
         sentence="The outbox row is gone, and no message is there.",
     )
@@ -337,7 +341,7 @@ def sample_run(*, with_problems: bool = True) -> Run:
         ),
         CellResult(
             CellKey("W2", "S6"),
-            NotRun(frozenset({Outcome.NOTHING}), cdc, "The database has no transaction log."),
+            NotRun(frozenset({FaultResult.NOTHING}), cdc, "The database has no transaction log."),
         ),
         unreadable_broker_cell(),
         outbox_cell("W3", "S5-row"),
@@ -346,12 +350,12 @@ def sample_run(*, with_problems: bool = True) -> Run:
         outbox_cell("W3r", "S5-partition"),
         CellResult(
             CellKey("W3r", "S6"),
-            NotRun(frozenset({Outcome.DUPLICATE}), cdc, "The database has no transaction log."),
+            NotRun(frozenset({FaultResult.DUPLICATE}), cdc, "The database has no transaction log."),
         ),
         CellResult(
             CellKey("B2", "S4"),
             NotRun(
-                frozenset({Outcome.LOSS}),
+                frozenset({FaultResult.LOSS}),
                 "The commit succeeds but raises an error, so the Kafka transaction is aborted.",
                 "SQLite does not use the network.",
             ),
@@ -362,16 +366,18 @@ def sample_run(*, with_problems: bool = True) -> Run:
         replace(
             loss_cell("W4", "CA"),
             verdicts=tuple(
-                Verdict(make_event_id(n), True, True, frozenset({Outcome.NOT_APPLIED}), {"notification": 0})
+                Verdict(make_event_id(n), True, True, frozenset({FaultResult.NOT_APPLIED}), {"notification": 0})
                 for n in range(20)
             ),
-            plan=Planned(Kill("ca.acknowledged"), frozenset({Outcome.NOT_APPLIED}), "Acknowledged before it was done."),
+            plan=Planned(
+                Kill("ca.acknowledged"), frozenset({FaultResult.NOT_APPLIED}), "Acknowledged before it was done."
+            ),
         ),
         *(
             (
                 CellResult(
                     CellKey("W4", "C1"),
-                    Planned(Kill("c1.committed"), frozenset({Outcome.APPLIED_TWICE}), "Why."),
+                    Planned(Kill("c1.committed"), frozenset({FaultResult.APPLIED_TWICE}), "Why."),
                     error="BrokerUnavailableError: [PB-005] kafka://k1:9092 is not responding.",
                 ),
             )

@@ -15,7 +15,7 @@ from starlette.routing import Mount
 from starlette.testclient import TestClient
 
 from pillarbox import Consumer, Event, FailurePolicy, Outbox, Received, Relay, RetryPolicy, relay_for
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.effects import Effects
 from pillarbox.ops.dashboard import Dashboard, DashboardOptions, User
 from tests.support.cli.shop import Shop
@@ -77,7 +77,7 @@ class DashboardPage:
 class DashboardHarness:
     def __init__(self, shop: Shop, stack: ExitStack) -> None:
         self.shop, self.stack, self.fixed = shop, stack, False
-        self.engine = relay_engine(shop.database)
+        self.engine = create_own_engine(shop.database)
         stack.callback(self.engine.dispose)
 
     def application(self, database: str | None = None, **options: Any) -> Starlette:

@@ -9,7 +9,7 @@ from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 from sqlalchemy import Engine
 
 from pillarbox import Event, Outbox
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.ops.debezium.connect import ConnectClient, Connector
 from pillarbox.ops.debezium.manager import ConnectorManager
@@ -79,7 +79,7 @@ OpenHarness = Callable[..., AbstractContextManager[DebeziumHarness]]
 def open_debezium_harness(
     inline: Inline, connect: str, url: str, kafka: str, topic: str, prefix: str
 ) -> Iterator[DebeziumHarness]:
-    engine = relay_engine(url, table_prefix=prefix)
+    engine = create_own_engine(url, table_prefix=prefix)
     install(engine, ["outbox"])
     with connector_manager(engine, connect, kafka) as manager:
         yield DebeziumHarness(inline, connect, url, kafka, topic, prefix, engine, manager.connector)

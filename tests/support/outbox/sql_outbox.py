@@ -12,7 +12,7 @@ from pillarbox.core.relay.sql.statements import LeaseTerms
 from pillarbox.core.relay.sql.store import SqlStore, statements_for
 from pillarbox.core.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox.db.clock import after
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
@@ -60,9 +60,9 @@ class SqlOutbox:
 
     def __init__(self, url: str, *, table_prefix: str = "") -> None:
         self.url = url
-        self.engine: Engine = relay_engine(url, table_prefix=table_prefix)
+        self.engine: Engine = create_own_engine(url, table_prefix=table_prefix)
         self.dialect = self.engine.dialect.name
-        self._relay_engine = relay_engine(url, pool_size=20, table_prefix=table_prefix)
+        self._relay_engine = create_own_engine(url, pool_size=20, table_prefix=table_prefix)
         self._stores: list[SqlStore] = []
         install(self.engine, ["outbox"])
         with self.engine.connect() as connection:

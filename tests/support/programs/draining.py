@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Span
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox_lab.conformance.store_harness import PARTITIONS, ManualRelay
 
 ALL_PARTITIONS = [Span(number, 0) for number in range(PARTITIONS)]
@@ -21,7 +21,7 @@ def drain(url: str, name: str, skew: float) -> list[str]:
 
     The clock of this process is off by ``skew`` seconds.
     """
-    store = SqlStore(relay_engine(url), relay_id=name, lease=60.0)
+    store = SqlStore(create_own_engine(url), relay_id=name, lease=60.0)
     rng, event_ids, real_time = Random(name), list[str](), time.time
     with patch("time.time", lambda: real_time() + skew):
         while store.has_work(ALL_PARTITIONS).ready:

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, Pillarbox, Received, install
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.listener import subscribe
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
@@ -92,7 +92,7 @@ def use_creator(url: str, connect_to_postgres: Any = None) -> str:
         application.dispose()
     with FaultProxy("127.0.0.1", make_url(url).port) as proxy:
         application = engine_with_creator(proxy.through(url), connect_to_postgres)
-        with relay_engine(application, timeouts=Timeouts(statement=1)).connect() as connection:
+        with create_own_engine(application, timeouts=Timeouts(statement=1)).connect() as connection:
             module = type(connection.connection.dbapi_connection).__module__
             proxy.drop_responses()
             try:

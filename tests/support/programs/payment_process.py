@@ -17,7 +17,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from pillarbox import Inbox
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.effects import MANUAL, SAME_KEY, Effects, InDoubt, Lookup
 from pillarbox.errors import EffectInDoubtError
 from pillarbox.support import faultpoints
@@ -50,7 +50,7 @@ def deliver(delivery: Delivery) -> int:
         "lookup": Lookup(lambda _key: bank.find(delivery.event_id), wait=0.0),
         "ask": MANUAL,
     }
-    engine = relay_engine(delivery.database)
+    engine = create_own_engine(delivery.database)
     effects = Effects("billing", engine if delivery.effects == delivery.database else delivery.effects)
     faultpoints.attach(lambda point: os.kill(os.getpid(), signal.SIGKILL) if point == delivery.kill_at else None)
     try:

@@ -17,7 +17,7 @@ from pillarbox.brokers.publishing import Outcome, Rejected, Withheld
 from pillarbox.core.relay import crash_recovery
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
 from tests.support.relay_intervals import settings_with_intervals
@@ -56,7 +56,7 @@ def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool
         poll_max=0.1,
         due_interval=0.05,
     )
-    store = SqlStore(relay_engine(database), relay_id=name, lease=lease)
+    store = SqlStore(create_own_engine(database), relay_id=name, lease=lease)
     return RelayRunner(store, crashing_publisher, settings, election=store.election)
 
 
@@ -73,7 +73,7 @@ def main(database: str, broker: str, lease: str, count: str, role: str) -> None:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             instance = relay(database, broker, float(lease), f"life-{starts}")
             if role == "embedded":
-                with instance.started():
+                with instance.running():
                     signal.pause()
             else:
                 instance.run()

@@ -10,7 +10,7 @@ from sqlalchemy import Connection, create_engine
 from pillarbox import Event, Outbox, RelaySettings, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay import Relay
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.db.naming import Naming
 from pillarbox.ops.status.monitor import Monitor
@@ -31,7 +31,7 @@ class OutboxHarness:
         self.url = url
         self.prefix = prefix
         self.app = create_engine(url, pool_pre_ping=True)
-        self.engine = relay_engine(url, timeouts=Timeouts(statement=100, lock=1), table_prefix=prefix)
+        self.engine = create_own_engine(url, timeouts=Timeouts(statement=100, lock=1), table_prefix=prefix)
         self.outbox = Outbox(
             table_prefix=prefix, max_payload_bytes=20 << 20, max_transaction_bytes=40 << 20, max_events=10_000
         )

@@ -15,7 +15,7 @@ from pillarbox.core.relay import RelaySettings
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.sql.wakeup import CommitWatcher
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
 from tests.support.relay.process_harness import RelayHarness
@@ -38,7 +38,7 @@ def running_relay(
 ) -> Iterator[RelayRunner]:
     """Run a polling relay in a thread for the duration of the block."""
     relay_settings = settings(lease, **overrides)
-    engine = relay_engine(url, timeouts=Timeouts(lock=locks))
+    engine = create_own_engine(url, timeouts=Timeouts(lock=locks))
     store = SqlStore(engine, relay_id=name, lease=lease)
     relay = RelayRunner(
         store, publisher, relay_settings, journal=store.journal, create_watcher=partial(CommitWatcher, engine)

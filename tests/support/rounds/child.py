@@ -14,7 +14,7 @@ from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql import crash_detector
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.sql.wakeup import CommitWatcher
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.support import faultpoints
 from pillarbox_lab.processes.child import LabConnection, Task
 from tests.support.relay_intervals import settings_with_intervals
@@ -67,7 +67,7 @@ def relay(task: Task, lab: LabConnection) -> None:
         setattr(module, name, task["timing"][name])
     random, broker = Random(task["seed"]), FileBroker(Path(task["path"]))
     settings = settings_with_intervals(**task["settings"])
-    engine = relay_engine(task["url"])
+    engine = create_own_engine(task["url"])
     store = SqlStore(engine, relay_id=task["relay"], lease=settings.lease)
     injector = SelfKillingInjector(task["relay"], broker, random)
     faultpoints.attach(injector.boundary)

@@ -14,7 +14,7 @@ from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.repair.sql import replay
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import OrderingKey, Store
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
@@ -199,7 +199,7 @@ class SqlHarness:
         self.url = url
         # Pre-ping detects terminated connections. Connecting for every use would take longer than the rounds.
         self.engine: Engine = create_engine(url, pool_pre_ping=True)
-        self._writers: Engine = relay_engine(url, pool_size=8)
+        self._writers: Engine = create_own_engine(url, pool_size=8)
         install(self.engine, ["outbox", "inbox"])
         self._name = self.engine.url.database
         self._relay_engines: list[Engine] = []
@@ -234,7 +234,7 @@ class SqlHarness:
             yield _SqlTransaction(connection)
 
     def store(self, relay_id: str, lease: float) -> Store:
-        self._relay_engines.append(relay_engine(self.url, pool_size=3))
+        self._relay_engines.append(create_own_engine(self.url, pool_size=3))
         return SqlStore(self._relay_engines[-1], relay_id=relay_id, lease=lease)
 
     def cut(self) -> int:

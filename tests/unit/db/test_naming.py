@@ -4,7 +4,7 @@ import pytest
 from sqlalchemy import Table, UniqueConstraint
 
 from pillarbox.core.outbox.sql.insert import render_sql
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.naming import MAX_PREFIX_LENGTH, NAMES, PLAIN, Naming, naming_of, strip_prefix, with_table_prefix
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
@@ -105,7 +105,7 @@ def test_lock_keys_differ_per_prefix_and_are_unchanged_without_one() -> None:
 
 
 def test_an_engine_has_one_prefix() -> None:
-    plain = relay_engine("sqlite:///none.db")
+    plain = create_own_engine("sqlite:///none.db")
     shop = with_table_prefix(plain, "shop_")
     assert (naming_of(plain).prefix, naming_of(shop).prefix) == ("", "shop_")
     assert with_table_prefix(plain, "") is plain

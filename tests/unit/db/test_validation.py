@@ -3,7 +3,7 @@
 import pytest
 
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import relay_engine, sqlite_engine
+from pillarbox.db.connections.engines import create_own_engine, sqlite_engine
 from pillarbox.db.inspection import capabilities_for
 from pillarbox.errors import ConfigError, InvalidUrlError
 
@@ -64,7 +64,7 @@ def test_an_out_of_range_lease_is_refused(lease: float) -> None:
 )
 def test_a_url_that_a_relay_cannot_use_is_refused(url: str, message: str) -> None:
     with pytest.raises(InvalidUrlError, match=message):
-        relay_engine(url)
+        create_own_engine(url)
 
 
 @pytest.mark.parametrize(
@@ -81,4 +81,4 @@ def test_a_url_that_a_relay_cannot_use_is_refused(url: str, message: str) -> Non
     ],
 )
 def test_a_url_without_a_sync_driver_gets_the_default_driver(url: str, driver: str) -> None:
-    assert relay_engine(url).dialect.driver == driver
+    assert create_own_engine(url).dialect.driver == driver

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from pillarbox_lab.consumers import CONSUMER_STRATEGIES
-from pillarbox_lab.model import Impossible, LoseResponse, NotRun, Outcome, Planned
+from pillarbox_lab.model import FaultResult, Impossible, LoseResponse, NotRun, Planned
 from pillarbox_lab.points import POINT_DESCRIPTIONS
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.windows import WINDOWS
@@ -18,30 +18,30 @@ CONSUMING_BY_ID = {strategy.id: strategy for strategy in CONSUMER_STRATEGIES}
 OUTBOX = ("S5", "S6")
 
 EXPECTED = {
-    ("W1", "S1"): {Outcome.GHOST},
-    ("W2", "S2"): {Outcome.LOSS},
-    ("W2", "S3"): {Outcome.LOSS},
-    ("W2", "S4"): {Outcome.LOSS},
-    ("B4", "S4"): {Outcome.LOSS},
-    ("B2", "S2"): {Outcome.LOSS},
-    ("B2", "S3"): {Outcome.LOSS},
-    ("W3", "S1"): {Outcome.GHOST},
-    ("W3", "S3"): {Outcome.DUPLICATE},
-    **{("W1", name): {Outcome.NOTHING} for name in OUTBOX},
-    **{("W2", name): {Outcome.NOTHING} for name in OUTBOX},
-    **{("B1", name): {Outcome.NOTHING} for name in OUTBOX},
-    **{("B2", name): {Outcome.NOTHING} for name in OUTBOX},
-    ("W3", "S5"): {Outcome.DUPLICATE},
-    ("W3", "S6"): {Outcome.NOTHING},
-    **{("W3r", name): {Outcome.DUPLICATE} for name in OUTBOX},
-    **{("B3", name): {Outcome.DUPLICATE} for name in OUTBOX},
-    ("W4", "C0"): {Outcome.APPLIED_TWICE},
-    ("W4", "C1"): {Outcome.NOTHING},
-    ("W4", "C2"): {Outcome.NOTHING},
-    ("W4", "CA"): {Outcome.NOT_APPLIED},
-    ("W4r", "C0"): {Outcome.APPLIED_TWICE},
-    ("W4r", "C1"): {Outcome.APPLIED_TWICE},
-    ("W4r", "C2"): {Outcome.NOTHING},
+    ("W1", "S1"): {FaultResult.GHOST},
+    ("W2", "S2"): {FaultResult.LOSS},
+    ("W2", "S3"): {FaultResult.LOSS},
+    ("W2", "S4"): {FaultResult.LOSS},
+    ("B4", "S4"): {FaultResult.LOSS},
+    ("B2", "S2"): {FaultResult.LOSS},
+    ("B2", "S3"): {FaultResult.LOSS},
+    ("W3", "S1"): {FaultResult.GHOST},
+    ("W3", "S3"): {FaultResult.DUPLICATE},
+    **{("W1", name): {FaultResult.NOTHING} for name in OUTBOX},
+    **{("W2", name): {FaultResult.NOTHING} for name in OUTBOX},
+    **{("B1", name): {FaultResult.NOTHING} for name in OUTBOX},
+    **{("B2", name): {FaultResult.NOTHING} for name in OUTBOX},
+    ("W3", "S5"): {FaultResult.DUPLICATE},
+    ("W3", "S6"): {FaultResult.NOTHING},
+    **{("W3r", name): {FaultResult.DUPLICATE} for name in OUTBOX},
+    **{("B3", name): {FaultResult.DUPLICATE} for name in OUTBOX},
+    ("W4", "C0"): {FaultResult.APPLIED_TWICE},
+    ("W4", "C1"): {FaultResult.NOTHING},
+    ("W4", "C2"): {FaultResult.NOTHING},
+    ("W4", "CA"): {FaultResult.NOT_APPLIED},
+    ("W4r", "C0"): {FaultResult.APPLIED_TWICE},
+    ("W4r", "C1"): {FaultResult.APPLIED_TWICE},
+    ("W4r", "C2"): {FaultResult.NOTHING},
 }
 
 
@@ -61,8 +61,8 @@ def test_every_cell_has_a_plan_with_an_explanation(database: str, broker: str) -
         assert plan.why.endswith("."), (window, strategy.id)
         if isinstance(plan, Planned):
             assert plan.expected
-            assert (Outcome.NOTHING in plan.expected) == (
-                len(plan.expected) == 1 and plan.expected == {Outcome.NOTHING}
+            assert (FaultResult.NOTHING in plan.expected) == (
+                len(plan.expected) == 1 and plan.expected == {FaultResult.NOTHING}
             )
         if isinstance(plan, NotRun):
             assert plan.reason.endswith("."), (window, strategy.id)
@@ -79,7 +79,7 @@ def test_outbox_is_never_expected_to_cause_a_loss_a_ghost_or_a_repeated_effect()
     for (database, broker), window, name in itertools.product(SERVERS, SENDING_WINDOWS, OUTBOX):
         plan = SENDING_BY_ID[name].plan(window, database, broker)
         if isinstance(plan, Planned | NotRun):
-            assert not plan.expected & {Outcome.LOSS, Outcome.GHOST, Outcome.APPLIED_TWICE}
+            assert not plan.expected & {FaultResult.LOSS, FaultResult.GHOST, FaultResult.APPLIED_TWICE}
 
 
 @pytest.mark.parametrize(("database", "broker"), SERVERS)

@@ -27,10 +27,10 @@ from pillarbox_lab.model import (
     CellResult,
     EventId,
     Facts,
+    FaultResult,
     Impossible,
     Kill,
     NotRun,
-    Outcome,
     Planned,
     Record,
     Row,
@@ -143,7 +143,7 @@ def test_text_from_servers_is_escaped(html: str) -> None:
 
 
 def test_long_values_and_long_lists_are_truncated_with_a_count() -> None:
-    verdicts = tuple(Verdict(make_event_id(n), True, False, frozenset({Outcome.LOSS})) for n in range(1000))
+    verdicts = tuple(Verdict(make_event_id(n), True, False, frozenset({FaultResult.LOSS})) for n in range(1000))
     facts = tuple(replace(loss_cell().facts[0], event_id=make_event_id(n)) for n in range(1000))
     timeline = tuple(TimelineEntry(float(n), Actor.RELAY, "sent again " * 200, make_event_id(0)) for n in range(5000))
     html = render_cells(replace(loss_cell(hostile=True), verdicts=verdicts, facts=facts, timeline=timeline))
@@ -164,7 +164,7 @@ def test_unexpected_result_is_shown_at_the_top_and_in_its_cell() -> None:
 
 
 def test_missing_expected_outcome_is_reported() -> None:
-    verdicts = tuple(replace(verdict, outcomes=frozenset({Outcome.NOTHING})) for verdict in ghost_cell().verdicts)
+    verdicts = tuple(replace(verdict, outcomes=frozenset({FaultResult.NOTHING})) for verdict in ghost_cell().verdicts)
     assert "expected but not observed: ghost" in ParsedHtml(render_cells(replace(ghost_cell(), verdicts=verdicts))).text
 
 
@@ -235,7 +235,7 @@ def test_kafka_experiments_are_included_and_their_unexpected_results_come_first(
 def test_unknown_window_and_strategy_are_shown_by_their_ids() -> None:
     unknown = replace(ghost_cell(), key=CellKey("W9", "S9"))
     impossible = CellResult(CellKey("W9", "S1"), Impossible("Not here."))
-    plan = Planned(Kill("x"), frozenset({Outcome.NOTHING}), "why")
+    plan = Planned(Kill("x"), frozenset({FaultResult.NOTHING}), "why")
     empty = CellResult(CellKey("W9", "S2"), plan, verdicts=(Verdict(EventId("e"), True, True, frozenset()),))
     text = ParsedHtml(render_cells(unknown, impossible, empty)).text
     assert "W9" in text
@@ -260,7 +260,7 @@ def test_timeline_excludes_the_entries_of_other_events() -> None:
 
 
 def test_event_with_the_worst_outcome_is_shown_first() -> None:
-    assert worst_verdicts(unexpected_loss_cell(), 1)[0].outcomes == {Outcome.LOSS}
+    assert worst_verdicts(unexpected_loss_cell(), 1)[0].outcomes == {FaultResult.LOSS}
     assert len(worst_verdicts(unexpected_loss_cell(), 3)) == 2
 
 
@@ -278,7 +278,7 @@ def test_markdown_contains_the_matrix_and_escapes_text_from_servers() -> None:
 
 def test_markdown_lists_the_outcomes_that_depend_on_timing() -> None:
     cell = outbox_cell()
-    cell = replace(cell, plan=replace(cell.plan, possible=frozenset({Outcome.DUPLICATE})))
+    cell = replace(cell, plan=replace(cell.plan, possible=frozenset({FaultResult.DUPLICATE})))
     assert "Also possible, depending on timing: duplicate." in render_markdown(replace(sample_run(), cells=(cell,)))
 
 
@@ -309,7 +309,7 @@ def test_writing_the_reports_again_produces_the_same_files(tmp_path: Path) -> No
 
 
 def test_every_outcome_and_actor_has_a_name() -> None:
-    assert set(OUTCOME_NAMES) == set(Outcome)
+    assert set(OUTCOME_NAMES) == set(FaultResult)
     assert list(ACTOR_NAMES) == list(Actor)
 
 

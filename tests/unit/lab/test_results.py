@@ -29,7 +29,7 @@ SETTING_VALUES = st.recursive(
     max_leaves=8,
 )
 EVENTS = TEXT.map(model.EventId)
-OUTCOMES = st.frozensets(st.sampled_from(model.Outcome))
+OUTCOMES = st.frozensets(st.sampled_from(model.FaultResult))
 TIMES = st.floats(allow_nan=False)
 ROWS = st.builds(
     model.Row, TEXT, st.dictionaries(TEXT | st.just("is"), st.none() | TEXT, max_size=3), st.none() | TIMES

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox_lab.model import EventId, Facts, NotVisible, Outcome, Record, Row
+from pillarbox_lab.model import EventId, Facts, FaultResult, NotVisible, Record, Row
 from pillarbox_lab.verdict import OutboxState, judge, outbox_state
 
 EVENT = EventId("0198c0de-0000-7000-8000-000000000001")
@@ -35,31 +35,31 @@ def _facts(*, row: bool, copies: int | None, effects: dict[str, int], outbox: st
 @pytest.mark.parametrize(
     ("row", "copies", "effects", "outbox", "expected"),
     [
-        (True, 1, 1, None, {Outcome.NOTHING}),
-        (True, 1, 1, "SENT", {Outcome.NOTHING}),
-        (False, 0, 0, None, {Outcome.NOTHING}),  # rolled back and not published
-        (False, 1, 1, None, {Outcome.GHOST}),
-        (False, 1, 0, None, {Outcome.GHOST, Outcome.NOT_APPLIED}),
-        (False, 0, 1, None, {Outcome.GHOST}),  # the message has expired, but its effect remains
-        (False, None, 1, None, {Outcome.GHOST}),
-        (False, None, 0, None, {Outcome.NOTHING}),
-        (True, 0, 0, None, {Outcome.LOSS}),
-        (True, 0, 0, "SENT", {Outcome.LOSS}),  # a receipt exists, but the message does not
-        (True, 0, 0, "ORPHAN", {Outcome.LOSS}),
-        (True, 0, 0, NOT_VISIBLE, {Outcome.NOTHING}),
-        (True, 0, 1, None, {Outcome.NOTHING}),  # the effect proves that it was published
-        (True, None, 0, None, {Outcome.NOTHING}),
-        (True, 2, 1, None, {Outcome.DUPLICATE}),
-        (True, 2, 2, None, {Outcome.DUPLICATE, Outcome.APPLIED_TWICE}),
-        (True, 1, 2, None, {Outcome.APPLIED_TWICE}),
-        (True, None, 3, None, {Outcome.APPLIED_TWICE}),
-        (True, 1, 0, None, {Outcome.NOT_APPLIED}),
-        (True, 3, 0, None, {Outcome.DUPLICATE, Outcome.NOT_APPLIED}),
-        (False, 2, 2, None, {Outcome.GHOST, Outcome.DUPLICATE, Outcome.APPLIED_TWICE}),
+        (True, 1, 1, None, {FaultResult.NOTHING}),
+        (True, 1, 1, "SENT", {FaultResult.NOTHING}),
+        (False, 0, 0, None, {FaultResult.NOTHING}),  # rolled back and not published
+        (False, 1, 1, None, {FaultResult.GHOST}),
+        (False, 1, 0, None, {FaultResult.GHOST, FaultResult.NOT_APPLIED}),
+        (False, 0, 1, None, {FaultResult.GHOST}),  # the message has expired, but its effect remains
+        (False, None, 1, None, {FaultResult.GHOST}),
+        (False, None, 0, None, {FaultResult.NOTHING}),
+        (True, 0, 0, None, {FaultResult.LOSS}),
+        (True, 0, 0, "SENT", {FaultResult.LOSS}),  # a receipt exists, but the message does not
+        (True, 0, 0, "ORPHAN", {FaultResult.LOSS}),
+        (True, 0, 0, NOT_VISIBLE, {FaultResult.NOTHING}),
+        (True, 0, 1, None, {FaultResult.NOTHING}),  # the effect proves that it was published
+        (True, None, 0, None, {FaultResult.NOTHING}),
+        (True, 2, 1, None, {FaultResult.DUPLICATE}),
+        (True, 2, 2, None, {FaultResult.DUPLICATE, FaultResult.APPLIED_TWICE}),
+        (True, 1, 2, None, {FaultResult.APPLIED_TWICE}),
+        (True, None, 3, None, {FaultResult.APPLIED_TWICE}),
+        (True, 1, 0, None, {FaultResult.NOT_APPLIED}),
+        (True, 3, 0, None, {FaultResult.DUPLICATE, FaultResult.NOT_APPLIED}),
+        (False, 2, 2, None, {FaultResult.GHOST, FaultResult.DUPLICATE, FaultResult.APPLIED_TWICE}),
     ],
 )
 def test_facts_are_classified_as_the_expected_outcomes(
-    row: bool, copies: int | None, effects: int, outbox: str | NotVisible | None, expected: set[Outcome]
+    row: bool, copies: int | None, effects: int, outbox: str | NotVisible | None, expected: set[FaultResult]
 ) -> None:
     verdict = judge(_facts(row=row, copies=copies, effects={"bell": effects}, outbox=outbox), ["bell"])
     assert verdict.outcomes == expected
@@ -71,7 +71,7 @@ def test_facts_are_classified_as_the_expected_outcomes(
 @pytest.mark.parametrize("status", WAITING + DEAD_LETTERED)
 def test_event_still_in_the_outbox_is_not_lost_and_its_state_is_described(status: str) -> None:
     verdict = judge(_facts(row=True, copies=0, effects={"bell": 0}, outbox=status), ["bell"])
-    assert verdict.outcomes == {Outcome.NOTHING}
+    assert verdict.outcomes == {FaultResult.NOTHING}
     state = OutboxState.WAITING if status in WAITING else OutboxState.DEAD_LETTERED
     assert state.value in verdict.sentence
 
@@ -88,9 +88,9 @@ def test_every_status_maps_to_an_outbox_state() -> None:
 
 def test_only_the_listed_consumers_are_considered() -> None:
     facts = _facts(row=True, copies=1, effects={"bell": 1, "other": 2})
-    assert judge(facts, ["bell"]).outcomes == {Outcome.NOTHING}
-    assert judge(facts, ["bell", "other"]).outcomes == {Outcome.APPLIED_TWICE}
-    assert judge(facts, []).outcomes == {Outcome.NOTHING}
+    assert judge(facts, ["bell"]).outcomes == {FaultResult.NOTHING}
+    assert judge(facts, ["bell", "other"]).outcomes == {FaultResult.APPLIED_TWICE}
+    assert judge(facts, []).outcomes == {FaultResult.NOTHING}
 
 
 def test_unreadable_broker_is_described_with_the_reason() -> None:
@@ -134,28 +134,30 @@ def test_each_outcome_matches_its_definition(facts: Facts, consumers: list[str])
     may_be_in_outbox = isinstance(facts.outbox, NotVisible) or (
         facts.outbox is not None and facts.outbox.columns["status"] in WAITING + DEAD_LETTERED
     )
-    assert (Outcome.GHOST in verdict.outcomes) == (facts.business is None and published)
-    assert (Outcome.LOSS in verdict.outcomes) == (
+    assert (FaultResult.GHOST in verdict.outcomes) == (facts.business is None and published)
+    assert (FaultResult.LOSS in verdict.outcomes) == (
         facts.business is not None and copies == 0 and not published and not may_be_in_outbox
     )
-    assert (Outcome.DUPLICATE in verdict.outcomes) == (copies is not None and copies >= 2)
-    assert (Outcome.APPLIED_TWICE in verdict.outcomes) == any(count >= 2 for count in times)
-    assert (Outcome.NOT_APPLIED in verdict.outcomes) == (bool(copies) and 0 in times)
-    assert (Outcome.NOTHING in verdict.outcomes) == (len(verdict.outcomes & (set(Outcome) - {Outcome.NOTHING})) == 0)
+    assert (FaultResult.DUPLICATE in verdict.outcomes) == (copies is not None and copies >= 2)
+    assert (FaultResult.APPLIED_TWICE in verdict.outcomes) == any(count >= 2 for count in times)
+    assert (FaultResult.NOT_APPLIED in verdict.outcomes) == (bool(copies) and 0 in times)
+    assert (FaultResult.NOTHING in verdict.outcomes) == (
+        len(verdict.outcomes & (set(FaultResult) - {FaultResult.NOTHING})) == 0
+    )
 
 
 @given(FACTS, CONSUMERS)
 def test_ghost_excludes_loss_and_nothing_excludes_all_other_outcomes(facts: Facts, consumers: list[str]) -> None:
     outcomes = judge(facts, consumers).outcomes
-    assert not {Outcome.GHOST, Outcome.LOSS} <= outcomes
+    assert not {FaultResult.GHOST, FaultResult.LOSS} <= outcomes
     assert outcomes
-    assert Outcome.NOTHING not in outcomes or len(outcomes) == 1
+    assert FaultResult.NOTHING not in outcomes or len(outcomes) == 1
 
 
 @given(FACTS, CONSUMERS)
 def test_unreadable_broker_never_adds_an_outcome(facts: Facts, consumers: list[str]) -> None:
     hidden = Facts(facts.event_id, facts.business, NOT_VISIBLE, facts.outbox, (), {}, facts.effects)
-    assert judge(hidden, consumers).outcomes - {Outcome.NOTHING} <= judge(facts, consumers).outcomes
+    assert judge(hidden, consumers).outcomes - {FaultResult.NOTHING} <= judge(facts, consumers).outcomes
 
 
 def test_every_combination_is_judged_and_named_in_its_sentence() -> None:
@@ -164,6 +166,6 @@ def test_every_combination_is_judged_and_named_in_its_sentence() -> None:
     )
     for row, copies, times, outbox in combinations:
         verdict = judge(_facts(row=row, copies=copies, effects={"bell": times}, outbox=outbox), ["bell"])
-        for outcome in verdict.outcomes - {Outcome.NOTHING}:
+        for outcome in verdict.outcomes - {FaultResult.NOTHING}:
             assert outcome.replace("_", " ") in verdict.sentence.rsplit(":", 1)[-1]
         assert verdict.sentence.endswith(".")

@@ -7,10 +7,10 @@ def check_database(url: str) -> str:
     """Connect to the database once, and return its URL with the driver filled in. Raises if the connection fails."""
     from sqlalchemy.exc import SQLAlchemyError
 
-    from pillarbox.db.connections.engines import relay_engine
+    from pillarbox.db.connections.engines import create_own_engine
     from pillarbox.db.errors import translate_error
 
-    engine = relay_engine(url)
+    engine = create_own_engine(url)
     try:
         engine.connect().close()
     except SQLAlchemyError as error:

@@ -24,7 +24,7 @@ from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.alarms import AlarmRaised, create_plain_engine, lab_notification
 from pillarbox_lab.brokers import make_source
 from pillarbox_lab.consumers.strategy import ConsumerConfig, ConsumerStrategy
-from pillarbox_lab.model import Freeze, Impossible, Kill, Outcome
+from pillarbox_lab.model import FaultResult, Freeze, Impossible, Kill
 from pillarbox_lab.plans import planned
 from pillarbox_lab.processes.child import LabConnection, event_context, set_current_event
 
@@ -115,12 +115,12 @@ APPLYING_STRATEGIES: Final = (
         plans={
             "W4": planned(
                 Kill("c0.committed"),
-                Outcome.APPLIED_TWICE,
+                FaultResult.APPLIED_TWICE,
                 why=gettext("The event was applied but not acknowledged, so it is delivered and applied again."),
             ),
             "W4r": planned(
                 Freeze("c0.received"),
-                Outcome.APPLIED_TWICE,
+                FaultResult.APPLIED_TWICE,
                 why=gettext("Both deliveries are applied, because the consumer does not check for duplicates."),
             ),
         },
@@ -137,7 +137,7 @@ APPLYING_STRATEGIES: Final = (
             ),
             "W4r": planned(
                 Freeze("c1.looked"),
-                Outcome.APPLIED_TWICE,
+                FaultResult.APPLIED_TWICE,
                 why=gettext("Both consumers check before either has committed, so both insert the notification."),
             ),
         },
@@ -171,7 +171,7 @@ APPLYING_STRATEGIES: Final = (
         plans={
             "W4": planned(
                 Kill("ca.acknowledged"),
-                Outcome.NOT_APPLIED,
+                FaultResult.NOT_APPLIED,
                 why=gettext("The event was acknowledged but never applied, and the broker will not deliver it again."),
             ),
             "W4r": Impossible(gettext("A message acknowledged on delivery never reaches a second consumer.")),

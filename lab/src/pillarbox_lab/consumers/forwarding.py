@@ -22,7 +22,7 @@ from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.alarms import CLIENT_TIMEOUT, AlarmRaised, create_plain_engine, lab_notification
 from pillarbox_lab.consumers.applying import insert_notification
 from pillarbox_lab.consumers.strategy import ConsumerConfig, ConsumerStrategy
-from pillarbox_lab.model import Freeze, Kill, Outcome
+from pillarbox_lab.model import FaultResult, Freeze, Kill
 from pillarbox_lab.plans import planned
 from pillarbox_lab.processes.child import LabConnection, event_context, set_current_event
 
@@ -117,8 +117,8 @@ FORWARDING_STRATEGIES: Final = (
         effects=("row", "output", "sms"),
         required_broker="kafka",
         plans={
-            "W4": planned(Kill("c3.produced"), Outcome.APPLIED_TWICE, why=_WHY_APPLIED_TWICE),
-            "W4r": planned(Freeze("c3.produced"), Outcome.APPLIED_TWICE, why=_WHY_APPLIED_TWICE),
+            "W4": planned(Kill("c3.produced"), FaultResult.APPLIED_TWICE, why=_WHY_APPLIED_TWICE),
+            "W4r": planned(Freeze("c3.produced"), FaultResult.APPLIED_TWICE, why=_WHY_APPLIED_TWICE),
         },
     ),
     ConsumerStrategy(

@@ -18,7 +18,7 @@ from typing import Final
 from sqlalchemy import Engine
 
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.debezium.connect import PLUGIN_CLASS, ConnectClient, Connector
 from pillarbox.ops.debezium.manager import ConnectorManager
@@ -70,7 +70,7 @@ def inject_connector_faults(cell: RunningCell) -> None:
     with ExitStack() as stack:
         drops_responses = isinstance(fault, LoseResponse) and fault.server == "broker"
         link, url = stack.enter_context(cell.link_to("broker")) if drops_responses else (None, cell.broker.url)
-        engine = relay_engine(cell.database.shop_url)
+        engine = create_own_engine(cell.database.shop_url)
         stack.callback(engine.dispose)
         workers = _Workers(cell)
         workers.register_and_warm_up(engine, url, warm_up)

@@ -69,7 +69,7 @@ class Harness(ExitStack):
     def start_relay(self, database: DatabaseSandbox) -> None:
         """Start a Pillarbox relay in a background thread."""
         config = Config(database=database.shop_url, broker=self.broker.url, relay=RelaySettings(poll_max=0.05))
-        self.enter_context(create_embedded_relay(config).started())
+        self.enter_context(create_embedded_relay(config).running())
 
     def drain(self, database: DatabaseSandbox) -> None:
         """Wait until the relay has published all events."""

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from pillarbox.brokers.registry import find_adapter
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.processes.child import Task
 from pillarbox_lab.processes.process import ChildConnection, Process
@@ -184,7 +184,7 @@ def modules_to_preload(database: str | None, broker: str | None) -> list[str]:
     >>> modules_to_preload(None, None)[2:]
     ['pillarbox.brokers.database.publisher', 'pillarbox.brokers.database.source']
     """
-    dialect = relay_engine(database or "sqlite:///unused.db").dialect
+    dialect = create_own_engine(database or "sqlite:///unused.db").dialect
     scheme = "database" if broker is None else broker.partition(":")[0].partition("+")[0].lower()
     modules = [type(dialect).__module__, dialect.import_dbapi().__name__]
     if adapter := find_adapter(scheme):

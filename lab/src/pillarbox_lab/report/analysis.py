@@ -14,7 +14,7 @@ from enum import StrEnum
 from typing import Final
 
 from pillarbox_lab.consumers import CONSUMER_STRATEGIES
-from pillarbox_lab.model import CellKey, CellResult, EventId, Facts, Impossible, NotRun, Outcome, Run, Verdict
+from pillarbox_lab.model import CellKey, CellResult, EventId, Facts, FaultResult, Impossible, NotRun, Run, Verdict
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.windows import WINDOWS
 
@@ -23,8 +23,8 @@ _STRATEGY_ORDER: Final = tuple(strategy.id for strategy in (*STRATEGIES, *CONSUM
 _CONSUMING_WINDOWS: Final = frozenset(window.id for window in WINDOWS if window.side == "consuming")
 _CONSUMING_STRATEGIES: Final = frozenset(strategy.id for strategy in CONSUMER_STRATEGIES)
 
-HARMFUL: Final = (Outcome.GHOST, Outcome.LOSS, Outcome.NOT_APPLIED, Outcome.APPLIED_TWICE)
-SEVERITY: Final = (*HARMFUL, Outcome.DUPLICATE, Outcome.NOTHING)
+HARMFUL: Final = (FaultResult.GHOST, FaultResult.LOSS, FaultResult.NOT_APPLIED, FaultResult.APPLIED_TWICE)
+SEVERITY: Final = (*HARMFUL, FaultResult.DUPLICATE, FaultResult.NOTHING)
 """All outcomes, worst first. A duplicate is not harmful, because an inbox filters it out."""
 
 
@@ -117,24 +117,24 @@ def cell_state(cell: CellResult) -> CellState:
     if cell.surprises:
         return CellState.UNEXPECTED
     worst = next(iter(outcome_counts(cell)))
-    return {Outcome.NOTHING: CellState.OK, Outcome.DUPLICATE: CellState.DUPLICATE}.get(worst, CellState.HARMFUL)
+    return {FaultResult.NOTHING: CellState.OK, FaultResult.DUPLICATE: CellState.DUPLICATE}.get(worst, CellState.HARMFUL)
 
 
-def by_severity(outcomes: Iterable[Outcome]) -> list[Outcome]:
+def by_severity(outcomes: Iterable[FaultResult]) -> list[FaultResult]:
     """Sort outcomes, worst first."""
     return sorted(outcomes, key=SEVERITY.index)
 
 
-def outcome_counts(cell: CellResult) -> dict[Outcome, int]:
+def outcome_counts(cell: CellResult) -> dict[FaultResult, int]:
     """Count the events per observed outcome, worst first. NOTHING is included only if there is no other outcome."""
-    anomalies: list[Outcome] = [outcome for outcome in SEVERITY if outcome is not Outcome.NOTHING]
+    anomalies: list[FaultResult] = [outcome for outcome in SEVERITY if outcome is not FaultResult.NOTHING]
     counts = {outcome: count for outcome in anomalies if (count := cell.count(outcome))}
-    return counts or {Outcome.NOTHING: len(cell.verdicts)}
+    return counts or {FaultResult.NOTHING: len(cell.verdicts)}
 
 
 def count_clean(cell: CellResult) -> int:
     """Count the events that had no anomaly."""
-    return sum(verdict.outcomes <= {Outcome.NOTHING} for verdict in cell.verdicts)
+    return sum(verdict.outcomes <= {FaultResult.NOTHING} for verdict in cell.verdicts)
 
 
 def presence_counts(cell: CellResult) -> Counter[tuple[bool, bool | None]]:
@@ -153,7 +153,7 @@ def applied_counts(cell: CellResult) -> dict[str, Counter[int]]:
 
 def worst_verdicts(cell: CellResult, limit: int) -> list[Verdict]:
     """Return one example verdict for each combination of outcomes, worst first, and at most `limit` in total."""
-    examples: dict[frozenset[Outcome], Verdict] = {}
+    examples: dict[frozenset[FaultResult], Verdict] = {}
     for verdict in cell.verdicts:
         examples.setdefault(verdict.outcomes, verdict)
 

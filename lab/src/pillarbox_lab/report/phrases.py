@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from pillarbox.support.text.i18n import gettext, ngettext
 from pillarbox_lab.consumers import CONSUMER_STRATEGIES
-from pillarbox_lab.model import CellResult, NotRun, NotVisible, Outcome, Run, RunFacts
+from pillarbox_lab.model import CellResult, FaultResult, NotRun, NotVisible, Run, RunFacts
 from pillarbox_lab.report.analysis import (
     CellState,
     as_expected,
@@ -59,25 +59,25 @@ def capitalize_first(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 
-def describe_outcomes(outcomes: Iterable[Outcome]) -> str:
+def describe_outcomes(outcomes: Iterable[FaultResult]) -> str:
     """List outcomes, worst first.
 
     >>> describe_outcomes([Outcome.DUPLICATE, Outcome.GHOST])
     'ghost, duplicate'
     """
-    names = [OUTCOME_NAMES[outcome] for outcome in by_severity(outcomes) if outcome is not Outcome.NOTHING]
-    return join_with_commas(names or [OUTCOME_NAMES[Outcome.NOTHING]])
+    names = [OUTCOME_NAMES[outcome] for outcome in by_severity(outcomes) if outcome is not FaultResult.NOTHING]
+    return join_with_commas(names or [OUTCOME_NAMES[FaultResult.NOTHING]])
 
 
-def describe_count(outcome: Outcome, count: int) -> str:
+def describe_count(outcome: FaultResult, count: int) -> str:
     """Describe how many events had an outcome, for example "20 ghosts"."""
     return {
-        Outcome.GHOST: ngettext("{n:,} ghost", "{n:,} ghosts", count),
-        Outcome.LOSS: ngettext("{n:,} loss", "{n:,} losses", count),
-        Outcome.DUPLICATE: ngettext("{n:,} duplicate", "{n:,} duplicates", count),
-        Outcome.APPLIED_TWICE: gettext("{n:,} applied twice", n=count),
-        Outcome.NOT_APPLIED: gettext("{n:,} not applied", n=count),
-        Outcome.NOTHING: OUTCOME_NAMES[Outcome.NOTHING],
+        FaultResult.GHOST: ngettext("{n:,} ghost", "{n:,} ghosts", count),
+        FaultResult.LOSS: ngettext("{n:,} loss", "{n:,} losses", count),
+        FaultResult.DUPLICATE: ngettext("{n:,} duplicate", "{n:,} duplicates", count),
+        FaultResult.APPLIED_TWICE: gettext("{n:,} applied twice", n=count),
+        FaultResult.NOT_APPLIED: gettext("{n:,} not applied", n=count),
+        FaultResult.NOTHING: OUTCOME_NAMES[FaultResult.NOTHING],
     }[outcome]
 
 

@@ -17,7 +17,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
 from pillarbox.support.text.i18n import TranslatableText, gettext, load_catalog, ngettext, translate
-from pillarbox_lab.model import ACTOR_NAMES, NotVisible, Outcome, Run
+from pillarbox_lab.model import ACTOR_NAMES, FaultResult, NotVisible, Run
 from pillarbox_lab.report import analysis, phrases
 from pillarbox_lab.report.timeline import build_diagram
 from pillarbox_lab.verdict import OUTCOME_NAMES
@@ -90,7 +90,7 @@ def _create_environment(finalize: Callable[[Any], object], *, autoescape: bool) 
         analysis=analysis,
         phrases=phrases,
         build_diagram=build_diagram,
-        Outcome=Outcome,
+        FaultResult=FaultResult,
         OUTCOME_NAMES=OUTCOME_NAMES,
         ACTOR_NAMES=ACTOR_NAMES,
     )

@@ -18,7 +18,7 @@ from sqlalchemy import Connection, Engine, exc, func, make_url, select
 from sqlalchemy.engine import URL
 
 from pillarbox.db.application.transaction_state import is_autocommit
-from pillarbox.db.connections.engines import BEGIN_OPTION, relay_engine
+from pillarbox.db.connections.engines import BEGIN_OPTION, create_own_engine
 from pillarbox.db.errors import ErrorKind, classify_error, parse_url, translate_error
 from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.migrations.install import install
@@ -224,7 +224,7 @@ def server_sandbox(url: str, cell: str) -> Iterator[DatabaseSandbox]:
 @contextmanager
 def _set_up_sandbox(dialect: ServerDialect | Sqlite, shop_url: str, consumers_url: str) -> Iterator[DatabaseSandbox]:
     """Create the tables in two empty databases and yield their sandbox. Close all connections on exit."""
-    shop, consumers = (relay_engine(url, pool_size=2) for url in (shop_url, consumers_url))
+    shop, consumers = (create_own_engine(url, pool_size=2) for url in (shop_url, consumers_url))
     try:
         install(shop, ["outbox"])
         with_timestamp_defaults(application_tables, shop.dialect.name).create_all(shop)
@@ -273,7 +273,7 @@ def remove_leftover_databases(url: str) -> list[str]:
 @contextmanager
 def _admin_runner(url: URL) -> Iterator[Callable[[Callable[[Connection], Any]], Any]]:
     """Yield a function that runs a callback with an autocommit connection to ``url``."""
-    engine = relay_engine(url, pool_size=1)
+    engine = create_own_engine(url, pool_size=1)
 
     def run(work: Callable[[Connection], T]) -> T:
         def attempt() -> T:

@@ -14,7 +14,7 @@ from sqlalchemy import Connection
 
 from pillarbox.core.relay.repair.failures import FailureFilter, iter_failed_rows
 from pillarbox.core.relay.repair.sql import replay
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.destination import Destination
 from pillarbox_lab.soak.queries import ProgressMonitor
@@ -109,7 +109,7 @@ def replay_suspects(shop_url: str) -> int:
     Raises:
         DatabaseUnavailableError: The database is unreachable (PB-004).
     """
-    engine = relay_engine(shop_url, pool_size=1)
+    engine = create_own_engine(shop_url, pool_size=1)
     try:
         return Transactions(engine).write(_find_and_replay_suspects)
     finally:

@@ -15,7 +15,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine, inspect, text
 from sqlalchemy.exc import SQLAlchemyError
 
-from pillarbox.db.connections.engines import BEGIN_OPTION, Timeouts, relay_engine
+from pillarbox.db.connections.engines import BEGIN_OPTION, Timeouts, create_own_engine
 from pillarbox.db.errors import translate_error
 from pillarbox_lab.model import Model, NotVisible, Record
 from pillarbox_lab.soak.roles import KEY_HEADER, SEQUENCE_NUMBER_HEADER
@@ -68,7 +68,7 @@ def _to_key_record(record: Record) -> KeyRecord:
 
 @contextmanager
 def _connect(url: str) -> Iterator[Connection]:
-    engine = relay_engine(url, pool_size=1, timeouts=Timeouts(statement=120))
+    engine = create_own_engine(url, pool_size=1, timeouts=Timeouts(statement=120))
     try:
         with engine.connect().execution_options(**{BEGIN_OPTION: "DEFERRED"}) as connection:
             yield connection
@@ -108,8 +108,8 @@ class ProgressMonitor:
         self.samples: list[Sample] = []
         self._interval = interval
         timeouts = Timeouts(connect=2, statement=10)
-        self._shop = relay_engine(shop_url, pool_size=2, timeouts=timeouts)
-        self._consumers = relay_engine(consumers_url, pool_size=2, timeouts=timeouts)
+        self._shop = create_own_engine(shop_url, pool_size=2, timeouts=timeouts)
+        self._consumers = create_own_engine(consumers_url, pool_size=2, timeouts=timeouts)
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="progress-monitor", daemon=True)
 

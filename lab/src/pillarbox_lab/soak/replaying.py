@@ -11,7 +11,7 @@ from typing import Final
 from sqlalchemy import Connection, select
 
 from pillarbox.core.inbox import operator_actions
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.schema import inbox_parked
 from pillarbox.errors import PillarboxError
@@ -26,7 +26,7 @@ _OPERATOR: Final = operator_actions.Operator("pillarbox lab soak", "the soak tes
 @contextmanager
 def replaying_dead_letters(consumers_url: str, consumer: str) -> Iterator[None]:
     """Replay all dead letters once a second, in a background thread, until the block ends."""
-    engine = relay_engine(consumers_url, pool_size=1, timeouts=Timeouts(connect=2, statement=10))
+    engine = create_own_engine(consumers_url, pool_size=1, timeouts=Timeouts(connect=2, statement=10))
     stopped = threading.Event()
 
     def run() -> None:

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from pillarbox.support.faultpoints import reach
 from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.alarms import Alarm, lab_alarm
-from pillarbox_lab.model import CommitFails, Fail, Impossible, Kill, LoseResponse, Outcome, Plan
+from pillarbox_lab.model import CommitFails, Fail, FaultResult, Impossible, Kill, LoseResponse, Plan
 from pillarbox_lab.plans import planned
 from pillarbox_lab.strategies.strategy import NO_BROKER_TRANSACTION, NO_RELAY, Application, Strategy
 
@@ -100,20 +100,20 @@ DIRECT_STRATEGIES: Final = (
         | {
             "W1": planned(
                 Fail("s1.acknowledged"),
-                Outcome.GHOST,
+                FaultResult.GHOST,
                 why=gettext("The row is rolled back, but the message stays in the broker."),
             ),
             "W2": Impossible(gettext("This strategy sends before COMMIT, so the message is already in the broker.")),
             "W3": planned(
                 LoseResponse("s1.inserted", "broker"),
-                Outcome.GHOST,
+                FaultResult.GHOST,
                 why=gettext(
                     "The client reports an error and the transaction rolls back, but the broker has the message."
                 ),
             ),
             "B1": planned(
                 Kill("s1.acknowledged"),
-                Outcome.GHOST,
+                FaultResult.GHOST,
                 why=gettext("The crash rolls back the transaction, but the message stays in the broker."),
             ),
             "B2": planned(
@@ -131,7 +131,7 @@ DIRECT_STRATEGIES: Final = (
         | {
             "W2": planned(
                 Kill("s2.committed"),
-                Outcome.LOSS,
+                FaultResult.LOSS,
                 why=gettext(
                     "The row is committed, but the unsent message existed only in the killed process's memory."
                 ),
@@ -147,7 +147,7 @@ DIRECT_STRATEGIES: Final = (
             ),
             "B2": planned(
                 LoseResponse("s2.inserted", "database"),
-                Outcome.LOSS,
+                FaultResult.LOSS,
                 why=gettext("The commit succeeds but raises an error, so the application never sends the message."),
             ),
         },
@@ -161,12 +161,12 @@ DIRECT_STRATEGIES: Final = (
         | {
             "W2": planned(
                 Kill("s3.committed"),
-                Outcome.LOSS,
+                FaultResult.LOSS,
                 why=gettext("The pending send existed only in the killed process's memory."),
             ),
             "W3": planned(
                 LoseResponse("s3.committed", "broker"),
-                Outcome.DUPLICATE,
+                FaultResult.DUPLICATE,
                 why=gettext("The hook treats the lost response as a failure and sends the message a second time."),
             ),
             "B1": planned(
@@ -174,7 +174,7 @@ DIRECT_STRATEGIES: Final = (
             ),
             "B2": planned(
                 LoseResponse("s3.inserted", "database"),
-                Outcome.LOSS,
+                FaultResult.LOSS,
                 why=gettext("The commit succeeds but raises an error, so the hook is never called."),
             ),
         },
@@ -194,7 +194,7 @@ DIRECT_STRATEGIES: Final = (
             ),
             "W2": planned(
                 Kill("s4.database-committed"),
-                Outcome.LOSS,
+                FaultResult.LOSS,
                 why=gettext(
                     "The row is committed, but the Kafka transaction stays open until it times out and is aborted."
                 ),
@@ -206,12 +206,12 @@ DIRECT_STRATEGIES: Final = (
             "B1": planned(Kill("s4.sent"), why=gettext("Neither transaction was committed, so both are aborted.")),
             "B2": planned(
                 LoseResponse("s4.sent", "database"),
-                Outcome.LOSS,
+                FaultResult.LOSS,
                 why=gettext("The database commit succeeds but raises an error, so the Kafka transaction is aborted."),
             ),
             "B4": planned(
                 CommitFails("s4.database-committed"),
-                Outcome.LOSS,
+                FaultResult.LOSS,
                 why=gettext("The database commit cannot be undone when the Kafka commit fails afterwards."),
             ),
         },

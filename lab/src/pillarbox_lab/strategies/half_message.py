@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from pillarbox.support.faultpoints import reach
 from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.alarms import Alarm, lab_alarm
-from pillarbox_lab.model import CommitFails, Fail, Freeze, Kill, LoseResponse, Outcome
+from pillarbox_lab.model import CommitFails, Fail, FaultResult, Freeze, Kill, LoseResponse
 from pillarbox_lab.plans import planned
 from pillarbox_lab.processes.child import event_context
 from pillarbox_lab.strategies.strategy import NO_RELAY, Application, Strategy
@@ -60,7 +60,7 @@ def _check_back(app: Application, event_id: str, age: float) -> bool | None:
     return False if age > MAX_REQUEST_SECONDS else None
 
 
-_planned_with_check_back: Final = partial(planned, possible=frozenset({Outcome.DUPLICATE}))
+_planned_with_check_back: Final = partial(planned, possible=frozenset({FaultResult.DUPLICATE}))
 """Like `planned`, but the test may also produce duplicates.
 
 The broker repeats a check-back if the answer is slow, and it delivers the message once for each "commit" answer.
@@ -84,7 +84,7 @@ HALF_MESSAGE: Final = Strategy(
         ),
         "W3": planned(
             LoseResponse("s7.begun", "broker"),
-            Outcome.DUPLICATE,
+            FaultResult.DUPLICATE,
             why=gettext("The client resends the half message and commits the copy; a check-back commits the original."),
         ),
         "W3r": NO_RELAY,
@@ -99,7 +99,7 @@ HALF_MESSAGE: Final = Strategy(
         ),
         "B3": planned(
             Freeze("s7.database-committed"),
-            Outcome.DUPLICATE,
+            FaultResult.DUPLICATE,
             why=gettext(
                 "Another process commits the message in a check-back, and the resumed process commits it again."
             ),
@@ -110,7 +110,7 @@ HALF_MESSAGE: Final = Strategy(
         ),
         "B5": planned(
             Kill("s7.database-committed"),
-            Outcome.LOSS,
+            FaultResult.LOSS,
             why=gettext("After the last unanswered check-back, the broker moves the half message to a system topic."),
         ),
     },

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 from pillarbox.support.faultpoints import reach
 from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.alarms import Alarm, lab_alarm
-from pillarbox_lab.model import Fail, Freeze, Kill, LoseResponse, Outcome
+from pillarbox_lab.model import Fail, FaultResult, Freeze, Kill, LoseResponse
 from pillarbox_lab.plans import planned
 from pillarbox_lab.strategies.strategy import NO_BROKER_TRANSACTION, Application, Strategy
 
@@ -48,16 +48,16 @@ OUTBOX_POLLING: Final = Strategy(
             Kill("s5.committed"),
             why=gettext("The event was committed with the alarm, so the relay publishes it despite the crash."),
         ),
-        "W3": planned(_RESPONSES_LOST, Outcome.DUPLICATE, why=_SENT_AGAIN),
+        "W3": planned(_RESPONSES_LOST, FaultResult.DUPLICATE, why=_SENT_AGAIN),
         # This plan replaces W3 on RabbitMQ, where the relay keeps a key's events in order by sending one at a time.
         "W3 on rabbitmq": planned(
             _RESPONSES_LOST,
-            Outcome.DUPLICATE,
+            FaultResult.DUPLICATE,
             why=gettext("{explanation} Only each key's first event was in flight.", explanation=_SENT_AGAIN),
         ),
         "W3r": planned(
             Kill("relay.after-confirm"),
-            Outcome.DUPLICATE,
+            FaultResult.DUPLICATE,
             why=gettext(
                 "The killed relay left no receipt, so the next relay publishes again. The inbox skips the duplicate."
             ),
@@ -71,7 +71,7 @@ OUTBOX_POLLING: Final = Strategy(
         ),
         "B3": planned(
             Freeze("relay.after-claim"),
-            Outcome.DUPLICATE,
+            FaultResult.DUPLICATE,
             why=gettext(
                 "The first relay is unaware that its lease expired, so both publish. Only the second can settle."
             ),
@@ -104,12 +104,12 @@ OUTBOX_DEBEZIUM: Final = Strategy(
         ),
         "W3r": planned(
             Kill("connector.confirmed"),
-            Outcome.DUPLICATE,
+            FaultResult.DUPLICATE,
             why=gettext("The next worker resumes from the last stored offset and publishes the later events again."),
         ),
         "B3": planned(
             Freeze("connector.confirmed"),
-            Outcome.DUPLICATE,
+            FaultResult.DUPLICATE,
             why=gettext(
                 "Another worker resumes from the last stored offset, and the first is not fenced when it continues."
             ),

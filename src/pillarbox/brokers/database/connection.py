@@ -18,13 +18,13 @@ from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from pillarbox.db.connections.credentials import Database
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.sharing import SharedPool, shared_pool, timeouts_within
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import parse_url, require_sqlite_file
 from pillarbox.db.naming import naming_of, temporary_naming
-from pillarbox.db.raw_sql import fetch
+from pillarbox.db.raw_sql import execute, fetch
 from pillarbox.db.schema import BROKER_TABLES
 from pillarbox.errors import (
     BrokerError,
@@ -72,11 +72,6 @@ def query(connection: Connection, sql: str, *parameters: object) -> Sequence[tup
     return fetch(connection, sql.replace("?", dialect_of(connection).placeholder), parameters)
 
 
-def execute(connection: Connection, sql: str, *parameters: object) -> int:
-    """Run a statement with ``?`` placeholders, and return the number of rows that it matched."""
-    return connection.exec_driver_sql(sql.replace("?", dialect_of(connection).placeholder), parameters).rowcount
-
-
 def is_lock_conflict(error: BrokerError) -> bool:
     """Return whether the statement failed because of a lock. The connection is then still intact."""
     return isinstance(error.__cause__, DatabaseBusyError)
@@ -98,7 +93,9 @@ class BrokerDatabase:
 
     def __init__(self, location: Location, timeout: float, *, tries: int = 3, shared: bool = False) -> None:
         database, table_prefix = locate(location)
-        self.engine = relay_engine(database, pool_size=2, timeouts=timeouts_within(timeout), table_prefix=table_prefix)
+        self.engine = create_own_engine(
+            database, pool_size=2, timeouts=timeouts_within(timeout), table_prefix=table_prefix
+        )
         self.dialect = dialect_of(self.engine)
         self._transactions = Transactions(self.engine, tries=tries)
         self._open_pool = partial(shared_pool, database, timeout) if shared and self.dialect.has_server else None
@@ -132,7 +129,9 @@ class BrokerDatabase:
     def execute(self, sql: str, *parameters: object, periodic: bool = False) -> int:
         """Run and commit one statement. With the shared pool, a process that freezes then holds no locks."""
         return self._run(
-            lambda connection: execute(connection, sql, *parameters), transaction=not self._open_pool, periodic=periodic
+            lambda connection: int(execute(connection, sql, *parameters).rowcount),
+            transaction=not self._open_pool,
+            periodic=periodic,
         )
 
     def create_file(self) -> None:

@@ -22,7 +22,7 @@ from typing import Any, Final
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import warn_about_deleted_history
-from pillarbox.brokers.database.connection import BrokerDatabase, execute, is_lock_conflict, query
+from pillarbox.brokers.database.connection import BrokerDatabase, is_lock_conflict, query
 from pillarbox.brokers.database.topics import (
     GRACE_FRACTION,
     NEW_MEMBER,
@@ -34,6 +34,7 @@ from pillarbox.brokers.database.topics import (
 )
 from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.expiry_watch import ExpiryWatch
+from pillarbox.db.raw_sql import execute
 from pillarbox.errors import BrokerError
 from pillarbox.support.text.logs import get_logger
 

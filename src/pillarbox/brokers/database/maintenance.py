@@ -12,11 +12,12 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers.database.connection import BrokerDatabase, Location, execute, query
+from pillarbox.brokers.database.connection import BrokerDatabase, Location, query
 from pillarbox.brokers.database.topics import lease_expired_sql, list_subscriptions
 from pillarbox.db.connections.sharing import POOL_TIMEOUT
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.queries.event_rows import count_within_bytes
+from pillarbox.db.raw_sql import execute
 from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, ID
 
 _MAX_DELETED_BYTES: Final = 16 * 1_048_576
@@ -71,7 +72,7 @@ def _delete_messages(connection: Connection, partition_id: int, first: int, end:
         return 0
     execute(connection, "UPDATE pillarbox_broker_partition SET first_offset = ? WHERE id = ?", end, partition_id)
     sql = "DELETE FROM pillarbox_broker_message WHERE partition_id = ? AND message_offset >= ? AND message_offset < ?"
-    return execute(connection, sql, partition_id, first, end)
+    return int(execute(connection, sql, partition_id, first, end).rowcount)
 
 
 def describe_consumer(location: Location, name: str) -> dict[str, int | None]:

@@ -31,7 +31,7 @@ from pillarbox.core.retention.inbox_pruner import (
 from pillarbox.core.retention.inbox_schedule import CLAIM_SECONDS, claim_scan, save_outcome, save_position
 from pillarbox.core.retention.redelivery import read_oldest_message_age
 from pillarbox.db import clock
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.sharing import Registry, database_key, shared_pool
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.queries.audit_log import HISTORY_SECONDS, Action
@@ -123,7 +123,7 @@ def prune_if_due(
                 position = pool.run_periodic(partial(claim_scan, consumer=runtime.name), writes=True)
             if position is None:
                 return
-            engine = relay_engine(database, pool_size=1, timeouts=Timeouts(lock=1))
+            engine = create_own_engine(database, pool_size=1, timeouts=Timeouts(lock=1))
             try:
                 _Scan(runtime, retention, engine, stopping, position, share).run(min_pause)
             finally:

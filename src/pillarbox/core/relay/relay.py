@@ -25,7 +25,7 @@ class Relay(ABC):
         Run a relay on a background thread of your application:
 
             relay = relay_for(engine, "kafka://localhost:9092")
-            with relay.started():
+            with relay.running():
                 serve_requests()
     """
 
@@ -38,7 +38,7 @@ class Relay(ABC):
     ) -> None:
         """Publish events on the calling thread until `stop` is called.
 
-        This runs a standalone relay, at full speed. In a process that serves requests, use `started` instead.
+        This runs a standalone relay, at full speed. In a process that serves requests, use `running` instead.
 
         The relay waits if the broker or the database is unavailable, if access is denied, or if the outbox tables do
         not exist yet. Meanwhile the relay logs what is missing, and `health` reports that it is not ready. After an
@@ -69,7 +69,7 @@ class Relay(ABC):
         """
 
     @abstractmethod
-    def started(self) -> AbstractContextManager[Self]:
+    def running(self) -> AbstractContextManager[Self]:
         """Run the relay on a background thread for the duration of a ``with`` block.
 
         This runs an embedded relay, which uses about a quarter of a core so that it does not slow down requests. It
@@ -84,7 +84,7 @@ class Relay(ABC):
             SetupError: The relay was created in another process (PB-028).
 
         Example:
-            with relay_for(engine, "amqp://localhost/").started() as relay:
+            with relay_for(engine, "amqp://localhost/").running() as relay:
                 serve_requests()
         """
 

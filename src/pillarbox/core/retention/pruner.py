@@ -126,7 +126,7 @@ class Pruner:
         removed: The number of events deleted so far.
 
     Example:
-        engine = relay_engine(url, pool_size=2, timeouts=Timeouts(lock=1))
+        engine = create_own_engine(url, pool_size=2, timeouts=Timeouts(lock=1))
         with closing(Pruner(engine, PruneSettings(RetentionPeriods(sent=86_400)))) as pruner:
             while not stopping.is_set():
                 stopping.wait(pruner.step().pause)

@@ -81,12 +81,12 @@ class Timeouts:
         return replace(self, idle=max(ceil(lease), _MIN_RELAY_IDLE_TIMEOUT))
 
 
-def relay_engine(
+def create_own_engine(
     database: Database, *, pool_size: int = 4, timeouts: Timeouts | None = None, table_prefix: str = ""
 ) -> Engine:
-    """Create an engine for a relay or a command. It uses READ COMMITTED and UTC, and every call has a timeout.
+    """Create an engine for Pillarbox's own statements, such as those of a relay, a command or `Effects`.
 
-    No connection is opened yet.
+    It uses READ COMMITTED and UTC, and every call has a timeout. No connection is opened yet.
 
     Args:
         database: A URL or an application's engine. Only the engine's credentials are used, not its pool or settings.
@@ -101,7 +101,7 @@ def relay_engine(
         InvalidTablePrefixError: The prefix is not valid (PB-033).
 
     Example:
-        >>> relay_engine("sqlite:///outbox.db").dialect.name
+        >>> create_own_engine("sqlite:///outbox.db").dialect.name
         'sqlite'
     """
     url, timeouts = _with_sync_driver(url_of(database)), timeouts or Timeouts()

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from pillarbox.db.connections.credentials import Database
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.pooler import leads_to_pooler
 from pillarbox.db.connections.sharing import Registry, database_key
 from pillarbox.db.errors import translate_error
@@ -57,7 +57,7 @@ class Listener:
     """
 
     def __init__(self, database: Database) -> None:
-        self._engine = relay_engine(database, pool_size=1)
+        self._engine = create_own_engine(database, pool_size=1)
         self.is_supported = self._engine.driver == "psycopg"
         self._subscriptions: set[Subscription] = set()
         self._replace_at = 0.0

@@ -168,7 +168,7 @@ class PersistentConnection:
             log.debug("a lost connection could not be closed: %s", error)
 
 
-Database = Transactions | PersistentConnection
+TransactionRunner = Transactions | PersistentConnection
 """An object with ``read`` and ``write`` methods. On SQLite, the relay keeps no connection and uses ``Transactions``."""
 
 

@@ -12,7 +12,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from sqlalchemy import URL, Connection
 
 from pillarbox.db.connections.credentials import Database
-from pillarbox.db.connections.engines import Timeouts, relay_engine, with_default_driver
+from pillarbox.db.connections.engines import Timeouts, create_own_engine, with_default_driver
 from pillarbox.db.connections.persistent_connection import PersistentConnection, RunStatement
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import POSTGRES, dialect_of
@@ -103,9 +103,9 @@ class SharedPool:
 
     def __init__(self, database: Database, timeout: float) -> None:
         # The engine's pool has room for the additional connections of periodic work.
-        self.engine = relay_engine(database, pool_size=2 * POOL_SIZE, timeouts=timeouts_within(timeout))
+        self.engine = create_own_engine(database, pool_size=2 * POOL_SIZE, timeouts=timeouts_within(timeout))
         if not dialect_of(self.engine).has_server:  # SQLite is often locked, and its users must not wait for long.
-            self.engine = relay_engine(database, timeouts=Timeouts(lock=1))
+            self.engine = create_own_engine(database, timeouts=Timeouts(lock=1))
         self._transactions = Transactions(self.engine, tries=1)
         self._timeout = timeout
         self._changed = threading.Condition()

@@ -36,7 +36,7 @@ class Transactions:
     When no retry is left, the methods raise a DatabaseError.
 
     Args:
-        engine: An engine from ``relay_engine``.
+        engine: An engine from ``create_own_engine``.
         tries: The maximum number of attempts, including the first.
         sleep: Waits for a number of seconds.
         jitter: Returns a random number between 0 and 1.

@@ -159,7 +159,7 @@ class Dialect(ABC):
     def force_index(self, index: str = "PRIMARY") -> str:
         """Return the hint, placed after a table's name, that makes the server use this index.
 
-        Table statistics are often wrong for a queue. PostgreSQL has no hints, so ``relay_engine`` disables the
+        Table statistics are often wrong for a queue. PostgreSQL has no hints, so ``create_own_engine`` disables the
         unwanted plan types there instead.
         """
         return ""

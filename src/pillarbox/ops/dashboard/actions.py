@@ -69,7 +69,7 @@ class Submission:
     reason: str
 
 
-class Outcome(NamedTuple):
+class ActionResult(NamedTuple):
     """The result of an action: the number of changed items, a short name such as "failed", and an optional message."""
 
     changed: int
@@ -91,7 +91,7 @@ class Action:
     screen: str
     subject_fields: tuple[str, ...]
     preview: Callable[[Sources, Fields], Preview]
-    perform: Callable[[Sources, Submission], Outcome]
+    perform: Callable[[Sources, Submission], ActionResult]
     irreversible: bool = False
 
 
@@ -106,19 +106,19 @@ def _preview_findings(sources: Sources, query: Fields) -> Preview:
     return Preview(query["cause"], len(findings), [query["cause"], event_counts], {"findings": findings})
 
 
-def _acknowledge(sources: Sources, submission: Submission, resolved: bool = False) -> Outcome:
+def _acknowledge(sources: Sources, submission: Submission, resolved: bool = False) -> ActionResult:
     cause, by, reason = submission.data[0], submission.by, submission.reason
     sources.transactions.write(partial(acknowledge, cause=cause, by=by, reason=reason, resolved=resolved))
-    return Outcome(1)
+    return ActionResult(1)
 
 
 def _preview_close(sources: Sources, query: Fields) -> Preview:
     return _preview_findings(sources, query) if query["cause"] in MANUALLY_CLOSED_CAUSES else _NOTHING_TO_DO
 
 
-def _close(sources: Sources, submission: Submission) -> Outcome:
+def _close(sources: Sources, submission: Submission) -> ActionResult:
     if _preview_findings(sources, Fields(cause=submission.data[0])).data != submission.data:
-        return Outcome(0)  # the finding has changed, and the operator has not seen the new version
+        return ActionResult(0)  # the finding has changed, and the operator has not seen the new version
     return _acknowledge(sources, submission, resolved=True)
 
 
@@ -164,26 +164,28 @@ def _submitted_failures(sources: Sources, submission: Submission) -> tuple[Trans
     return transactions, RelayFailureSnapshot(ids[0], ids[1], was_dead, last_failed_at)
 
 
-def _replay(sources: Sources, submission: Submission) -> Outcome:
+def _replay(sources: Sources, submission: Submission) -> ActionResult:
     transactions, snapshot = _submitted_failures(sources, submission)
     if len(snapshot) > 1 and not submission.form["first"]:
         return _change_failures("replay", sources, submission, rate=actions.REPLAY_RATE)
     by, reason = submission.by, submission.reason
     replayed, unfinished = actions.replay_first(transactions, snapshot, CANARY_TIMEOUT, by=by, reason=reason)
     if not replayed:
-        return Outcome(0)
+        return ActionResult(0)
     is_consumer = isinstance(snapshot, ConsumerSnapshot)
     if unfinished is None:
-        return Outcome(1, "applied" if is_consumer else "confirmed")
+        return ActionResult(1, "applied" if is_consumer else "confirmed")
     if unfinished.has_failed:
-        return Outcome(1, "handler_failed" if is_consumer else "failed_again", unfinished.error or "")
-    return Outcome(1, "unconfirmed")
+        return ActionResult(1, "handler_failed" if is_consumer else "failed_again", unfinished.error or "")
+    return ActionResult(1, "unconfirmed")
 
 
-def _change_failures(action: actions.Action, sources: Sources, submission: Submission, rate: float = 0.0) -> Outcome:
+def _change_failures(
+    action: actions.Action, sources: Sources, submission: Submission, rate: float = 0.0
+) -> ActionResult:
     transactions, snapshot = _submitted_failures(sources, submission)
     batches = actions.apply(transactions, snapshot, action, by=submission.by, reason=submission.reason, rate=rate)
-    return Outcome(sum(batches))
+    return ActionResult(sum(batches))
 
 
 def _preview_orphans(sources: Sources, query: Fields) -> Preview:
@@ -200,9 +202,11 @@ def _preview_orphans(sources: Sources, query: Fields) -> Preview:
     return Preview(query["id"] or "orphans", len(orphans), event_ids, context, event_id=query["id"] or None)
 
 
-def _requeue(sources: Sources, submission: Submission) -> Outcome:
+def _requeue(sources: Sources, submission: Submission) -> ActionResult:
     orphans = requeue.find_orphans_by_id(sources.transactions, submission.data)
-    return Outcome(requeue.requeue(sources.transactions, orphans, by=submission.by, reason=submission.reason).requeued)
+    return ActionResult(
+        requeue.requeue(sources.transactions, orphans, by=submission.by, reason=submission.reason).requeued
+    )
 
 
 # Scheduled events
@@ -216,9 +220,9 @@ def _preview_scheduled(sources: Sources, query: Fields) -> Preview:
     return Preview(event_id, 1, event_id, {"deliveries": deliveries}, event_id=event_id)
 
 
-def _cancel(sources: Sources, submission: Submission) -> Outcome:
+def _cancel(sources: Sources, submission: Submission) -> ActionResult:
     cancel = partial(scheduled.cancel, event_id=submission.data, by=submission.by, reason=submission.reason)
-    return Outcome(1) if sources.transactions.write(cancel) else Outcome(0, "too_late")
+    return ActionResult(1) if sources.transactions.write(cancel) else ActionResult(0, "too_late")
 
 
 # Consumers
@@ -240,19 +244,19 @@ def _preview_effect(sources: Sources, query: Fields) -> Preview:
     return Preview(details.effect.id, 1, [inbox.name, details.effect.id, details.effect.attempts], {"details": details})
 
 
-def _resolve(sources: Sources, submission: Submission) -> Outcome:
+def _resolve(sources: Sources, submission: Submission) -> ActionResult:
     inbox_name, effect_id, attempts = submission.data
     verdict: Any = submission.form["verdict"]
     try:
         decision = effects.Decision(verdict, submission.by, submission.reason, submission.form.get("answer"))
     except PillarboxError as error:
-        return Outcome(0, "invalid", str(error))
+        return ActionResult(0, "invalid", str(error))
 
-    def resolve_unless_retried(connection: Connection) -> Outcome:
+    def resolve_unless_retried(connection: Connection) -> ActionResult:
         if effects.read_details(connection, effect_id).effect.attempts != attempts:
-            return Outcome(0)
+            return ActionResult(0)
         effects.resolve(connection, effect_id, decision, started=True)
-        return Outcome(1, detail=verdict)
+        return ActionResult(1, detail=verdict)
 
     return _get_inbox(sources, inbox_name).transactions.write(resolve_unless_retried)
 

@@ -12,7 +12,7 @@ from pillarbox.db.queries import audit_log
 from pillarbox.db.queries.events import EventFilter
 from pillarbox.errors import BrokerError, DatabaseError, InvalidEventIdError, PillarboxError
 from pillarbox.ops.dashboard import audit
-from pillarbox.ops.dashboard.actions import ACTIONS, Outcome, Submission
+from pillarbox.ops.dashboard.actions import ACTIONS, ActionResult, Submission
 from pillarbox.ops.dashboard.cache import SHORT_WAIT_SECONDS
 from pillarbox.ops.dashboard.http import (
     BAD_REQUEST,
@@ -163,11 +163,11 @@ class Site:
         if not audit.start_action(transactions, entry):
             self.sources.clear_cache()
             return redirect(link(action.screen, conflict=action_id))
-        outcome = Outcome(0, "failed")
+        outcome = ActionResult(0, "failed")
         try:
             outcome = action.perform(self.sources, Submission(ticket.data, form, by, reason))
         except PillarboxError as error:
-            outcome = Outcome(0, "failed", str(error))
+            outcome = ActionResult(0, "failed", str(error))
         finally:
             log.info("%r: %s %r, for %r: %r", by, name, ticket.subject, reason, outcome)
             transactions.write(lambda connection: audit.finish_action(connection, action_id, *outcome))

@@ -87,7 +87,7 @@ class ConnectorManager:
     The methods raise KafkaConnectUnavailableError (PB-112), ConnectorFailedError (PB-113) and database errors.
 
     Args:
-        engine: An engine from `pillarbox.db.connections.engines.relay_engine`.
+        engine: An engine from `pillarbox.db.connections.engines.create_own_engine`.
         connect: The Kafka Connect cluster.
         name: The connector's name. Defaults to the registered name, or to a name derived from the table.
     """

@@ -16,7 +16,7 @@ from typing import Final, Literal, TypeVar, TypeVarTuple
 from sqlalchemy import URL, Connection, Engine, exc
 
 from pillarbox.db import modes
-from pillarbox.db.connections.credentials import Database as DatabaseArgument
+from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.engines import BEGIN_OPTION
 from pillarbox.db.errors import require_sqlite_file, translate_error
 from pillarbox.db.inspection import Capabilities, check_schema, detect_capabilities, is_inbox_only
@@ -79,7 +79,7 @@ class Options:
     """
 
     only: Sequence[str] = ()
-    inbox: DatabaseArgument | None = field(default=None, repr=False)
+    inbox: Database | None = field(default=None, repr=False)
     inbox_retention: float = 30 * 86_400
     destinations: Sequence[str] = ()
     tables: Mapping[str, str] = field(default_factory=dict)
@@ -148,7 +148,7 @@ class FailureTracker:
         return self.record(error)
 
 
-class Database:
+class CheckedDatabase:
     """The outbox's or the inbox's database. Each query runs in a short transaction that is rolled back.
 
     Attributes:
@@ -268,7 +268,12 @@ class CheckContext:
     """The argument of every check. It caches the results of queries that several checks need."""
 
     def __init__(
-        self, config: Config, options: Options, outbox: Database, inbox: Database, failures: FailureTracker
+        self,
+        config: Config,
+        options: Options,
+        outbox: CheckedDatabase,
+        inbox: CheckedDatabase,
+        failures: FailureTracker,
     ) -> None:
         self.config = config
         self.options = options
@@ -324,7 +329,7 @@ class CheckContext:
         is_separate = self.inbox.url != self.outbox.url
         return self._read_status(self.inbox, [name_inbox_part(self.inbox.engine) if is_separate else "inbox"])
 
-    def _read_status(self, database: Database, parts: Sequence[str]) -> Status:
+    def _read_status(self, database: CheckedDatabase, parts: Sequence[str]) -> Status:
         database.require_tables()
         if database.url not in self._statuses:
             if not self.outbox.is_inbox_only:

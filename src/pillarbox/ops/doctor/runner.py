@@ -23,7 +23,7 @@ from pillarbox.ops.doctor.context import (
     REQUEST_TIMEOUT,
     CannotCheckError,
     CheckContext,
-    Database,
+    CheckedDatabase,
     FailureTracker,
     NoOutboxError,
     NotApplicableError,
@@ -121,7 +121,10 @@ def examine(config: Config, options: Options | None = None) -> Report:
         open_engine(config, pool_size=1, timeouts=_TIMEOUTS) as outbox_engine,
         open_engine(inbox_config, pool_size=1, timeouts=_TIMEOUTS) as inbox_engine,
     ):
-        outbox, inbox = Database(outbox_engine, "outbox", failures), Database(inbox_engine, "inbox", failures)
+        outbox, inbox = (
+            CheckedDatabase(outbox_engine, "outbox", failures),
+            CheckedDatabase(inbox_engine, "inbox", failures),
+        )
         context = CheckContext(config, options, outbox, inbox, failures)
         outcomes = [_run_check(check, context) for check in checks]
     return Report(

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
 from pillarbox.db.connections.credentials import Database, url_of
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.errors import require_sqlite_file
 from pillarbox.errors import DatabaseError
 from pillarbox.wiring.brokers import resolve_broker
@@ -26,7 +26,7 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
 
     require_sqlite_file(url_of(resolve_database(config)))
     with open_engine(config, pool_size=2, timeouts=MONITOR_TIMEOUTS) as engine, ExitStack() as stack:
-        inbox_engines = [relay_engine(inbox, pool_size=1, timeouts=MONITOR_TIMEOUTS) for inbox in inboxes]
+        inbox_engines = [create_own_engine(inbox, pool_size=1, timeouts=MONITOR_TIMEOUTS) for inbox in inboxes]
         for inbox_engine in inbox_engines:
             stack.callback(inbox_engine.dispose)
             require_sqlite_file(inbox_engine.url)

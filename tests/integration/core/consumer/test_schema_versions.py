@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Destination, Event, Exchange, Outbox, Received, event_type, install, relay_for, upcaster
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.db.connections.consumer_engine import consumer_engine
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import NewerSchemaVersionError
 from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, to_consumer_arguments
 from services.waiting import wait_until
@@ -51,7 +51,7 @@ def assert_all_versions_are_upcast(database: str, broker: str, to: str | Destina
 
     The oldest event is already in the broker when the consumer starts.
     """
-    engine = relay_engine(database)
+    engine = create_own_engine(database)
     install(engine)
     outbox = Outbox(bind=engine)
 
@@ -60,7 +60,7 @@ def assert_all_versions_are_upcast(database: str, broker: str, to: str | Destina
             outbox.add(session, Event(payload, aggregate=("order", 1), **options), to=to)
 
     add(OrderCreatedV1(1990))
-    with relay_for(database, broker).started() as relay:
+    with relay_for(database, broker).running() as relay:
         wait_until_published(relay, 1)
         seen: list[Received[OrderCreated]] = []
         consumer = Consumer("stock", database=consumer_engine(database), broker=broker, sources=[source])
@@ -106,7 +106,7 @@ def newer_version_message(n: int) -> tuple[bytes, dict[str, str]]:
 @pytest.fixture
 def make_consumer(sqlite_url: str) -> Callable[..., tuple[Consumer, MemoryBroker, list[Any]]]:
     def make(**choices: str) -> tuple[Consumer, MemoryBroker, list[Any]]:
-        engine = relay_engine(sqlite_url)
+        engine = create_own_engine(sqlite_url)
         install(engine, ["inbox"])
         engine.dispose()
         broker, seen = MemoryBroker(), list[Any]()
@@ -135,7 +135,7 @@ def test_newer_version_is_retried_and_then_dead_lettered_with_a_clear_reason(
     consumer, _, seen = make_consumer()
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 1, WAIT)
-    engine = relay_engine(sqlite_url)
+    engine = create_own_engine(sqlite_url)
     with engine.connect() as connection:
         reason, body, attempts = connection.exec_driver_sql(
             "SELECT error, payload, attempts FROM pillarbox_inbox_parked"

@@ -70,6 +70,6 @@ def test_events_that_succeed_cause_no_warning(request: pytest.FixtureRequest, da
     with engine.begin() as connection:
         for event_type, due in product(("mail", "save"), (None, datetime.now(UTC) + timedelta(seconds=0.3))):
             Outbox().add(connection, Event({}, type=event_type, key="7"), to="orders", available_at=due)
-    with relay_for(url, "database").started(), consumer.start():
+    with relay_for(url, "database").running(), consumer.start():
         wait_until(lambda: consumer.stats.applied == 4, WAIT)
     assert not warned_statements, "\n".join(warned_statements)

@@ -97,7 +97,7 @@ def test_an_endpoint_that_hangs_delays_no_other_and_each_gets_its_types_in_order
     add(engine, topic, "paid", range(40), keys=20)
     add(engine, topic, "shipped", [40], keys=20)
     down, up = application.consumers.values()
-    with relay_for(engine, broker).started(), down.start(), up.start():
+    with relay_for(engine, broker).running(), down.start(), up.start():
         try:
             wait_until(lambda: len(server.accepted["up"]) == 41 and len(server.requests["down"]) == 16)
         finally:
@@ -119,7 +119,7 @@ def test_a_type_that_a_rolling_deployment_adds_reaches_the_endpoint(database_url
     new.send_webhooks(["placed", "paid"], url=f"{server.url}/partner", secret=SECRET, timeout=FOREVER)
     add(engine, "partner", "paid", range(20))
     add(engine, "partner", "placed", [20])
-    with relay_for(engine, "database").started(), old.start():
+    with relay_for(engine, "database").running(), old.start():
         wait_until(lambda: old.stats.acknowledged == 21)
     with new.start():
         wait_until(lambda: any(request.data == 20 for request in server.accepted["partner"]))
@@ -145,7 +145,7 @@ def test_an_async_engine_can_be_created_later_and_an_outage_ends_in_a_dead_lette
     install(engine := create_engine(sqlite_url), ["outbox", "inbox"])
     add(engine, "orders", "paid", [0, 1], keys=2)
     caplog.set_level("DEBUG", "pillarbox")
-    with relay_for(engine, "database").started(), consumer.start():
+    with relay_for(engine, "database").running(), consumer.start():
         wait_until(
             lambda: sent_in_middleware and column(engine, "SELECT state FROM pillarbox_inbox_parked") == ["DEAD"]
         )
@@ -173,7 +173,7 @@ def test_a_shutdown_interrupts_a_request_that_hangs(sqlite_url: str, server: Web
     consumer = application.consumer("shop", sources=["orders"], settings=ConsumerSettings(shutdown_timeout=0.2))
     consumer.send_webhooks(["paid"], url=f"{server.url}/shop", secret=SECRET, timeout=FOREVER)
     add(engine, "orders", "paid", [0])
-    with relay_for(engine, "database").started(), pytest.raises(TimeoutError, match="still running"), consumer.start():
+    with relay_for(engine, "database").running(), pytest.raises(TimeoutError, match="still running"), consumer.start():
         wait_until(lambda: server.requests["shop"])
     wait_until(disconnected.is_set, 5)
     assert consumer.stats.applied == 0

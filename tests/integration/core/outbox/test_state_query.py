@@ -10,7 +10,7 @@ from sqlalchemy import Engine, text
 from pillarbox.core.outbox import Outbox
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Settlement
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.ops.queries.facts import count_deliveries
@@ -100,7 +100,7 @@ def test_only_in_flight_events_under_a_valid_lease_are_processing(database_url: 
             for _ in range(4):
                 Outbox(engine).add(connection, Event({}, type="t", key="one"), to="orders")
         assert statuses() == ["PENDING"] * 4
-        relay = ManualRelay(SqlStore(relay_engine(database_url), relay_id="relay-1", lease=60.0)).enter()
+        relay = ManualRelay(SqlStore(create_own_engine(database_url), relay_id="relay-1", lease=60.0)).enter()
         _, second, *_ = relay.read()
         assert statuses() == ["PENDING"] * 4, "the partition is leased, but no event is in flight"
         relay.store.settle(Settlement(relay.progress([second.key.partition_no], in_flight_max_id=second.key.id)))

@@ -20,7 +20,7 @@ from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.retention.lock import create_prune_lock
 from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.core.retention.pruner import ARCHIVE_TO_TABLE, Pruner, PruneSettings
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.lock import MigrationTarget, migration_lock
 from pillarbox.db.migrations.metadata import include_object
 from pillarbox.db.migrations.offline import ddl
@@ -49,7 +49,7 @@ SHOP, BILLING = (Outbox(table_prefix=prefix) for prefix in PREFIXES)
 
 @pytest.fixture
 def empty_engine(database_url: str) -> Iterator[Engine]:
-    engine = relay_engine(database_url, pool_size=8)
+    engine = create_own_engine(database_url, pool_size=8)
     yield engine
     engine.dispose()
 
@@ -69,7 +69,7 @@ def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 @contextmanager
 def install_both(url: str) -> Iterator[Engine]:
-    engine = relay_engine(url, pool_size=8)
+    engine = create_own_engine(url, pool_size=8)
     for prefix in PREFIXES:
         assert install(engine, ["outbox"], table_prefix=prefix)[0].startswith("Created")
     yield engine

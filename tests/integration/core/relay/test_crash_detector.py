@@ -8,7 +8,7 @@ import pytest
 
 from pillarbox.core.relay.sql.crash_detector import CHECK_INTERVAL, CHECKS_BEFORE_REVOKING, LockSession
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
 from tests.support.deadlines import FOREVER
@@ -45,9 +45,9 @@ def join(harness: RelayHarness) -> Iterator[Join]:
     members: list[Member] = []
 
     def add(name: str, partition_no: int, lock_url: str = harness.url) -> Member:
-        store, renew_now = SqlStore(relay_engine(harness.url), relay_id=name, lease=FOREVER), Mock()
+        store, renew_now = SqlStore(create_own_engine(harness.url), relay_id=name, lease=FOREVER), Mock()
         store.register(FOREVER)
-        members.append(Member(store, LockSession(relay_engine(lock_url), name, Mock(), renew_now), renew_now))
+        members.append(Member(store, LockSession(create_own_engine(lock_url), name, Mock(), renew_now), renew_now))
         members[-1].check(1)
         assert store.acquire([partition_no])
         return members[-1]

@@ -43,7 +43,7 @@ def start(harness: RelayHarness, broker: MemoryPublisher) -> Iterator[Start]:
 
         def start(publisher: MemoryPublisher = broker, url: str = harness.url, **settings: Any) -> Worker:
             stack = workers.enter_context(ExitStack())
-            relay = stack.enter_context(relay_for(url, publisher, RelaySettings(**settings)).started())
+            relay = stack.enter_context(relay_for(url, publisher, RelaySettings(**settings)).running())
             wait_until(lambda: relay.health().details["moved_seconds_ago"] is not None)
             return Worker(relay, stack.close)
 

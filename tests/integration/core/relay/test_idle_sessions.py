@@ -10,7 +10,7 @@ from sqlalchemy import create_engine
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.outbox.sql import insert
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_harness import event
 from services.waiting import wait_until
@@ -29,7 +29,7 @@ def test_partitions_of_a_frozen_relay_are_taken_when_the_server_ends_its_session
     harness: RelayHarness, broker: MemoryPublisher, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING, "pillarbox.db")
-    frozen = relay_engine(harness.url, timeouts=Timeouts(statement=FOREVER).for_lease(10))
+    frozen = create_own_engine(harness.url, timeouts=Timeouts(statement=FOREVER).for_lease(10))
     assert 0 < len(LOCKED) < len(KEYS)
     with frozen.connect() as connection:
         connection.exec_driver_sql("SELECT * FROM pillarbox_partition WHERE partition_no < 8 FOR UPDATE").all()

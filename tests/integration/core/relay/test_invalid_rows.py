@@ -10,7 +10,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox import Event, Outbox, install
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from services.waiting import wait_until
 from tests.support.relay.running import running_relay
 
@@ -36,7 +36,7 @@ WRONG_TIMES = {
 @pytest.fixture
 def engine(database_url: str) -> Iterator[Engine]:
     install(database_url)
-    engine = relay_engine(database_url)
+    engine = create_own_engine(database_url)
     yield engine
     engine.dispose()
 

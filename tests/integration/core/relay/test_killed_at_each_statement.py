@@ -18,7 +18,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.message import Message
 from services.waiting import wait_until
 from tests.support.relay.process_harness import RelayHarness
@@ -71,7 +71,7 @@ def normalize(statement: str) -> str:
 def test_a_connection_killed_at_each_statement_loses_nothing(harness: RelayHarness, broker: MemoryPublisher) -> None:
     """Some messages are rejected, so that the statements for parking, holds and retries run too."""
     broker.answer = reject_occasionally()
-    engine = relay_engine(harness.database.url)
+    engine = create_own_engine(harness.database.url)
     killer = ConnectionKiller(harness, engine)
     active_relay = RelayRunner(SqlStore(engine, relay_id="a", lease=LEASE), broker, settings(LEASE))
     with running(active_relay, "a"):

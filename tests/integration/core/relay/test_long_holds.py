@@ -15,7 +15,7 @@ from pillarbox.brokers.publishing import Rejected
 from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_harness import event
 from services.waiting import wait_until
@@ -137,7 +137,7 @@ def test_thousand_events_are_parked_with_few_statements_of_limited_size(harness:
             else Rejected(reason if message.key != "k" else "no", scope="event", certain=True)
         )
     )
-    engine = relay_engine(harness.database.url, pool_size=2)
+    engine = create_own_engine(harness.database.url, pool_size=2)
     parked: list[int] = []
     sqlalchemy_event.listen(
         engine, "after_cursor_execute", lambda c, cursor, sql, *rest: parked.extend(park_statement_sizes(cursor, sql))

@@ -17,7 +17,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.inbox import deduplication_sql as inbox
 from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.core.retention.pruner import Pruner, PruneSettings
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from services.own_mysql import OwnMySQL, own_mysql
 from services.process import ServiceError
@@ -149,11 +149,11 @@ def test_sql_safe_updates_does_not_block_any_statement(
                 wait_for_progress(harness)
             assert_all_published_in_order(harness, broker)
         assert active_relay.stats.database_errors == 0
-        pruner = Pruner(relay_engine(harness.url), PruneSettings(RetentionPeriods(sent=0, dead=0)))
+        pruner = Pruner(create_own_engine(harness.url), PruneSettings(RetentionPeriods(sent=0, dead=0)))
         assert run(pruner).finished
         assert pruner.removed > 50
         add_next_revision(monkeypatch, tmp_path)
-        assert install(relay_engine(harness.url))[0].startswith("Migrated")
+        assert install(create_own_engine(harness.url))[0].startswith("Migrated")
     finally:
         server.execute("SET GLOBAL sql_safe_updates = 0")
 
@@ -161,7 +161,7 @@ def test_sql_safe_updates_does_not_block_any_statement(
 def test_autocommit_is_detected_correctly_when_it_is_globally_disabled(server: OwnMySQL, harness: RelayHarness) -> None:
     """The server's handshake wrongly reports to each new connection that autocommit is on."""
     server.execute("SET GLOBAL autocommit = 0")
-    app_engine, pillarbox_engine = create_engine(harness.url), relay_engine(harness.url)
+    app_engine, pillarbox_engine = create_engine(harness.url), create_own_engine(harness.url)
     try:
         with app_engine.begin() as connection:
             Outbox().add(connection, Event({}, type="t"), to="orders")

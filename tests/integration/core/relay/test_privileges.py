@@ -16,7 +16,7 @@ def test_relay_with_minimal_privileges_survives_a_reconnect(postgres_url: str) -
     with open_outbox_harness(postgres_url) as harness:
         harness.sql(f"CREATE ROLE {user} LOGIN", f"GRANT ALL ON {tables}, pillarbox_receipt, pillarbox_state TO {user}")
         harness.url = str(url.set(username=user))
-        with harness.relay().started() as relay:
+        with harness.relay().running() as relay:
             harness.add()
             wait_until(lambda: relay.stats.sent == 1)
 

@@ -15,7 +15,7 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install, relay_for
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.ops.queries.facts import read_backlog
@@ -50,7 +50,7 @@ def in_child(use: Callable[[], object]) -> int:
 @pytest.fixture
 def urls(tmp_path: Path) -> tuple[str, str]:
     database = f"sqlite:///{tmp_path / 'shop.db'}"
-    engine = relay_engine(database)
+    engine = create_own_engine(database)
     install(engine)
     engine.dispose()
     return database, f"database+sqlite:///{tmp_path / 'log.db'}"
@@ -58,9 +58,9 @@ def urls(tmp_path: Path) -> tuple[str, str]:
 
 def test_running_relay_is_refused_in_the_child_and_continues_in_the_parent(urls: tuple[str, str]) -> None:
     relay = relay_for(*urls)
-    engine = relay_engine(urls[0])
-    with relay.started():
-        for use in (relay.run, relay.wake, relay.health, lambda: relay.started().__enter__()):
+    engine = create_own_engine(urls[0])
+    with relay.running():
+        for use in (relay.run, relay.wake, relay.health, lambda: relay.running().__enter__()):
             assert in_child(use) == REFUSED
         with engine.begin() as connection:
             Outbox().add(connection, Event({}, type="t", aggregate=("a", 1)), to="orders")
@@ -71,7 +71,7 @@ def test_running_relay_is_refused_in_the_child_and_continues_in_the_parent(urls:
 
 
 def test_a_store_is_refused_in_the_child(urls: tuple[str, str]) -> None:
-    engine = relay_engine(urls[0])
+    engine = create_own_engine(urls[0])
     tables = Transactions(engine)
     tables.read(read_backlog)
     assert in_child(lambda: tables.read(read_backlog)) == REFUSED
@@ -118,7 +118,7 @@ def test_gunicorn_with_preload_runs_a_relay_per_worker_and_refuses_the_preloaded
     command = ["-m", "gunicorn", "--preload", "--workers", "2", "--bind", f"127.0.0.1:{port}", "shop:app"]
     with (tmp_path / "gunicorn.log").open("wb") as log:
         server = subprocess.Popen([sys.executable, *command], cwd=tmp_path, env=env, stdout=log, stderr=log)
-    engine = relay_engine(database)
+    engine = create_own_engine(database)
     try:
         wait_for_gunicorn(lambda: "PB-028" in fetch(port, "/mistake"), tmp_path)
         wait_for_gunicorn(lambda: count(engine, "SELECT COUNT(*) FROM pillarbox_relay") == 2, tmp_path)

@@ -8,7 +8,7 @@ import pytest
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.events.partitions import PARTITIONS
 from pillarbox_lab.conformance.store_harness import ManualRelay
@@ -22,7 +22,7 @@ LEASE = 2.0
 
 
 def store(harness: RelayHarness, name: str, lease: float = 60.0) -> SqlStore:
-    return SqlStore(relay_engine(harness.database.url, pool_size=2), relay_id=name, lease=lease)
+    return SqlStore(create_own_engine(harness.database.url, pool_size=2), relay_id=name, lease=lease)
 
 
 def test_relay_restarted_with_the_same_id_takes_over_when_the_leases_expire(

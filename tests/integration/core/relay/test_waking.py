@@ -15,7 +15,7 @@ from pillarbox.core.relay.pacing import Pacing
 from pillarbox.core.relay.sql.wakeup import create_detector
 from pillarbox.core.relay.store import Span
 from pillarbox.db.connections import listener
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.notify import NOTIFY_SQL
 from pillarbox.errors import DatabaseUnavailableError
 from services.waiting import wait_until
@@ -57,7 +57,7 @@ def sleeper(monkeypatch: pytest.MonkeyPatch) -> Sleeper:
 
 @pytest.fixture
 def engine(database_url: str) -> Iterator[Engine]:
-    engine = relay_engine(database_url)
+    engine = create_own_engine(database_url)
     install(engine, ["outbox"])
     yield engine
     engine.dispose()
@@ -157,7 +157,7 @@ def test_the_grants_that_the_doctor_suggests_are_enough_for_waking(
     doctor = DoctorHarness(database_url)
     with doctor.user() as (writer, writer_url), doctor.user() as (relay, relay_url):
         doctor.apply_fix(doctor.assert_verdict("privileges", "fail", roles={"writer": writer, "relay": relay}))
-        engine = relay_engine(writer_url)
+        engine = create_own_engine(writer_url)
         with started(relay_url, broker) as relays:
             assert_events_wake(engine, relays, sleeper)
         engine.dispose()

@@ -182,7 +182,7 @@ def test_a_broker_that_is_unreachable_at_start_up_is_checked_before_the_first_pu
     with ExitStack() as stack:
         proxy = stack.enter_context(proxy_for(recorded if is_same_broker else other))
         proxy.refuse()
-        relay = stack.enter_context(make_relay(harness, proxy.through(recorded)).started())
+        relay = stack.enter_context(make_relay(harness, proxy.through(recorded)).running())
         wait_until(lambda: relay.stats.partitions == 16)
         proxy.heal()
         if is_same_broker:  # RabbitMQ returns the message, because no queue is bound to the exchange

@@ -18,7 +18,7 @@ from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.core.retention.pruner import Pruner, PruneSettings
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.store_harness import event
 from tests.support.outbox.event_specs import event_ids, receipt_ids
@@ -134,7 +134,7 @@ class Workload:
             self.failures.append(f"{role.__name__}: {error!r}"[:500])
 
     def _engine(self, **options: object) -> Engine:
-        engine = relay_engine(self._outbox.url, pool_size=2, **options)  # type: ignore[arg-type]
+        engine = create_own_engine(self._outbox.url, pool_size=2, **options)  # type: ignore[arg-type]
         self._engines.append(engine)
         return engine
 

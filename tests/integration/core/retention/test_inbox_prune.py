@@ -10,7 +10,7 @@ from sqlalchemy import Engine, bindparam, text
 from pillarbox.core.inbox.deduplication_sql import insert_record, insert_records
 from pillarbox.core.retention.inbox_pruner import DAY, InboxPruner, InboxPruneSettings, check_keep
 from pillarbox.core.retention.inbox_selection import Page, iter_consumers, read_page
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.effects import Effects
 from pillarbox.errors import ConfigError
@@ -22,7 +22,7 @@ LONG_AGO, RECENT = "2020-01-01 00:00:00.000", "2099-01-01 00:00:00.000"
 
 @pytest.fixture
 def engine(database_url: str) -> Iterator[Engine]:
-    engine = relay_engine(database_url, timeouts=Timeouts(lock=1))
+    engine = create_own_engine(database_url, timeouts=Timeouts(lock=1))
     install(engine, ["inbox"])
     yield engine
     engine.dispose()

@@ -19,7 +19,7 @@ import sys, threading
 from pillarbox.support import faultpoints
 from pillarbox.core.retention.pruner import Pruner, PruneSettings
 from pillarbox.core.retention.policy import RetentionPeriods
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 
 url, point, times = sys.argv[1], sys.argv[2], int(sys.argv[3])
 
@@ -33,7 +33,7 @@ def stall(name):
 faultpoints.attach(stall)
 archive = (lambda rows: None) if point == "prune.after-archive" else "table"
 rules = PruneSettings(RetentionPeriods(7 * 86400), batch=10, archive=archive)
-pruner = Pruner(relay_engine(url, pool_size=2, timeouts=Timeouts(lock=1)), rules)
+pruner = Pruner(create_own_engine(url, pool_size=2, timeouts=Timeouts(lock=1)), rules)
 while not ((step := pruner.step()).finished or step.locked_out):
     pass
 """

@@ -107,7 +107,7 @@ def test_a_relay_without_the_privilege_reports_it_and_keeps_publishing(outbox: S
         f"REVOKE DELETE ON pillarbox_event FROM {role}",
     )
     try:
-        with relay_for(outbox.engine.url.set(username=role, password="relay"), MemoryPublisher()).started() as relay:
+        with relay_for(outbox.engine.url.set(username=role, password="relay"), MemoryPublisher()).running() as relay:
             wait_until(lambda: growth_findings(outbox) == ["The relay cannot prune old events"])
             add(outbox, "new")
             wait_until(lambda: relay.stats.sent == 1)

@@ -10,7 +10,7 @@ from pillarbox.core.retention.archive import ArchivedEvent
 from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.core.retention.pruner import ARCHIVE_TO_TABLE, Pruner, PruneSettings
 from pillarbox.core.retention.selection import read_scope
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import ArchiveFailedError
 from pillarbox.ops.repair.prune_preview import preview
@@ -35,7 +35,7 @@ WEEK = RetentionPeriods(sent=7 * DAY)
 
 @pytest.fixture
 def engine(outbox: SqlOutbox):
-    engine = relay_engine(outbox.url, pool_size=2, timeouts=Timeouts(lock=1))
+    engine = create_own_engine(outbox.url, pool_size=2, timeouts=Timeouts(lock=1))
     yield engine
     engine.dispose()
 
@@ -215,7 +215,7 @@ def test_event_that_becomes_prunable_during_archiving_is_not_pruned_unarchived(
 
 def test_only_one_pruner_works_at_a_time_and_the_next_takes_over(outbox: SqlOutbox, engine: Engine) -> None:
     insert_events(outbox, [EventSpec(["SENT"], [60]) for _ in range(10)])
-    second_engine = relay_engine(outbox.url, pool_size=2)
+    second_engine = create_own_engine(outbox.url, pool_size=2)
     first, second = Pruner(engine, PruneSettings(WEEK, batch=2)), Pruner(second_engine, PruneSettings(WEEK, batch=2))
     assert first.step().removed == 2
     assert second.step().locked_out

@@ -16,7 +16,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.outbox import Outbox
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.migrations.install import install
 from pillarbox.db.migrations.offline import ddl
@@ -47,7 +47,7 @@ INSERT_PARKED = (
 
 @pytest.fixture
 def engine(database_url: str) -> Iterator[Engine]:
-    engine = relay_engine(database_url)
+    engine = create_own_engine(database_url)
     yield engine
     engine.dispose()
 
@@ -156,7 +156,7 @@ def test_writers_do_not_queue_behind_a_migration_that_waits_for_a_lock(
 ) -> None:
     install(engine, ["outbox"])
     add_next_revision(monkeypatch, tmp_path)
-    writer = relay_engine(engine.url)
+    writer = create_own_engine(engine.url)
     written: list[str] = []
 
     @event.listens_for(engine, "handle_error")
@@ -179,7 +179,7 @@ def test_a_mysql_migration_waits_for_a_reader_in_short_attempts_and_keeps_the_vi
 ) -> None:
     install(engine, ["outbox"])
     add_next_revision(monkeypatch, tmp_path)
-    writer = relay_engine(engine.url)
+    writer = create_own_engine(engine.url)
     lock_timeouts: list[int] = []
     pauses: list[float] = []
     clock = SimpleNamespace(monotonic=lambda: len(lock_timeouts), sleep=pauses.append)  # One second per attempt.

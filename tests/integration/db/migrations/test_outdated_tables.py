@@ -52,7 +52,7 @@ def test_add_works_on_older_tables_while_relays_and_consumers_wait_for_the_migra
     with pytest.raises(SchemaMismatchError, match=f"The inbox .* {OUTDATED}"), consumer.start(60):
         pass
 
-    with relay_for(database_url, "database").started() as relay, consumer.start(0):
+    with relay_for(database_url, "database").running() as relay, consumer.start(0):
         wait_until(lambda: all(f"pillarbox init --part {part}" in caplog.text for part in PARTS))
         assert relay.stats.sent == 0
         assert not consumer.health().ready
@@ -67,7 +67,7 @@ def test_the_previous_release_works_on_newer_tables(
     install(sqlite_url)
     monkeypatch.undo()
     add_event(sqlite_url)
-    with relay_for(sqlite_url, "database").started(), create_consumer(sqlite_url).start(60) as consumer:
+    with relay_for(sqlite_url, "database").running(), create_consumer(sqlite_url).start(60) as consumer:
         wait_until(lambda: consumer.stats.applied == 1)
         assert inline.run("status", "--database", sqlite_url).code == 0
 
@@ -81,7 +81,7 @@ def test_a_separate_database_of_the_broker_must_be_migrated_too(
     upgrade_code()
     install(sqlite_url)
     add_event(sqlite_url)
-    with relay_for(sqlite_url, broker).started() as relay:
+    with relay_for(sqlite_url, broker).running() as relay:
         wait_until(lambda: f"broker.db {OUTDATED}" in caplog.text or relay.stats.sent)
         assert relay.stats.sent == 0
     with pytest.raises(BrokerError, match=f"broker.db {OUTDATED}"), create_consumer(sqlite_url, broker).start(60):
@@ -102,7 +102,7 @@ def test_status_reports_older_tables_in_a_separate_database_of_the_broker(
         status = inline.run("status", "--json", env={"PILLARBOX_DATABASE": sqlite_url, "PILLARBOX_BROKER": broker})
         return {finding["cause"]: finding["commands"] for finding in status.json["findings"]}
 
-    with relay_for(sqlite_url, broker).started() if has_relay else nullcontext():
+    with relay_for(sqlite_url, broker).running() if has_relay else nullcontext():
         if has_relay:
             wait_until(lambda: "broker-unavailable" in read_commands())
         (command,) = read_commands()["tables-outdated"]

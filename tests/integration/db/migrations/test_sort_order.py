@@ -10,7 +10,7 @@ from sqlalchemy import Engine, create_engine, text
 
 from pillarbox import Inbox
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from tests.support.databases.migrations import execute, insert_ready_event, scalar
 
@@ -46,7 +46,7 @@ def count_new_events(engine: Engine, *consumers: str) -> int:
 
 
 def register_relay(engine: Engine, relay_id: str) -> None:
-    store = SqlStore(relay_engine(engine.url), relay_id=relay_id, lease=60.0)
+    store = SqlStore(create_own_engine(engine.url), relay_id=relay_id, lease=60.0)
     store.register(60.0)
     store.close()
 

@@ -27,7 +27,7 @@ from pillarbox import (
 )
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.core.consumer.handling.decoding import decode_payload
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import SchemaLookupError
 from pillarbox.events.schemas import lookups
 from pillarbox_lab.proxy import FaultProxy
@@ -73,14 +73,18 @@ def resolve_avro(url: str) -> Any:
 def test_confluents_classes_read_our_records_and_would_write_the_same_bytes(
     shop: Shop, registry_url: str, kafka_url: str, make_topic: MakeTopic
 ) -> None:
-    topic, registry, engine = make_topic(1), SchemaRegistry(registry_url, LONG_TIMEOUT), relay_engine(shop.database)
+    topic, registry, engine = (
+        make_topic(1),
+        SchemaRegistry(registry_url, LONG_TIMEOUT),
+        create_own_engine(shop.database),
+    )
     created = declare_avro(registry)(1)
     refunded = declare_protobuf(registry, "OrderRefunded")(cents=3)
     paid = declare_protobuf(registry, "OrderPaid")(total={"cents": 7}, at={"seconds": 1})
     registry.resolve_schemas(type(created), type(refunded), type(paid))
     with engine.begin() as connection:
         Outbox().add_all(connection, [Event(payload, key="a") for payload in (created, refunded, paid)], topic)
-    with relay_for(engine, kafka_url).started():
+    with relay_for(engine, kafka_url).running():
         wait_until(lambda: shop.rows(f"SELECT status FROM {DELIVERIES}") == [("SENT",)] * 3, interval=0.05)
     engine.dispose()
     reader = confluent_kafka.Consumer({"bootstrap.servers": bootstrap_of(kafka_url), "group.id": topic})

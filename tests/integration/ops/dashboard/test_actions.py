@@ -36,9 +36,9 @@ def test_concurrent_replays_by_two_operators_replay_the_counted_events_once(dash
 def test_canary_replay_shows_whether_the_rest_would_succeed(dashboard: DashboardHarness) -> None:
     dashboard.block("a", "b", "c")
     form = dashboard.open("failures").click("Replay…")
-    with dashboard.relay(100).started():
+    with dashboard.relay(100).running():
         form = form.send(first="1").assert_text("it failed again", "Replay 3 events?")
-    with dashboard.relay().started():
+    with dashboard.relay().running():
         form.send(first="1").assert_text("the broker confirmed it", "yes The broker", "Replay 2 events?")
     assert dashboard.states() == {"SENT": 1, "DEAD": 2}
 

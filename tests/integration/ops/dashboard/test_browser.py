@@ -159,7 +159,7 @@ def test_each_action_is_done_with_and_without_javascript(
         "replay": "confirmed it",
     }
     banners |= {"discard": "Discarded 2", "resolve": "Resolved"}
-    with dashboard.relay().started(), dashboard.consumer().start(60):
+    with dashboard.relay().running(), dashboard.consumer().start(60):
         for name, text in banners.items():
             page.goto(dashboard_url + NAVIGATION[name][0])
             follow(page, name)

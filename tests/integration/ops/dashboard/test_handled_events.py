@@ -152,5 +152,5 @@ def test_the_overview_does_not_promise_that_a_failing_handler_recovers(dashboard
     fail_in_stock(dashboard, RETRY_LATER, "bad")
     with dashboard.engine.begin() as connection:  # A failure is not reported in its first seconds.
         connection.execute(update(inbox_parked).values(parked_at=datetime.now(UTC) - timedelta(minutes=1)))
-    with dashboard.relay().started(), dashboard.consumer().start():
+    with dashboard.relay().running(), dashboard.consumer().start():
         wait_until(lambda: "If the cause is a bug, fix the handler." in dashboard.open("now").text)

@@ -15,7 +15,7 @@ from sqlalchemy import Engine
 from pillarbox import relay_for
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.outbox.sql.insert import ConnectionExecutor, build_row, insert_with
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox.ops.debezium.settings import NO_LOCK, ConnectorOptions
@@ -51,7 +51,7 @@ def publishing_outbox(
 ) -> Iterator[Engine]:
     """Yield the engine of a new outbox whose events are published by the given source."""
     with fresh_database(server) as url:
-        engine = relay_engine(url)
+        engine = create_own_engine(url)
         install(engine, ["outbox"])
         write(engine, pending)
         if source.startswith("debezium"):
@@ -62,7 +62,7 @@ def publishing_outbox(
                 )
                 yield engine
         else:
-            with relay_for(url, kafka).started():
+            with relay_for(url, kafka).running():
                 yield engine
             engine.dispose()
 

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import LogMisconfiguredError
 from pillarbox.ops.debezium.checks import find_problems
 from pillarbox.ops.debezium.connect import ConnectClient, Connector
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.services
 
 
 def check_server(url: str) -> None:
-    engine = relay_engine(url)
+    engine = create_own_engine(url)
     try:
         with engine.connect() as connection:
             locate_table(connection).kind.check_server(connection)

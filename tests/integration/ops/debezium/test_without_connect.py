@@ -13,7 +13,7 @@ from pillarbox import Event, Outbox
 from pillarbox.brokers.kafka.reader import KafkaTopicReader
 from pillarbox.core.relay.repair.sql import requeue_deliveries
 from pillarbox.core.relay.sql.debezium import use_connector, use_relays
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.migrations.install import install
 from pillarbox.db.queries.deliveries import read_deliveries
@@ -47,7 +47,7 @@ EVENT = Event({}, type="t")
 
 @pytest.fixture
 def engine(database_url: str) -> Iterator[Engine]:
-    engine = relay_engine(database_url)
+    engine = create_own_engine(database_url)
     install(engine, ["outbox"])
     yield engine
     engine.dispose()
@@ -109,7 +109,7 @@ def test_requeue_is_refused_and_keeps_the_receipt(database_url: str) -> None:
 
 
 def test_a_running_relay_is_idle_until_the_switch_back(database_url: str, inline: Inline) -> None:
-    with open_outbox_harness(database_url) as harness, harness.relay().started() as relay:
+    with open_outbox_harness(database_url) as harness, harness.relay().running() as relay:
         harness.add()
         wait_until(lambda: relay.stats.sent == 1)
         switch_to_debezium(harness.engine)

@@ -139,7 +139,7 @@ def test_rabbitmq_message_that_bypassed_the_outbox_is_detected(doctor: DoctorHar
         channel.queue_declare("stock", durable=True)
         channel.queue_bind("stock", "orders", "#")
         doctor.order(1, 2, 3)
-        with relay_for(doctor.url, each_rabbitmq_url).started():
+        with relay_for(doctor.url, each_rabbitmq_url).running():
             doctor.assert_verdict("direct-sends", "pass", "received 3", within=40)
             channel.basic_publish("orders", "placed", b"{}")
             doctor.assert_verdict("direct-sends", "warn", "received 4", within=40)

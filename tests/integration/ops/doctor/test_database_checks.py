@@ -69,7 +69,7 @@ def test_handlers_without_a_transaction_are_not_expected_to_commit_with_the_inbo
     @consumer.on("placed")
     def send_email(event: Received) -> None: ...
 
-    with relay_for(doctor.engine, "database").started(), consumer.start() as running:
+    with relay_for(doctor.engine, "database").running(), consumer.start() as running:
         running.wait_until(lambda: running.stats.applied, timeout=60)
     doctor.assert_verdict("inbox-transaction", "pass", "mailer run without a transaction", **since)
     with doctor.engine.begin() as connection:
@@ -283,7 +283,7 @@ def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(doctor: D
         def handle(event: Received, connection: Connection) -> None: ...
 
         running_relay = relay_for(relay[1], broker)
-        with running_relay.started(), consumer.start(timeout=0) as running:
+        with running_relay.running(), consumer.start(timeout=0) as running:
             running.wait_until(lambda: running.stats.applied and running_relay.stats.sent, timeout=60)
             for check in ("relays", "leases", "broker-confirms"):
                 doctor.assert_verdict(check, "pass", within=30)

@@ -77,7 +77,7 @@ def test_each_event_that_races_with_a_relay_is_either_canceled_or_published(outb
         with application.begin() as connection:
             return writer.cancel(connection, event_id)
 
-    with relay(outbox, broker := MemoryPublisher()).started(), ThreadPoolExecutor(2) as pool:
+    with relay(outbox, broker := MemoryPublisher()).running(), ThreadPoolExecutor(2) as pool:
         results = [*pool.map(cancel_in_application, event_ids)]
         wait_until(lambda: set(statuses(outbox)) <= {"SENT", "CANCELED"})
     application.dispose()

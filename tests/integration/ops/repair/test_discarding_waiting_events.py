@@ -48,7 +48,7 @@ def broker() -> MemoryPublisher:
 def test_retried_held_and_pending_events_can_be_discarded(
     engine: Engine, database_url: str, broker: MemoryPublisher, inline: Inline
 ) -> None:
-    with with_intervals(relay_for(database_url, broker), probe_interval=0.05).started() as relay:
+    with with_intervals(relay_for(database_url, broker), probe_interval=0.05).running() as relay:
         add(engine, "orders", 0, 10, 20)
         wait_for(engine, RETRY=1, HELD=2)
         broker.down = True
@@ -74,7 +74,7 @@ def test_event_is_not_published_while_it_is_discarded_together_with_the_failure_
         wait_until(lambda: broker.arrived)
 
     monkeypatch.setattr(actions, "apply", apply_and_wait_for_the_relay)
-    with with_intervals(relay_for(database_url, broker), probe_interval=0.05).started():
+    with with_intervals(relay_for(database_url, broker), probe_interval=0.05).running():
         add(engine, "orders", 0, 10, 20)
         wait_for(engine, RETRY=1, HELD=2)
         retried, held, _ = column(engine, "SELECT event_id FROM pillarbox_event ORDER BY id")

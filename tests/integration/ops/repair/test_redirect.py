@@ -51,7 +51,7 @@ def test_a_running_relay_publishes_the_redirected_events(outbox: SqlOutbox) -> N
     broker = MemoryPublisher(reject_misspelled)
     for user in range(4):
         add(outbox, *(f"{user}.{number}" for number in range(5)), user=user, to="ordres")
-    with relay(outbox, broker).started():
+    with relay(outbox, broker).running():
         wait_until(lambda: set(statuses(outbox)) <= {"RETRY", "HELD"})
         assert FIX.run(Transactions(outbox.engine)) == 20
         for user in range(4):

@@ -14,7 +14,7 @@ from pillarbox.core.relay.retries import FailureRules, decide
 from pillarbox.core.relay.sql import journal
 from pillarbox.core.relay.sql.journal import RelayState
 from pillarbox.core.relay.store import Attempt, DeliveryKey
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.queries import backlog, incidents, orphans
@@ -36,7 +36,7 @@ WORKING = RelayState("working")
 
 @pytest.fixture
 def monitor(outbox: SqlOutbox) -> Iterator[Monitor]:
-    engine = relay_engine(outbox.url, timeouts=MONITOR_TIMEOUTS)
+    engine = create_own_engine(outbox.url, timeouts=MONITOR_TIMEOUTS)
     yield Monitor(engine)
     engine.dispose()
 

@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Received, install
 from pillarbox.core.inbox import heartbeats
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.ops.queries.snapshot import Finding
 from pillarbox.ops.status.diagnose import database
 from pillarbox.ops.status.monitor import Monitor
@@ -27,7 +27,7 @@ def test_the_session_that_blocks_all_handlers_is_named_with_a_statement_that_end
 ) -> None:
     monkeypatch.setattr(heartbeats, "INTERVAL_SECONDS", 0.2)
     monkeypatch.setattr(database, "GRACE_SECONDS", 1.0)
-    engine, monitor_engine = create_engine(database_url), relay_engine(database_url)
+    engine, monitor_engine = create_engine(database_url), create_own_engine(database_url)
     install(engine)
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE total (id integer PRIMARY KEY, n integer)"))

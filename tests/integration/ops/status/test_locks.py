@@ -11,7 +11,7 @@ from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay import RelaySettings
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox_lab.conformance.store_harness import ManualRelay, event, hold_on, park
 from services.access import DATABASES
 from tests.support.deadlines import FOREVER
@@ -43,7 +43,7 @@ def test_an_application_adds_events_while_any_transaction_of_a_relay_is_open(
     outbox: SqlOutbox, business: Engine
 ) -> None:
     """The relay takes no gap locks, not even at the end of the table."""
-    engine, inserted = relay_engine(outbox.url), list[int]()
+    engine, inserted = create_own_engine(outbox.url), list[int]()
 
     def add_before_commit(conn: object, cursor: object, statement: str, *rest: object) -> None:
         if statement == "COMMIT":
@@ -69,7 +69,7 @@ def test_a_relay_does_not_wait_for_events_that_are_not_committed(outbox: SqlOutb
     """On a small table MySQL prefers a full scan, which would wait for each locked row."""
     publisher = MemoryPublisher()
     store = SqlStore(
-        relay_engine(outbox.url, timeouts=Timeouts(lock=FOREVER, statement=FOREVER)), relay_id="r", lease=30.0
+        create_own_engine(outbox.url, timeouts=Timeouts(lock=FOREVER, statement=FOREVER)), relay_id="r", lease=30.0
     )
     expected = 0
     with business.connect() as application:

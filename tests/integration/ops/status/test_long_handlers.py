@@ -66,7 +66,7 @@ def exporter(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Exp
     monkeypatch.setattr(subscriptions, "CACHE_SECONDS", 0.0)
     monkeypatch.setattr(consumers, "GRACE_SECONDS", GRACE_SECONDS)
     exporter = Exporter(database_url)
-    with relay_for(exporter.engine, "database").started(), exporter.consumer.start():
+    with relay_for(exporter.engine, "database").running(), exporter.consumer.start():
         yield exporter
         exporter.released.set()
     exporter.engine.dispose()

@@ -68,7 +68,7 @@ def test_second_relay_with_the_same_id_exits_and_the_first_continues() -> None:
         except DuplicateRelayIdError as error:
             raised.append(error)
 
-    with first.started():
+    with first.running():
         wait_until(lambda: first.stats.partitions == 16)
         thread = threading.Thread(target=run)
         thread.start()

@@ -59,7 +59,7 @@ def test_liveness_tracker_reports_how_long_the_loop_has_stalled() -> None:
 def test_a_relay_is_ready_while_it_runs_and_not_live_afterwards() -> None:
     relay = RelayRunner(MemoryStore(MemoryOutbox()), MemoryPublisher())
     assert not relay.health().live
-    with relay.started():
+    with relay.running():
         wait_until(lambda: relay.health().ready, 10)
         assert relay.health().ready
     assert relay.health().problems[0] == "the relay is not running"

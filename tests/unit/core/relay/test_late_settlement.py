@@ -11,7 +11,7 @@ from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.repair.sql import replay
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Store
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, ordering_key_of, park
@@ -41,7 +41,7 @@ class MemoryHarness:
 
 class SqliteHarness:
     def __init__(self, path: Path) -> None:
-        self.engine = relay_engine(f"sqlite:///{path / 'outbox.db'}")
+        self.engine = create_own_engine(f"sqlite:///{path / 'outbox.db'}")
         install(self.engine, ["outbox"])
         with self.engine.begin() as connection:
             insert.insert(connection, [insert.build_row(HEAD)])

@@ -10,7 +10,7 @@ from sqlalchemy import text
 from pillarbox import Event, Outbox, install
 from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.repair.actions import BATCH_SIZE, apply, take_snapshot
 from pillarbox_lab.conformance.store_harness import ManualRelay, park
@@ -39,7 +39,7 @@ DeadLetters = tuple[Transactions, Callable[[], None]]
 @pytest.fixture
 def dead_letters(tmp_path: Path) -> Iterator[DeadLetters]:
     """Create 500 dead letters. Yield the database and a function that makes all replayed events fail again."""
-    engine = relay_engine(f"sqlite:///{tmp_path / 'a.db'}")
+    engine = create_own_engine(f"sqlite:///{tmp_path / 'a.db'}")
     install(engine)
     outbox = Outbox(bind=engine)
     relay = ManualRelay(SqlStore(engine, relay_id="r", lease=60)).enter()

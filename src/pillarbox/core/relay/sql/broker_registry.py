@@ -15,7 +15,7 @@ from sqlalchemy import Connection, select, text
 from pillarbox.brokers.publishing import BrokerIdentity, Publisher
 from pillarbox.core.relay.sql.leases import NO_OWNER
 from pillarbox.core.relay.sql.registration import Registration
-from pillarbox.db.connections.persistent_connection import Database
+from pillarbox.db.connections.persistent_connection import TransactionRunner
 from pillarbox.db.queries import incidents
 from pillarbox.db.queries.audit_log import Action
 from pillarbox.db.queries.outbox_state import write_state
@@ -165,7 +165,7 @@ class BrokerGuard:
 class BrokerRegistry:
     """Compares one relay's broker with the record. The first relay that connects to a broker creates the record."""
 
-    def __init__(self, database: Database, registration: Registration) -> None:
+    def __init__(self, database: TransactionRunner, registration: Registration) -> None:
         self._database = database
         self._registration = registration
         self._refused = False

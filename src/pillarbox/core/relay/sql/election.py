@@ -26,7 +26,7 @@ from sqlalchemy import Connection, Engine, exc
 from pillarbox.core.relay.sql.crash_detector import CHECK_INTERVAL, LockSession, SessionLockDetector
 from pillarbox.core.relay.sql.registration import Registration, Role
 from pillarbox.db import clock
-from pillarbox.db.connections.persistent_connection import Database
+from pillarbox.db.connections.persistent_connection import TransactionRunner
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.raw_sql import fetch
 from pillarbox.errors import DatabaseError
@@ -103,7 +103,7 @@ class Election:
     registration: Registration
     lease: float
     detector: SessionLockDetector
-    heartbeat_database: Database
+    heartbeat_database: TransactionRunner
     check_server: Callable[[], object]
 
     def __post_init__(self) -> None:

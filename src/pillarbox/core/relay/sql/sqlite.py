@@ -25,7 +25,7 @@ from pillarbox.core.relay.sql.statements import (
     parked_values,
 )
 from pillarbox.core.relay.store import Hold, Parked, Progress, Span
-from pillarbox.db.connections.persistent_connection import Database
+from pillarbox.db.connections.persistent_connection import TransactionRunner
 from pillarbox.db.dialects import SQLITE
 from pillarbox.db.dialects.base import KeyIndex
 
@@ -49,7 +49,7 @@ class SqliteStatements(Statements):
             (partition_no, after_id, last_id, partition_no, owner, *only_if.parameters, limit),
         )
 
-    def open_transactions(self, database: Database) -> frozenset[str]:
+    def open_transactions(self, database: TransactionRunner) -> frozenset[str]:
         """Return an empty set. SQLite has one writer at a time, so events always commit in the order of their IDs."""
         return frozenset()
 

@@ -16,7 +16,7 @@ from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.errors import UnorderedIdsError
 from pillarbox.ops.doctor.checks import built_in, check, failed, passed, unknown, warned
 from pillarbox.ops.doctor.connection_estimate import estimate_for_consumers, estimate_for_relays
-from pillarbox.ops.doctor.context import CannotCheckError, CheckContext, Database, NotApplicableError
+from pillarbox.ops.doctor.context import CannotCheckError, CheckContext, CheckedDatabase, NotApplicableError
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.ops.doctor.sql import server, tables
 from pillarbox.support.text.i18n import gettext
@@ -46,7 +46,7 @@ def connections(context: CheckContext) -> Iterator[Evidence]:
         yield from _check_connection_limit(inbox, "consumers", for_consumers)
 
 
-def _check_connection_limit(database: Database, users: str, estimate: Callable[[], int]) -> Iterator[Evidence]:
+def _check_connection_limit(database: CheckedDatabase, users: str, estimate: Callable[[], int]) -> Iterator[Evidence]:
     if database.dialect == "sqlite":
         return
     used, limit = database.query(server.count_connections)
@@ -73,11 +73,11 @@ def durable_commits(context: CheckContext) -> Iterator[Evidence]:
     yield from check_durability(outbox)
 
 
-def check_durability(database: Database) -> Iterator[Evidence]:
+def check_durability(database: CheckedDatabase) -> Iterator[Evidence]:
     return (_check_postgres_durability if database.dialect == "postgresql" else _check_mysql_durability)(database)
 
 
-def _check_postgres_durability(database: Database) -> Iterator[Evidence]:
+def _check_postgres_durability(database: CheckedDatabase) -> Iterator[Evidence]:
     overrides = database.query(server.synchronous_commit_overrides)
     disabled_for = [scope for scope, value in overrides if value in ("off", "false", "no", "0")]
     for scope in disabled_for:
@@ -91,7 +91,7 @@ def _check_postgres_durability(database: Database) -> Iterator[Evidence]:
         yield failed(f"{table} is unlogged, so a crash empties it", f"ALTER TABLE {table} SET LOGGED;")
 
 
-def _check_mysql_durability(database: Database) -> Iterator[Evidence]:
+def _check_mysql_durability(database: CheckedDatabase) -> Iterator[Evidence]:
     variables = database.query(server.read_variables, "innodb_flush_log_at_trx_commit", "log_bin", "sync_binlog")
     safe_values = {"innodb_flush_log_at_trx_commit": ["1", "3"]}  # Only MariaDB has the value 3.
     if variables["log_bin"] == "ON":
@@ -127,7 +127,7 @@ def replicas(context: CheckContext) -> Iterator[Evidence]:
         yield warned(text, _synchronous_replication_fix(outbox, standby_names))
 
 
-def _standby_names_fix(database: Database, standby_names: tuple[str, ...]) -> str:
+def _standby_names_fix(database: CheckedDatabase, standby_names: tuple[str, ...]) -> str:
     """Return a fix that names each standby. `*` also matches logical replication clients, which cannot be promoted."""
     quoted = ['"' + name.replace('"', '""').replace("'", "''") + '"' for name in standby_names if name.strip("*")]
     if not quoted:
@@ -135,7 +135,7 @@ def _standby_names_fix(database: Database, standby_names: tuple[str, ...]) -> st
     return database.setting_statement("synchronous_standby_names", f"'ANY 1 ({', '.join(quoted)})'")
 
 
-def _synchronous_replication_fix(database: Database, standby_names: tuple[str, ...]) -> str:
+def _synchronous_replication_fix(database: CheckedDatabase, standby_names: tuple[str, ...]) -> str:
     if database.dialect == "postgresql":
         fix = _standby_names_fix(database, standby_names)
         return f"{fix} -- needs synchronous_commit = on; commits then block while no replica is connected"
@@ -163,7 +163,7 @@ def sequence_cache(context: CheckContext) -> Iterator[Evidence]:
         yield from _check_sequence_positions(inbox, [*inbox_metadata.tables])
 
 
-def _check_sequence_positions(database: Database, table_names: list[str]) -> Iterator[Evidence]:
+def _check_sequence_positions(database: CheckedDatabase, table_names: list[str]) -> Iterator[Evidence]:
     for sequence in database.query(tables.find_sequences, table_names):
         name, table, column = sequence
         try:
@@ -179,7 +179,7 @@ def _check_sequence_positions(database: Database, table_names: list[str]) -> Ite
             yield passed(f"{name} is ahead of its table")
 
 
-def _check_event_sequence_cache(outbox: Database) -> Evidence:
+def _check_event_sequence_cache(outbox: CheckedDatabase) -> Evidence:
     sequence = outbox.query_tables(read_sequence)
     if sequence is None:
         column = f"{outbox.table_name('pillarbox_event')}.id"
@@ -273,7 +273,7 @@ def privileges(context: CheckContext) -> Iterator[Evidence]:
 
 
 def _check_table_privileges(
-    database: Database, user: str, roles: list[str], table_names: list[str]
+    database: CheckedDatabase, user: str, roles: list[str], table_names: list[str]
 ) -> Iterator[Evidence]:
     """Compare the user's privileges on these tables with the privileges that its roles need."""
     actual = database.query(server.read_privileges, user, table_names, privilege="SELECT ON mysql.*")
@@ -304,7 +304,7 @@ def _check_table_privileges(
         yield passed(f"{label} has only the write privileges that it needs on the {database.part}")
 
 
-def _check_sequence_privilege(database: Database, user: str) -> Iterator[Evidence]:
+def _check_sequence_privilege(database: CheckedDatabase, user: str) -> Iterator[Evidence]:
     sequence = database.query_tables(read_sequence)
     if sequence and not database.query(server.can_use_sequence, user, sequence[0]):
         account = database.query(server.account_name, user)

@@ -8,7 +8,7 @@ from typing import Final
 from pillarbox.db import inspection
 from pillarbox.db.schema import outbox_parked, outbox_ready
 from pillarbox.ops.doctor.checks import built_in, check, failed, list_findings, passed, unknown, warned
-from pillarbox.ops.doctor.context import CannotCheckError, CheckContext, Database
+from pillarbox.ops.doctor.context import CannotCheckError, CheckContext, CheckedDatabase
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.ops.doctor.sql import server, tables
 from pillarbox.ops.status.monitor import Status
@@ -83,7 +83,7 @@ def indexes(context: CheckContext) -> Iterator[Evidence]:
             yield warned(text, outbox.setting_statement("autovacuum", "on"))
 
 
-def _check_parked_indexes(outbox: Database) -> Iterator[Evidence]:
+def _check_parked_indexes(outbox: CheckedDatabase) -> Iterator[Evidence]:
     table = outbox.table_name("pillarbox_parked")
     existing_indexes = outbox.query_tables(inspection.indexes, "pillarbox_parked")
     for name, columns in sorted((str(index.name), index.columns.keys()) for index in outbox_parked.indexes):

@@ -13,7 +13,7 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.core.relay.sql.parked import SCAN_PAGE_SIZE
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Span
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.partitions import hash_of
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, ordering_key_of, park
 from pillarbox_lab.conformance.store_harness import event as message
@@ -35,7 +35,7 @@ class LargeOutbox:
     def __init__(self, url: str) -> None:
         self.outbox = SqlOutbox(url)
         self.dialect = self.outbox.dialect
-        self.engine = relay_engine(url)
+        self.engine = create_own_engine(url)
         with self.outbox.engine.begin() as connection:
             fill_tables(connection)
         self.store = SqlStore(self.engine, relay_id="a", lease=600.0)
@@ -164,7 +164,7 @@ def test_no_statement_examines_more_rows_than_it_needs(large_outbox: LargeOutbox
 @pytest.mark.parametrize("statistics", ["SELECT 1", "ANALYZE"], ids=["no statistics", "analyzed"])
 def test_a_plan_for_a_nearly_empty_outbox_looks_up_each_event_by_its_id(postgres_url: str, statistics: str) -> None:
     """PostgreSQL keeps that plan. If it compared each ready row with every event, a later backlog would be slow."""
-    engine = relay_engine(postgres_url)
+    engine = create_own_engine(postgres_url)
     with closing(SqlOutbox(postgres_url)) as outbox, closing(SqlStore(engine, relay_id="a", lease=600.0)) as store:
         ManualRelay(store, 600.0).enter()
         outbox.add([message(key="one")])

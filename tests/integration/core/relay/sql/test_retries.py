@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import Connection, Engine
 
 from pillarbox.core.relay.store import SettleResult
-from pillarbox.db.connections.engines import Timeouts, relay_engine
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import DatabaseBusyError, DatabaseUnavailableError
 from pillarbox_lab.conformance.store_harness import event, park
@@ -24,7 +24,7 @@ each_server = pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)
 @pytest.fixture
 def engine_with_lock_timeout(outbox: SqlOutbox) -> Iterator[Engine]:
     """Yield a relay engine with a lock timeout of one second."""
-    engine = relay_engine(outbox.url, timeouts=Timeouts(lock=1))
+    engine = create_own_engine(outbox.url, timeouts=Timeouts(lock=1))
     yield engine
     engine.dispose()
 
@@ -33,7 +33,7 @@ def engine_with_lock_timeout(outbox: SqlOutbox) -> Iterator[Engine]:
 def lock_holder(outbox: SqlOutbox) -> Iterator[Connection]:
     """Yield a connection that has locked the only ready row."""
     outbox.add([event()])
-    engine = relay_engine(outbox.url)
+    engine = create_own_engine(outbox.url)
     with engine.connect() as connection:
         touch(connection)
         yield connection
@@ -125,9 +125,9 @@ def test_lost_response_to_commit_loses_nothing(outbox: SqlOutbox, monkeypatch: p
 
 def test_unavailable_server_is_reported_after_one_retry(outbox: SqlOutbox) -> None:
     if outbox.dialect == "sqlite":
-        engine = relay_engine("sqlite:////nowhere/at/all.db")
+        engine = create_own_engine("sqlite:////nowhere/at/all.db")
     else:
-        engine = relay_engine(outbox.engine.url.set(port=1))
+        engine = create_own_engine(outbox.engine.url.set(port=1))
     pauses: list[float] = []
     with pytest.raises(DatabaseUnavailableError):
         Transactions(engine, sleep=pauses.append).read(lambda connection: None)

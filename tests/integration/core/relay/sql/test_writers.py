@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import relay_engine
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox_lab.conformance.store_harness import event
 from services.access import DATABASES, unique
 from tests.support.outbox.sql_outbox import SqlOutbox
@@ -102,7 +102,7 @@ def test_a_relay_that_cannot_list_transactions_warns(outbox: SqlOutbox, caplog: 
         pytest.skip("only MySQL and MariaDB require a privilege")
     user = unique("u")
     outbox.run(f"CREATE USER {user} IDENTIFIED BY 'relay'", f"GRANT SELECT ON pillarbox_meta TO {user}")
-    engine = relay_engine(outbox.engine.url.set(username=user, password="relay"))
+    engine = create_own_engine(outbox.engine.url.set(username=user, password="relay"))
     try:
         with closing(SqlStore(engine, relay_id="a", lease=60.0, host="here", version="1.2.3")) as store:
             assert store.open_transactions() is None

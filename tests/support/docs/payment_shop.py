@@ -24,11 +24,9 @@ class Order(Base):
 
 
 class Payment(Base):
-    """No constraint prevents a second row for a receipt."""
-
     __tablename__ = "payments"
 
-    id: Mapped[int] = mapped_column(primary_key=True)
+    id: Mapped[str] = mapped_column(String(50), primary_key=True)
     order_id: Mapped[int]
     receipt: Mapped[int | None]
     status: Mapped[str] = mapped_column(String(20))
