@@ -15,11 +15,11 @@ STYLE = re.compile(r"\x1b\[[\d;]*m")
 
 
 def run_on_terminal(inline: Inline, *arguments: str, env: dict[str, str] | None = None) -> Finished:
-    """Run a command as on a terminal that has 80 columns, and remove the colors from its output."""
+    """Run a command as on a terminal of 80 by 24 characters, and remove the colors from its output."""
     with inline.monkeypatch.context() as patch:
         patch.setattr(sys.stdout, "isatty", lambda: True)
         patch.setattr(sys.stderr, "isatty", lambda: True)
-        result = inline.run(*arguments, env={"COLUMNS": "80", **(env or {})})
+        result = inline.run(*arguments, env={"COLUMNS": "80", "LINES": "24", **(env or {})})
     # Rich keeps the environment of its import, so no variable can turn the colors off here.
     return replace(result, out=STYLE.sub("", result.out), err=STYLE.sub("", result.err))
 
@@ -43,10 +43,25 @@ def test_more_than_a_page_of_failures_is_grouped_by_reason(inline: Inline, shop:
     assert all(part in " ".join(text.split()) for part in ("51 dead letters", ERROR, "--group-by none"))
 
 
+@pytest.mark.parametrize("options", [[], ["--type", "order.paid"]])
+def test_less_than_a_page_of_failures_is_grouped_if_it_exceeds_the_screen(
+    inline: Inline, shop: Shop, options: list[str]
+) -> None:
+    shop.add_events(25, event_type="order.paid")
+    shop.dead_letter_all(ERROR)
+    text = run_on_terminal(inline, "failures", "list", *options, env=shop.env).out
+    assert len(text.splitlines()) < 10
+    assert "25 dead letters" in text
+
+
 def test_events_are_listed_if_they_fit_or_are_asked_for(inline: Inline, shop: Shop, event_ids: list[str]) -> None:
     assert event_ids[0] in inline.run("failures", "list", env=shop.env).out
-    for options in ("--limit 51", "--group-by none", "--offset 0", "--type order.paid", "--state dead"):
+    for options in ("--group-by none", "--offset 0"):
         assert event_ids[0] in run_on_terminal(inline, "failures", "list", *options.split(), env=shop.env).out, options
+    assert (
+        event_ids[0]
+        in run_on_terminal(inline, "failures", "list", "--limit", "51", env=shop.env | {"LINES": "1000"}).out
+    )
     second_page = run_on_terminal(inline, "failures", "list", "--group-by", "none", "--offset", "50", env=shop.env)
     assert event_ids[50] in second_page.out
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import time
 import urllib.request
@@ -10,6 +11,7 @@ from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pika
 import pytest
@@ -90,6 +92,11 @@ def test_PB_005_tls_mismatch_between_url_and_port_fails_quickly(node: OwnRabbitM
     plain_port, tls_port = node.url.split(":")[-1].strip("/"), node.tls().split(":")[-1].split("/")[0]
     assert_connection_fails(node.tls(ca=ca).replace(tls_port, plain_port), "TLS", "5671")
     assert_connection_fails(node.url.replace(plain_port, tls_port), "amqps://")
+
+
+def test_PB_005_management_port_in_the_url_is_explained(rabbitmq_url: str) -> None:
+    api_port = urlsplit(os.environ["PILLARBOX_TEST_RABBITMQ_MANAGEMENT"]).port
+    assert_connection_fails(rabbitmq_url.replace(f":{urlsplit(rabbitmq_url).port}", f":{api_port}"), "management API")
 
 
 def test_client_presents_its_certificate(node: OwnRabbitMQ, ca: Path, tmp_path: Path) -> None:

@@ -1,8 +1,10 @@
 """Engines on real servers: isolation levels, timeouts, connection errors, and SQLite transactions."""
 
+import gc
 import multiprocessing
 import os
 import threading
+import weakref
 from pathlib import Path
 
 import pytest
@@ -252,3 +254,13 @@ def test_a_store_that_was_used_before_a_fork_is_refused_after_it(tmp_path: Path)
     process.join(20)
     assert results.get() == "PB-028"
     outbox.close()
+
+
+def test_a_disposed_engine_does_not_keep_its_compiled_statements(tmp_path: Path) -> None:
+    """SQLAlchemy can keep a disposed engine in memory, and the metrics create one for each refresh."""
+    engine = create_own_engine(f"sqlite:///{tmp_path / 'test.db'}")
+    with engine.connect() as connection:
+        compiled = weakref.ref(connection.execute(text("SELECT 1")).context.compiled)
+    engine.dispose()
+    gc.collect()
+    assert compiled() is None

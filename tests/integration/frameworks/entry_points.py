@@ -16,8 +16,9 @@ import django
 from django.conf import settings
 from django.core.management import call_command
 
-from pillarbox import Consumer, Pillarbox, Relay, RelaySettings, RetryPolicy, relay_for, sqlite_engine
+from pillarbox import Consumer, ConsumerSettings, Pillarbox, Relay, RelaySettings, RetryPolicy, relay_for, sqlite_engine
 from pillarbox.cli import main
+from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.runtime import ConsumerRuntime
 from pillarbox.support.config import Config
 from pillarbox.wiring import relays
@@ -33,6 +34,7 @@ settings.configure(
         "BROKER": "database",
         "RUN_RELAY": True,
         "RELAY": {"batch": 3, "retry": {"max_attempts": 10}},
+        "CONSUMER": {"workers": 7, "lease": 77, "handler_timeout": 77},
         "RETENTION": {"keep": KEEP},
     },
 )
@@ -45,7 +47,7 @@ engine = sqlite_engine(URL)
 app = Pillarbox(engine, broker="database", relay_settings=RELAY, retention=KEEP, run_relay=True)
 app_consumer = app.consumer("app", sources=["orders"])
 plain_consumer = Consumer("plain", database=URL, broker="database", sources=["orders"])
-django_consumer = DjangoConsumer("django", sources=["orders"])
+django_consumer = DjangoConsumer("django", sources=["orders"], settings=ConsumerSettings(lease=88))
 for consumer in (app_consumer, plain_consumer, django_consumer):
     consumer.on("order.created")(lambda event: None)
 
@@ -108,5 +110,6 @@ result = {
     "shown": json.loads(run_command("--app", "__main__:app", "config", "show", "--json"))["settings"],
     "relays": {name: relay_settings_of(start) for name, start in RELAYS.items()},
     "consumers": {name: file_setting_of(start) for name, start in CONSUMERS.items()},
+    "django": runtime_of(django_consumer).settings.model_dump(include={"workers", "lease", "handler_timeout"}),
 }
 json.dump(result, sys.stdout)

@@ -54,12 +54,15 @@ def test_all_entry_points_apply_the_same_settings_in_the_same_order(tmp_path: Pa
     def flatten(settings: dict[str, Any]) -> dict[str, Any]:
         return {key: reduce(getitem, key.split("."), settings) for key in shown}
 
+    only_in_django = {"consumer.workers": 7, "consumer.lease": 77, "consumer.handler_timeout": 77}
     without_application = {"relay.batch": 2, "relay.retry.max_attempts": 11, "retention.keep": 90 * 86_400}
     assert {name: flatten(settings) for name, settings in result["relays"].items()} == {
-        **dict.fromkeys(["pillarbox --app", "Pillarbox", "relay_for", "manage.py", "RUN_RELAY"], shown),
+        **dict.fromkeys(["pillarbox --app", "Pillarbox", "relay_for"], shown),
+        **dict.fromkeys(["manage.py", "RUN_RELAY"], shown | only_in_django),
         "options": shown | {"relay.batch": 4},
         "pillarbox": shown | without_application,
     }
+    assert result["django"] == {"workers": 7, "lease": 88, "handler_timeout": 77}
     assert result["consumers"] == {
         **dict.fromkeys(["pillarbox --app", "Pillarbox", "Consumer", "Django"], 86_400),
         "--config": 2 * 86_400,

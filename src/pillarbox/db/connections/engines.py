@@ -115,6 +115,9 @@ def create_own_engine(
     else:
         engine = sqlite_engine(url, busy_timeout=timeouts.lock, pool_size=pool_size)
     set_table_prefix(engine, table_prefix)
+    # SQLAlchemy caches queries for the last 128 dialects, which keeps their engines in memory. The metrics use a new
+    # engine for each refresh, so its compiled statements would add up to tens of megabytes.
+    event.listen(engine, "engine_disposed", Engine.clear_compiled_cache)
     return engine
 
 

@@ -18,6 +18,13 @@ pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 FIX = Redirect("ordres", "orders", "ann", "typo")
 
 
+def test_status_mentions_redirect_although_it_knows_no_similar_name(outbox: SqlOutbox) -> None:
+    add(outbox, "1", to="ordres")
+    relay(outbox, MemoryPublisher(reject_misspelled)).run(until_empty=True)
+    (finding,) = (f for f in Monitor(outbox.engine).status().findings if f.cause == "destination-missing")
+    assert "`pillarbox redirect WRONG RIGHT" in finding.advice
+
+
 def test_status_suggests_the_name_and_the_events_arrive_in_order_before_newer_ones(
     outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:

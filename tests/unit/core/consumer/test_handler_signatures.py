@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from fastapi import Depends
 from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
@@ -230,3 +231,14 @@ def test_batch_handler_must_take_a_list(consumer: Consumer) -> None:
 def test_unknown_broker_option_is_reported(consumer: Consumer) -> None:
     with pytest.raises(InvalidConsumerError, match=r"leese.*database://.*docs/guides"):
         make_source("database+sqlite:///log.db", "stock", ["orders"], {"leese": 3})
+
+
+def test_depends_is_refused_unless_the_consumer_supplies_the_parameter(consumer: Consumer) -> None:
+    def annotated(event: Received[OrderCreated], settings: Any = Depends(dict)) -> None: ...
+    def bare(event: Received[OrderCreated], settings=Depends(dict)) -> None: ...  # type: ignore[no-untyped-def]
+    def supplied(event: Received[OrderCreated], session: Session = Depends(dict)) -> None: ...
+
+    for handler in (annotated, bare):
+        with pytest.raises(InvalidHandlerError, match=r"'settings' .* uses Depends"):
+            consumer.on(OrderCreated)(handler)
+    assert consumer.on(OrderCreated)(supplied) is supplied
