@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import time
 import urllib.request
@@ -29,6 +28,7 @@ from tests.support.deadlines import FOREVER
 from tests.support.servers.certificates import Authority, subject_of
 from tests.support.servers.own_rabbitmq import OwnRabbitMQ, own_rabbitmq
 from tests.support.servers.rabbitmq_broker import QUEUE
+from tests.support.servers.rabbitmq_management import with_api
 
 pytestmark = pytest.mark.long  # because they start their own RabbitMQ node
 
@@ -95,7 +95,7 @@ def test_PB_005_tls_mismatch_between_url_and_port_fails_quickly(node: OwnRabbitM
 
 
 def test_PB_005_management_port_in_the_url_is_explained(rabbitmq_url: str) -> None:
-    api_port = urlsplit(os.environ["PILLARBOX_TEST_RABBITMQ_MANAGEMENT"]).port
+    api_port = urlsplit(with_api(rabbitmq_url).partition("management=")[2]).port
     assert_connection_fails(rabbitmq_url.replace(f":{urlsplit(rabbitmq_url).port}", f":{api_port}"), "management API")
 
 
