@@ -56,7 +56,7 @@ def judge(facts: Facts, consumers: Sequence[str]) -> Verdict:
     >>> from pillarbox_lab.model import EventId, Record, Row
     >>> lost = judge(Facts(EventId("e"), Row("lab_alarm", {}), records=()), [])
     >>> lost.database, lost.broker, sorted(lost.outcomes)
-    (True, False, [<Outcome.LOSS: 'loss'>])
+    (True, False, [<FaultResult.LOSS: 'loss'>])
     """
     committed = facts.business is not None
     copies = None if isinstance(facts.records, NotVisible) else len(facts.records)

@@ -62,7 +62,7 @@ def capitalize_first(text: str) -> str:
 def describe_outcomes(outcomes: Iterable[FaultResult]) -> str:
     """List outcomes, worst first.
 
-    >>> describe_outcomes([Outcome.DUPLICATE, Outcome.GHOST])
+    >>> describe_outcomes([FaultResult.DUPLICATE, FaultResult.GHOST])
     'ghost, duplicate'
     """
     names = [OUTCOME_NAMES[outcome] for outcome in by_severity(outcomes) if outcome is not FaultResult.NOTHING]
