@@ -140,7 +140,7 @@ def test_one_consumer_gets_an_event_that_another_must_still_skip(
         page.says("Check the file with `pillarbox runbook requeue`")
         check = Page("requeue", workload, FILE="missed.jsonl")
         assert f"{mail.name}: gets 2 events; 1 without an inbox record" in check.run("requeue").err
-        check.says("return immediately if `event.id` is the `event_id` of such a line")
+        check.says("`if event.id in SKIPPED_IDS: return`")
         for line in map(json.loads, (tmp_path / "missed.jsonl").read_text().splitlines()):
             if line["sent_at"] and datetime.fromisoformat(line["sent_at"]) < deployed_at:
                 mail.skipped_ids.add(line["event_id"])
