@@ -80,7 +80,7 @@ class Deployment:
 
     def requeue_as_in(self, name: str) -> None:
         reconcile, requeue = re.findall(r"`pillarbox (re\w+ [^`]*\.jsonl[^`]*)`", runbook(name))
-        for command in (reconcile.replace("NAME=DESTINATION", f"{self.name}={self.source}"), requeue):
+        for command in (reconcile.replace("NAME=DESTINATION", f"{self.name}={self.source}"), f"{requeue} --yes"):
             arguments = [str(self.folder / word) if word.endswith(".jsonl") else word for word in shlex.split(command)]
             result = self.inline.run(*arguments, env=self.shop.env)
         assert result.code == 0, result.err

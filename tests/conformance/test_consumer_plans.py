@@ -91,7 +91,7 @@ def test_finding_due_holds_does_not_scan(connection: Connection) -> None:
 
 @pytest.mark.parametrize(("key_hash", "events"), [(LONG_KEY, PAGE_SIZE), (5_000, 1)])
 def test_claiming_and_releasing_do_not_scan(connection: Connection, key_hash: int, events: int) -> None:
-    with reads_at_most(connection, 50 + 6 * events):
+    with reads_at_most(connection, 50 + 7 * events):  # MySQL also counts each row of the DELETE's list of keys.
         (hold,) = CLAIMANT.claim(connection, [key_hash], lambda _: 0.0, PAGE_SIZE)
         *finished, failed = (event.event_id for event in hold.events)
         assert CLAIMANT.renew(connection, [key_hash]) == ({key_hash}, set())

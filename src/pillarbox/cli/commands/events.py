@@ -196,7 +196,7 @@ def discard_unfinished(
     by: By = "",
     dry_run: DryRun = False,
 ) -> Result:
-    """Discard all unfinished work in a non-production database.
+    """Discard all unfinished work, outside production.
 
     Run this on a development database, or on a production dump before staging starts. It discards unsent and scheduled
     events, all failures, and the database broker's messages. It cannot be undone. See `pillarbox runbook staging-copy`.

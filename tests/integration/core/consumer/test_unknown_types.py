@@ -102,7 +102,7 @@ def test_another_services_type_is_counted_logged_once_and_shown(
     with caplog.at_level(logging.INFO, "pillarbox.consumer"), consumer.start():
         wait_until(lambda: consumer.stats.applied == 1)
         wait_until(lambda: f"dropped without a handler: {paid} (300)" in run_command(harness, "status"))
-    assert caplog.text.count(paid) == 1
+    assert [record.levelname for record in caplog.records if paid in record.getMessage()] == ["WARNING"]
     assert not harness.parked(consumer)
 
 

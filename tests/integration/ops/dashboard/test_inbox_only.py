@@ -74,7 +74,7 @@ def test_the_tab_counts_each_consumer_with_a_problem_once_and_a_dropped_type_is_
             )
         for name in ("mailer", "stock"):
             event_types.record_dropped(connection, name, "order.placed")
-    service.open().assert_text("Consumers 2 Doctor", "Consumer 'mailer' drops events of type 'order.placed'")
+    service.open().assert_text("Consumers 2 Doctor", "Consumer mailer drops events of type order.placed")
 
 
 @on_servers
