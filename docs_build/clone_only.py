@@ -20,4 +20,4 @@ class RemoveParts(Preprocessor):
 
 class CloneOnly(Extension):
     def extendMarkdown(self, md: Markdown) -> None:
-        md.preprocessors.register(RemoveParts(md), "clone_only", priority=100)  # before comments are set aside
+        md.preprocessors.register(RemoveParts(md), "clone_only", priority=100)  # before Markdown extracts the HTML comments
