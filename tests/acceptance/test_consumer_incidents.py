@@ -59,7 +59,7 @@ def test_incident_is_diagnosed_alerted_and_resolved(
                 deployment.shop.execute(line)
                 continue
             _, *arguments = shlex.split(line)
-            result = run(*arguments, *["--yes"] * bool({"replay", "redirect"} & {*arguments}))
+            result = run(*arguments, *["--yes"] * bool({"replay", "redirect", "requeue"} & {*arguments}))
             log.append(f"$ {line}\n{result.out}{result.err}")
             if arguments[:2] == ["failures", "replay"] and "No failed event matches" in result.out:
                 continue  # The consumer has already retried the events automatically.
