@@ -20,4 +20,5 @@ class RemoveParts(Preprocessor):
 
 class CloneOnly(Extension):
     def extendMarkdown(self, md: Markdown) -> None:
-        md.preprocessors.register(RemoveParts(md), "clone_only", priority=100)  # before Markdown extracts the HTML comments
+        # The priority makes this run before Markdown extracts the HTML comments.
+        md.preprocessors.register(RemoveParts(md), "clone_only", priority=100)
