@@ -5,12 +5,13 @@ import multiprocessing
 import os
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
 import httpx
 import pytest
@@ -181,6 +182,26 @@ def test_a_second_request_for_a_payment_or_a_refund_calls_nothing(checkout: Chec
         checkout.request_payment(2)
         wait_until(lambda: checkout.guide.billing.stats.applied == 8, WAIT)
     assert [len(checkout.bank.refunds(charge["id"])) for charge in checkout.bank.charges(str(checkout.id))] == [0, 1]
+
+
+def test_two_requests_for_a_payment_that_run_at_once_charge_once(
+    checkout: Checkout, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, both_are_calling = checkout.shop, threading.Barrier(2, timeout=WAIT)
+    send = shop.network.handle_request
+
+    def send_together(request: httpx.Request) -> httpx.Response:
+        both_are_calling.wait()
+        return cast("httpx.Response", send(request))
+
+    monkeypatch.setattr(shop.network, "handle_request", send_together)
+    checkout.request_payment()
+    with shop.SessionLocal.begin() as session:
+        payload = {"payment_id": f"order-{checkout.id}-1", "order_id": checkout.id, "amount": 17}
+        shop.pillarbox.add(session, Event(payload, type="payment.requested", key="another key"), to="orders")
+    with checkout.running():
+        wait_until(lambda: checkout.guide.billing.stats.applied == 2, WAIT)
+    checkout.assert_result("paid", ["accepted"])
 
 
 def test_a_retry_refunds_an_order_that_was_canceled_after_the_charge(checkout: Checkout) -> None:

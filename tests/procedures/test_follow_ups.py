@@ -138,6 +138,30 @@ def test_a_handler_that_skips_add_for_the_listed_events_adds_each_follow_up_once
     assert chain.count_handled_requests() == len(ORDER_IDS)
 
 
+@runs_on("rabbitmq")
+def test_after_a_restore_a_handler_that_skips_add_for_the_paid_orders_adds_only_the_lost_follow_ups(
+    workload: Workload, chain: Chain
+) -> None:
+    chain.work()
+    backup = workload.inbox.back_up()
+    chain.place_orders()
+    workload.add_round(rare=False)
+    workload.work()  # The requests of this round are still unpublished, so the restore loses them.
+    workload.inbox.restore(backup)
+
+    Page("follow-up-events", workload).says("such as the orders that have a payment")
+    chain.skipped_orders = {order_id for (order_id,) in chain.database.execute("SELECT order_id FROM payments")}
+    assert len(chain.skipped_orders) == len(KEYS)
+    page = Page("restore", workload, NAME=workload.stock.name)
+    page.run("consume")
+    page.reconcile_and_requeue()
+    chain.work()
+
+    workload.assert_applied_once_in_order()
+    chain.assert_each_order_is_charged_once()
+    assert chain.count_handled_requests() == len(ORDER_IDS)
+
+
 @pytest.mark.parametrize(
     "name", ["reprocess", "restore", "failover", "database-rewound", "consumer-missed-events", "consumer-shared"]
 )

@@ -139,9 +139,9 @@ def list_added_indexes(revision: int) -> Iterator[AddedIndex]:
     for part in scripts.PARTS:
         statements = scripts.read_script(POSTGRES, part, revision)
         for previous, statement in zip(["", *statements], statements, strict=False):
-            found = re.match(r"CREATE\s+(?:UNIQUE\s+)?INDEX\s+IF\s+NOT\s+EXISTS\s+(\w+)\s+ON\s+(\w+)", statement)
-            if found and found[2] not in scripts.find_created_tables(statements):
-                yield AddedIndex(found[1], found[2], statement, previous)
+            match = re.match(r"CREATE\s+(?:UNIQUE\s+)?INDEX\s+IF\s+NOT\s+EXISTS\s+(\w+)\s+ON\s+(\w+)", statement)
+            if match and match[2] not in scripts.find_created_tables(statements):
+                yield AddedIndex(match[1], match[2], statement, previous)
 
 
 def list_unchecked_indexes(changelog: str) -> list[str]:
