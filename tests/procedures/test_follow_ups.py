@@ -114,7 +114,7 @@ def test_a_restore_repeats_the_requests_but_not_the_charges(
     assert chain.count_handled_requests() == len(ORDER_IDS) + (0 if restores_billing else len(KEYS))
 
 
-@runs_on("database")
+@runs_on("database", "mysql+database")
 def test_a_handler_that_skips_add_for_the_listed_events_adds_each_follow_up_once(
     workload: Workload, chain: Chain
 ) -> None:
@@ -127,7 +127,8 @@ def test_a_handler_that_skips_add_for_the_listed_events_adds_each_follow_up_once
     stock.errors.clear()
 
     page = Page("follow-up-events", workload, NAME=stock.name, TIME="2000-01-01")
-    listed_ids = {event_id for (event_id,) in workload.inbox.execute(page.read_command("SELECT"))}
+    query = page.read_command("SELECT")
+    listed_ids = {event_id for (event_id,) in workload.inbox.execute(query)}
     page.says("skips `add` only for that list")
     event_ids = workload.outbox.execute("SELECT event_id FROM pillarbox_event ORDER BY id")
     chain.skipped_orders = {order_id for order_id, (event_id,) in enumerate(event_ids) if event_id in listed_ids}
@@ -136,6 +137,8 @@ def test_a_handler_that_skips_add_for_the_listed_events_adds_each_follow_up_once
 
     chain.assert_each_order_is_charged_once()
     assert chain.count_handled_requests() == len(ORDER_IDS)
+    # The discarded event has now been processed too, so a second repair must not add its follow-up event again.
+    assert sorted(workload.inbox.execute(query)) == sorted(event_ids)
 
 
 @runs_on("rabbitmq")

@@ -258,6 +258,7 @@ def test_a_period_is_processed_again_in_order(workload: Workload) -> None:
     workload.add_round()
     page.says("Undo the handler's writes")
     workload.inbox.execute(f"DELETE FROM ledger WHERE id > {last_good_row}")
+    page.says("On PostgreSQL, end it with `+00`")  # The driver's timestamp has its offset.
     page.execute_all("DELETE")
     page.reconcile_and_requeue()
 
