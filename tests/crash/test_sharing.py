@@ -130,7 +130,7 @@ def test_all_processes_get_work_and_each_event_is_applied_once_in_order(deployme
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_process_that_freezes_with_locked_holds_delays_only_its_own_keys(deployment: Deployment) -> None:
     deployment.start(prefetch=10 * BACKLOG)  # The events of the locked keys stay in its buffer.
-    frozen = deployment.start(freezes=True)
+    frozen = deployment.start(freezes="at once")
     deployment.keep_backlog_until(lambda: is_frozen(frozen), backlog=60)
     deployment.send(KEYS)
     wait_until(lambda: len(deployment.list_unfinished_keys()) <= 2 * WORKERS, TIMEOUT, interval=0.1)
@@ -144,10 +144,9 @@ def test_process_that_freezes_with_locked_holds_delays_only_its_own_keys(deploym
 @pytest.mark.parametrize("database_name", ["postgres", "mysql", "mysql57", "mariadb"], indirect=True)
 def test_keys_of_a_frozen_process_continue_after_the_idle_timeout_and_the_lease(deployment: Deployment) -> None:
     deployment.start(lease=3)
-    frozen = deployment.start(freezes=True, idle_timeout=2, lease=3)
+    frozen = deployment.start(freezes="between handlers", idle_timeout=2, lease=3)
     deployment.keep_backlog_until(lambda: is_frozen(frozen), backlog=60)
     deployment.send(KEYS)
-    # The other worker may be frozen in a handler's transaction, which keeps its long timeout.
-    wait_until(lambda: len(deployment.list_unfinished_keys()) < WORKERS, TIMEOUT, interval=0.1)
+    wait_until(lambda: not deployment.list_unfinished_keys(), TIMEOUT, interval=0.1)
     frozen.send_signal(signal.SIGCONT)
     deployment.assert_each_handled_once_in_order()

@@ -5,8 +5,9 @@ import json
 import os
 import signal
 import sys
+import threading
 import time
-from typing import Any
+from typing import Any, Literal
 
 from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -15,6 +16,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Received
 from pillarbox.core.consumer import heartbeat
 from pillarbox.core.consumer.handling import inbox_connection
+from pillarbox.core.consumer.processor import Processor
 from pillarbox.core.consumer.scheduling import backlogs
 from pillarbox.core.inbox import heartbeats
 from pillarbox.support import faultpoints
@@ -23,6 +25,7 @@ from tests.support.deadlines import FOREVER
 
 HANDLER_SECONDS = 0.1
 MAX_SHARED_EVENTS = 40
+FREEZE_POINT = "consumer.before-park-commit"
 
 
 def describe_call(event: Received[Thing], started_at: float) -> str:
@@ -71,12 +74,41 @@ def create_django_consumer(url: str, arguments: dict[str, Any]) -> Consumer:
 
 
 def freeze(point: str) -> None:
-    if point == "consumer.before-park-commit":
+    if point == FREEZE_POINT:
         faultpoints.attach(None)
         signal.raise_signal(signal.SIGSTOP)
 
 
-def main(url: str, handler: str = "sync", freezes: bool = False, idle_timeout: float = FOREVER, **options: Any) -> None:
+def freeze_between_handlers(workers: int) -> None:
+    """Freeze as `freeze` does, but first let the workers end their transactions, which have a long idle timeout."""
+    may_start, idle_workers, process = threading.Event(), threading.Semaphore(workers), Processor.process
+
+    def process_unless_freezing(*arguments: Any) -> Any:
+        may_start.wait()
+        with idle_workers:
+            return process(*arguments)
+
+    def wait_and_freeze(point: str) -> None:
+        if point == FREEZE_POINT:
+            may_start.clear()
+            for _ in range(workers):
+                idle_workers.acquire()
+            freeze(point)
+            idle_workers.release(workers)
+            may_start.set()
+
+    may_start.set()
+    Processor.process = process_unless_freezing  # type: ignore[method-assign, assignment]
+    faultpoints.attach(wait_and_freeze)
+
+
+def main(
+    url: str,
+    handler: str = "sync",
+    freezes: Literal["never", "at once", "between handlers"] = "never",
+    idle_timeout: float = FOREVER,
+    **options: Any,
+) -> None:
     heartbeats.INTERVAL_SECONDS = heartbeat.WATCH_SECONDS = 0.5  # type: ignore[misc, attr-defined]
     inbox_connection.PARKING_IDLE_TIMEOUT_SECONDS = idle_timeout  # type: ignore[misc]
     inbox_connection.LOCK_WAIT_SECONDS = FOREVER  # type: ignore[misc]
@@ -96,7 +128,10 @@ def main(url: str, handler: str = "sync", freezes: bool = False, idle_timeout: f
         "django": handle_in_django,
     }
     consumer.on("thing.happened")(handlers[handler])
-    faultpoints.attach(freeze if freezes else None)
+    if freezes == "at once":
+        faultpoints.attach(freeze)
+    elif freezes == "between handlers":
+        freeze_between_handlers(options["workers"])
     consumer.run()
     sys.exit(f"{consumer.stats.held} events were counted as held" if consumer.stats.held else 0)
 
