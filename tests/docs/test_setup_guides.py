@@ -13,8 +13,16 @@ from tests.support.docs.guides import GUIDES, run_python, write_files
 from tests.support.extra_packages import install_packages
 from tests.support.paths import ROOT, python_path
 
-# The modules that the FastAPI guide describes in a table.
+# A project with the layout that the development guide describes in a table.
 MODULES = {
+    "db.py": """
+import os
+from sqlalchemy import create_engine
+from pillarbox import Pillarbox
+
+engine = create_engine(os.environ["DATABASE_URL"])
+pillarbox = Pillarbox(engine, broker="database")
+""",
     "models.py": """
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
