@@ -51,7 +51,7 @@ services:
   # Creates the tables, and the consumer's queue before the relay publishes.
   init:
     <<: *job
-    command: [sh, -c, "pillarbox --app shop:pillarbox init && python shop.py setup"]
+    command: [sh, -c, "pillarbox --app shop:box init && python shop.py setup"]
     depends_on:
       database: { condition: service_healthy }
       broker: { condition: service_healthy }

@@ -3,7 +3,7 @@
 # - Replace the image with one that has your application, Pillarbox, its `metrics` extra, and the extras for your
 #   database and broker. Give each release its own tag.
 # - Replace `shop:consumer` with your consumer, and copy its Deployment for each further consumer.
-# - On RabbitMQ, first run `pillarbox --app shop:pillarbox init`. A consumer's queue gets no earlier events.
+# - On RabbitMQ, first run `pillarbox --app shop:box init`. A consumer's queue gets no earlier events.
 # - Create a Secret named `pillarbox` with the keys PILLARBOX_DATABASE and PILLARBOX_BROKER.
 #   To give each workload its own database user, use one Secret for each. See the roles in the security guide.
 # - If that database user cannot create tables, put the owner's PILLARBOX_DATABASE in a Secret named `pillarbox-init`.

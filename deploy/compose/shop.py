@@ -10,8 +10,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from pillarbox import Event, Pillarbox, Received, event_type
 
 engine = create_engine(os.environ["PILLARBOX_DATABASE"])
-pillarbox = Pillarbox(engine, broker=os.environ["PILLARBOX_BROKER"])
-consumer = pillarbox.consumer("stock", sources=["orders"])
+box = Pillarbox(engine, broker=os.environ["PILLARBOX_BROKER"])
+consumer = box.consumer("stock", sources=["orders"])
 
 
 class Base(DeclarativeBase):
@@ -47,7 +47,7 @@ def create_order() -> None:
         session.add(order)
         session.flush()
         event = OrderCreated(order.id)
-        pillarbox.add(session, Event(event, aggregate=("order", order.id)), to="orders")
+        box.add(session, Event(event, aggregate=("order", order.id)), to="orders")
     print(f"Saved order {event.order_id}")
 
 

@@ -1,6 +1,6 @@
 """Notify the person on call once per alarm, grouping up to hundreds of alarms into one text.
 
-Run it with ``pillarbox --app examples.alarms.notification:pillarbox run``.
+Run it with ``pillarbox --app examples.alarms.notification:box run``.
 
 Grouping and sending are separate steps because batch boundaries change on redelivery. An idempotency key derived from a
 batch would change too, and the text would be sent twice. The group is therefore committed as an event first, and that
@@ -20,20 +20,20 @@ from .events import AlarmChanged, AlarmEscalated, SmsRequested
 MAX_LISTED = 2
 """The number of alarms that a text lists by name. The others are only counted."""
 
-pillarbox = Pillarbox(
+box = Pillarbox(
     settings.engine(),
     broker=settings.kafka(),
     relay_settings=settings.RELAY,
     table_prefix="sms_",
     routes={SmsRequested: settings.named("sms")},
 )
-grouper = pillarbox.consumer(
+grouper = box.consumer(
     settings.named("notification"),
     sources=[settings.named("alarms"), settings.named("escalations")],
     broker_options=settings.STATIC_MEMBER,
     settings=ConsumerSettings(batch=500, workers=1),  # Each further worker would send its own texts.
 )
-sender = pillarbox.consumer(
+sender = box.consumer(
     settings.named("sender"),
     sources=[settings.named("sms")],
     broker_options=settings.STATIC_MEMBER,
@@ -56,7 +56,7 @@ def group_escalations(events: list[Received[AlarmEscalated]], session: Session) 
 def _request_text(session: Session, lines: dict[str, str]) -> None:
     more = f" and {len(lines) - MAX_LISTED} more" if len(lines) > MAX_LISTED else ""
     text = ", ".join(list(lines.values())[:MAX_LISTED]) + more
-    pillarbox.add(session, Event(SmsRequested(text, about=list(lines)), key="on-call"))  # One key keeps texts in order.
+    box.add(session, Event(SmsRequested(text, about=list(lines)), key="on-call"))  # One key keeps texts in order.
 
 
 @sender.on(SmsRequested)

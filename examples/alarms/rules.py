@@ -1,6 +1,6 @@
 """The rule engine: escalate, through its own outbox, when a device raises a second alarm within a minute.
 
-Run it with ``pillarbox --app examples.alarms.rules:pillarbox run``.
+Run it with ``pillarbox --app examples.alarms.rules:box run``.
 
 Without the inbox, a redelivered alarm would count as a second alarm.
 """
@@ -18,14 +18,14 @@ from .tables import decisions
 
 WINDOW_SECONDS = 60
 
-pillarbox = Pillarbox(
+box = Pillarbox(
     settings.engine(),
     broker=settings.kafka(),
     relay_settings=settings.RELAY,
     table_prefix="rules_",
     routes={AlarmEscalated: settings.named("escalations")},
 )
-consumer = pillarbox.consumer(
+consumer = box.consumer(
     settings.named("rules"),
     sources=[settings.named("alarms")],
     broker_options=settings.STATIC_MEMBER,
@@ -53,7 +53,7 @@ def escalate(events: list[Received[AlarmChanged]], session: Session) -> None:
             escalations.append(Event(AlarmEscalated(alarm.device), id=event_id, aggregate=("device", alarm.device)))
     session.execute(insert(decisions), rows)
     if escalations:
-        pillarbox.add_all(session, escalations)
+        box.add_all(session, escalations)
 
 
 def _last_raised(session: Session, devices: set[int]) -> dict[int, float]:

@@ -29,7 +29,7 @@ def decide(report: Report, limit: float, now: float) -> AlarmChanged:
     return AlarmChanged(report.device, state, report.temperature, checked_time(report.at, now))
 
 
-def store_reports(connection: Connection, pillarbox: Pillarbox, bodies: Sequence[bytes]) -> list[str]:
+def store_reports(connection: Connection, box: Pillarbox, bodies: Sequence[bytes]) -> list[str]:
     """Store the new reports. Return a reply for each body, which the caller sends after the commit."""
     parsed = [_parse(body) for body in bodies]
     limits = _lock_devices(connection, {item.device for item in parsed if isinstance(item, Report)})
@@ -42,16 +42,16 @@ def store_reports(connection: Connection, pillarbox: Pillarbox, bodies: Sequence
     count_rejections(connection, checked)
     if new := _new_reports(connection, [report for report in checked if isinstance(report, Report)]):
         now = float(connection.execute(select(func.unix_timestamp(func.now(6)))).scalar_one())
-        _store(connection, pillarbox, {report: decide(report, limits[report.device], now) for report in new})
+        _store(connection, box, {report: decide(report, limits[report.device], now) for report in new})
     return ["stored" if isinstance(item, Report) else f"{item.reason}: {item.detail}" for item in checked]
 
 
-def _store(connection: Connection, pillarbox: Pillarbox, decided: dict[Report, AlarmChanged]) -> None:
+def _store(connection: Connection, box: Pillarbox, decided: dict[Report, AlarmChanged]) -> None:
     """Write the alarms and their events. The device is the ordering key, so "recovered" never overtakes "raised"."""
     rows = [{"id": str(report.id), "device_clock": report.at, **asdict(alarm)} for report, alarm in decided.items()]
     events = [Event(alarm, id=report.id, aggregate=("device", alarm.device)) for report, alarm in decided.items()]
     connection.execute(insert(alarms), rows)
-    pillarbox.add_all(connection, events)
+    box.add_all(connection, events)
 
 
 def _parse(body: bytes) -> Report | Rejection:
@@ -80,12 +80,12 @@ def _new_reports(connection: Connection, reports: Sequence[Report]) -> list[Repo
 def main() -> None:
     """Run until killed. A database error also ends the process, and its supervisor restarts it."""
     engine = settings.engine()
-    pillarbox = Pillarbox(engine, broker=settings.kafka(), routes={AlarmChanged: settings.named("alarms")})
+    box = Pillarbox(engine, broker=settings.kafka(), routes={AlarmChanged: settings.named("alarms")})
     mqtt = Mqtt(settings.named("reports/+"))
     while True:
         if messages := mqtt.receive(BATCH):
             with engine.begin() as connection:
-                replies = store_reports(connection, pillarbox, [bytes(message.payload) for message in messages])
+                replies = store_reports(connection, box, [bytes(message.payload) for message in messages])
             for message, reply in zip(messages, replies, strict=True):
                 gateway = message.topic.rpartition("/")[2]
                 mqtt.send(settings.named(f"answers/{gateway}"), reply.encode(), correlation_of(message))

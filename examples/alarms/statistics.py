@@ -1,4 +1,4 @@
-"""Count alarms by device, in batches: ``pillarbox --app examples.alarms.statistics:pillarbox consume``."""
+"""Count alarms by device, in batches: ``pillarbox --app examples.alarms.statistics:box consume``."""
 
 from collections import Counter
 
@@ -11,8 +11,8 @@ from . import settings
 from .events import AlarmChanged
 from .tables import totals
 
-pillarbox = Pillarbox(settings.engine(), broker=settings.kafka())
-consumer = pillarbox.consumer(
+box = Pillarbox(settings.engine(), broker=settings.kafka())
+consumer = box.consumer(
     settings.named("statistics"),
     sources=[settings.named("alarms")],
     broker_options=settings.STATIC_MEMBER,

@@ -22,9 +22,9 @@ class ItemCreated:
 
 engine = create_engine(os.getenv("DATABASE_URL", "sqlite:///shop.db"))
 broker = os.getenv("BROKER_URL", "database")
-pillarbox = Pillarbox(engine, broker=broker)
-pillarbox.tables(SQLModel.metadata)  # for create_all()
-app = FastAPI(lifespan=pillarbox.lifespan)  # each worker runs a relay
+box = Pillarbox(engine, broker=broker)
+box.tables(SQLModel.metadata)  # for create_all()
+app = FastAPI(lifespan=box.lifespan)  # each worker runs a relay
 
 
 def get_session():
@@ -37,12 +37,12 @@ def create(name: str, session: Annotated[Session, Depends(get_session)]):
     session.add(item := Item(name=name))
     session.flush()
     event = Event(ItemCreated(item.id), aggregate=("item", item.id))
-    pillarbox.add(session, event, to="items")
+    box.add(session, event, to="items")
     session.commit()
     return {"id": item.id}
 
 
-search = pillarbox.consumer("search", sources=["items"])
+search = box.consumer("search", sources=["items"])
 
 
 @search.on(ItemCreated)

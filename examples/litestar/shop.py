@@ -34,8 +34,8 @@ alchemy = SQLAlchemyAsyncConfig(
     create_all=True,
 )
 broker = os.getenv("BROKER_URL", "database")
-pillarbox = Pillarbox(alchemy.get_engine, broker=broker)
-pillarbox.tables(BigIntBase.metadata)
+box = Pillarbox(alchemy.get_engine, broker=broker)
+box.tables(BigIntBase.metadata)
 
 
 @post("/items")
@@ -45,13 +45,13 @@ async def create(
 ) -> dict[str, int]:
     item = await Items(session=db_session).add(Item(name=name))
     event = Event(ItemCreated(item.id), aggregate=("item", item.id))
-    await pillarbox.add(db_session, event, to="items")
+    await box.add(db_session, event, to="items")
     return {"id": item.id}
 
 
-plugins = [SQLAlchemyPlugin(alchemy), pillarbox.litestar_plugin()]
+plugins = [SQLAlchemyPlugin(alchemy), box.litestar_plugin()]
 app = Litestar([create], plugins=plugins)
-search = pillarbox.consumer("search", sources=["items"])
+search = box.consumer("search", sources=["items"])
 
 
 @search.on(ItemCreated)

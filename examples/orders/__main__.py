@@ -68,8 +68,8 @@ def _commands(port: int) -> dict[str, list[str]]:
     uvicorn = ["uvicorn", "examples.orders.orders:app", "--port", str(port), "--log-level", "warning"]
     return {
         "orders": [sys.executable, "-m", *uvicorn, "--timeout-graceful-shutdown", "10"],
-        "decisions": [sys.executable, "-m", "pillarbox", "--app", "examples.orders.orders:pillarbox", "consume"],
-        "stock": [sys.executable, "-m", "pillarbox", "--app", "examples.orders.stock:pillarbox", "run"],
+        "decisions": [sys.executable, "-m", "pillarbox", "--app", "examples.orders.orders:box", "consume"],
+        "stock": [sys.executable, "-m", "pillarbox", "--app", "examples.orders.stock:box", "run"],
     }
 
 

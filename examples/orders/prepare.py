@@ -12,7 +12,7 @@ def prepare(shelves: dict[str, int]) -> None:
 
     for service in (orders, stock):
         service.Base.metadata.create_all(service.engine)
-        init = ["pillarbox", "--app", f"{service.__name__}:pillarbox", "init"]
+        init = ["pillarbox", "--app", f"{service.__name__}:box", "init"]
         subprocess.run([sys.executable, "-m", *init], check=True, stdout=subprocess.DEVNULL)
     with Session(stock.engine) as session, session.begin():
         for item, free in shelves.items():

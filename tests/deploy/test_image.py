@@ -90,9 +90,7 @@ def test_the_image_publishes_and_consumes_an_order(
 
     assert buildah(*in_container, "id", "-u") == "10001"
     buildah(*in_container, "python", "-c", f"import {CLIENTS}")
-    buildah(
-        *in_container, "sh", "-c", "pillarbox --app shop:pillarbox init && python shop.py setup && python shop.py order"
-    )
+    buildah(*in_container, "sh", "-c", "pillarbox --app shop:box init && python shop.py setup && python shop.py order")
     assert not is_healthy()
 
     out, err = tmp_path / "relay.out", tmp_path / "relay.err"

@@ -17,15 +17,15 @@ from sqlalchemy import text
 from pillarbox import Event
 from services.waiting import wait_until
 
-pillarbox.install()
-pillarbox.run_relay = pillarbox.run_consumers = True
+box.install()
+box.run_relay = box.run_consumers = True
 
 def add(event):
-    with pillarbox.database.begin() as connection:
-        return str(pillarbox.add(connection, event, to="orders").id)
+    with box.database.begin() as connection:
+        return str(box.add(connection, event, to="orders").id)
 
 def query(sql):
-    with pillarbox.database.connect() as connection:
+    with box.database.connect() as connection:
         return connection.scalars(text(sql)).all()
 """
 
@@ -45,7 +45,7 @@ def run_after_page(page: str, script: str, folder: Path) -> None:
 def test_the_dead_letter_recipe_publishes_to_a_topic_and_the_dead_letter_holds_its_key(tmp_path: Path) -> None:
     script = """
 reports = []
-support = pillarbox.consumer("support", sources=["dead-letters"])
+support = box.consumer("support", sources=["dead-letters"])
 support.on("billing.failed")(lambda event: reports.append(event.payload))
 send_invoice = lambda order: order["status"]
 refused = add(Event({"status": 403}, type="order.created", key="1"))
@@ -53,7 +53,7 @@ add(Event({"status": 200}, type="order.created", key="1"))
 add(Event({"status": 429}, type="order.created", key="2"))
 states = "SELECT state FROM pillarbox_inbox_parked WHERE consumer = 'billing'"
 states += " AND (attempts = 1 OR state = 'HELD') ORDER BY 1"
-with pillarbox.running():
+with box.running():
     wait_until(lambda: reports and query(states) == ["DEAD", "HELD", "RETRY"], what=lambda: str(query(states)))
 assert reports == [{"id": refused, "type": "order.created", "error": "PermissionError: The account is closed."}]
 """
@@ -73,7 +73,7 @@ for n, values in sent.items():
     context.set(values)
     with SessionLocal.begin() as session:
         add_event(session, Event({"n": n}, type="first", headers={"other": "x"}), to="orders")
-with pillarbox.running():
+with box.running():
     wait_until(lambda: len(seen) == 3)
 assert seen == sent
 """
@@ -93,6 +93,6 @@ def test_the_periodic_event_recipe_reaches_the_readme_application(tmp_path: Path
         for directive, code in blocks(page):
             if directive.startswith("file: "):
                 (tmp_path / directive.removeprefix("file: ")).write_text(code)
-    run_python(tmp_path, "-c", "import runpy, shop; shop.pillarbox.install(); runpy.run_path('nightly.py')")
+    run_python(tmp_path, "-c", "import runpy, shop; shop.box.install(); runpy.run_path('nightly.py')")
     query = "import sqlite3; print(*sqlite3.connect('shop.db').execute('SELECT event_type FROM pillarbox_event'))"
     assert run_python(tmp_path, "-c", query) == "('report.due',)\n"

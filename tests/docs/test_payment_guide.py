@@ -178,7 +178,7 @@ def test_a_second_request_for_a_payment_or_a_refund_calls_nothing(checkout: Chec
         network.faults = ("down",)  # A provider forgets its keys after some time, so it must not be asked again.
         with checkout.shop.SessionLocal.begin() as session:
             unwanted = Event({"payment_id": f"order-{checkout.id}-3"}, type="payment.unwanted", key=str(checkout.id))
-            checkout.shop.pillarbox.add(session, unwanted, to="orders")
+            checkout.shop.box.add(session, unwanted, to="orders")
         checkout.request_payment(2)
         wait_until(lambda: checkout.guide.billing.stats.applied == 8, WAIT)
     assert [len(checkout.bank.refunds(charge["id"])) for charge in checkout.bank.charges(str(checkout.id))] == [0, 1]
@@ -198,7 +198,7 @@ def test_two_requests_for_a_payment_that_run_at_once_charge_once(
     checkout.request_payment()
     with shop.SessionLocal.begin() as session:
         payload = {"payment_id": f"order-{checkout.id}-1", "order_id": checkout.id, "amount": 17}
-        shop.pillarbox.add(session, Event(payload, type="payment.requested", key="another key"), to="orders")
+        shop.box.add(session, Event(payload, type="payment.requested", key="another key"), to="orders")
     with checkout.running():
         wait_until(lambda: checkout.guide.billing.stats.applied == 2, WAIT)
     checkout.assert_result("paid", ["accepted"])
@@ -242,15 +242,15 @@ def test_the_async_handler_saves_a_decline_and_charges_once_after_a_timeout_and_
 ) -> None:
     shop, billing = checkout.shop, vars(sys.modules["billing"])
     sessions = async_sessionmaker(open_async_engine(database.replace("pymysql", "asyncmy")))
-    pillarbox, failures = Pillarbox(sessions, broker="database"), runtime_of(billing["billing"]).failures
-    consumer = pillarbox.consumer("billing", sources=["orders"], failures=failures)
+    box, failures = Pillarbox(sessions, broker="database"), runtime_of(billing["billing"]).failures
+    consumer = box.consumer("billing", sources=["orders"], failures=failures)
 
     def forward(request: httpx.Request) -> httpx.Response:
         response = shop.network.handle_request(request)
         return httpx.Response(response.status_code, content=response.content)
 
     provider = httpx.AsyncClient(base_url=checkout.bank.url, transport=httpx.MockTransport(forward))
-    billing.update(pillarbox=pillarbox, billing=consumer, provider=provider)
+    billing.update(box=box, billing=consumer, provider=provider)
     exec((tmp_path / "async_pay.py").read_text(), billing)
     shop.network.faults = ("decline", "timeout", "down", "")
     for attempt in (1, 1, 2, 2):

@@ -21,7 +21,7 @@ from sqlalchemy import create_engine
 from pillarbox import Pillarbox
 
 engine = create_engine(os.environ["DATABASE_URL"])
-pillarbox = Pillarbox(engine, broker="database")
+box = Pillarbox(engine, broker="database")
 """,
     "models.py": """
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
@@ -35,22 +35,22 @@ class Order(Base):
     shipped: Mapped[bool] = mapped_column(default=False)
 """,
     "crud.py": """
-from db import pillarbox
+from db import box
 from models import Order
 from pillarbox import Event
 
 def create_order(session):
     session.add(order := Order())
     session.flush()
-    pillarbox.add(session, Event({"id": order.id}, type="order.placed"), to="orders")
+    box.add(session, Event({"id": order.id}, type="order.placed"), to="orders")
 """,
     "handlers.py": """
 from sqlalchemy.orm import Session
 import crud
-from db import pillarbox
+from db import box
 from pillarbox import Received
 
-@pillarbox.consumer("dispatch", sources=["orders"]).on("order.placed")
+@box.consumer("dispatch", sources=["orders"]).on("order.placed")
 def ship(event: Received, session: Session):
     session.get(crud.Order, event.payload["id"]).shipped = True
 """,
@@ -58,9 +58,9 @@ def ship(event: Received, session: Session):
 from fastapi import FastAPI
 from sqlalchemy.orm import Session
 import crud, handlers
-from db import engine, pillarbox
+from db import engine, box
 
-app = FastAPI(lifespan=pillarbox.lifespan)
+app = FastAPI(lifespan=box.lifespan)
 
 @app.post("/orders")
 def place_order():
@@ -135,17 +135,17 @@ from services.waiting import wait_until
 
 reports = []
 sentry_sdk.get_client().transport.capture_envelope = lambda envelope: reports.append(envelope.get_event())
-pillarbox = Pillarbox(sqlite_engine("sqlite:///shop.db"), broker="database", run_relay=True, run_consumers=True)
-pillarbox.install()
-stock = pillarbox.consumer("stock", sources=["orders"], failures=FailurePolicy(retry=RetryPolicy(base=0.05)))
+box = Pillarbox(sqlite_engine("sqlite:///shop.db"), broker="database", run_relay=True, run_consumers=True)
+box.install()
+stock = box.consumer("stock", sources=["orders"], failures=FailurePolicy(retry=RetryPolicy(base=0.05)))
 
 @stock.on("order.placed")
 def reserve(event):
     return 1 / 0
 
-with pillarbox.database.begin() as connection:
-    pillarbox.add_all(connection, [Event({}, type="order.placed") for _ in range(10)], to="orders")
-with pillarbox.running():
+with box.database.begin() as connection:
+    box.add_all(connection, [Event({}, type="order.placed") for _ in range(10)], to="orders")
+with box.running():
     wait_until(lambda: stock.stats.retried >= 30)
 (report,) = filter(None, reports)
 (exception,) = report["exception"]["values"]

@@ -117,7 +117,7 @@ def test_orders_reach_the_stock_service_in_development_and_in_production(
     stock.until(lambda: reader.has_state(12, []))
     assert "denied" not in relay.err + stock.err
     for service in ("orders", "stock"):
-        status = reader.run(f"pillarbox --app {service}:pillarbox status")
+        status = reader.run(f"pillarbox --app {service}:box status")
         assert "stock on orders" in status
         assert "PB-" not in status
     assert reader.sql("SELECT free FROM stock.products") == [100, 100]

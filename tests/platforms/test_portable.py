@@ -57,7 +57,7 @@ def test_the_example_in_the_readme_runs_until_ctrl_c(monkeypatch: pytest.MonkeyP
     readme, log = (ROOT / "README.md").read_text(encoding="utf-8"), Path("run.log")
     (example,) = re.findall(r"<!-- file: shop.py -->\n```python\n(.*?)```", readme, re.S)
     Path("shop.py").write_text(example, encoding="utf-8")
-    monkeypatch.setenv("PILLARBOX_APP", "shop:pillarbox")
+    monkeypatch.setenv("PILLARBOX_APP", "shop:box")
     run(PILLARBOX, "init")
     run(sys.executable, "shop.py")
     with running_in_terminal(PILLARBOX, "run", log=log) as process:

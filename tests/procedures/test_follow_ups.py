@@ -28,7 +28,7 @@ class Chain:
         self.skipped_orders: set[int] = set()
         workload.inbox = workload.create_database().create_tables()
         workload.stock.add_follow_up = self._request_payment
-        vars(modules["checkout"])["pillarbox"] = Outbox()  # The request belongs in the outbox of `stock`.
+        vars(modules["checkout"])["box"] = Outbox()  # The request belongs in the outbox of `stock`.
         with modules["shop"].SessionLocal.begin() as session:
             session.add_all(modules["shop"].Order(id=order_id) for order_id in ORDER_IDS)
 

@@ -19,12 +19,12 @@ BINARY = "application/octet-stream"
 def main() -> None:
     """Run until killed."""
     engine, mqtt = settings.engine(), Mqtt(settings.named("outbox_bridge"), properties=False)
-    pillarbox = Pillarbox(engine, broker=settings.kafka(), routes={"reading": settings.named("readings")})
+    box = Pillarbox(engine, broker=settings.kafka(), routes={"reading": settings.named("readings")})
     while True:
         if messages := mqtt.receive(BATCH):
             events = [Event(message.payload, type="reading", content_type=BINARY) for message in messages]
             with engine.begin() as connection:
-                pillarbox.add_all(connection, events)
+                box.add_all(connection, events)
         if len(messages) < BATCH:
             time.sleep(LINGER_SECONDS)
 

@@ -52,10 +52,10 @@ def test_each_worker_runs_a_relay_and_releases_its_leases_at_shutdown(
     )
     if example == "fastapi":
         subprocess.run(python("shop"), check=True, timeout=60, **options)
-    subprocess.run(python("pillarbox --app shop:pillarbox init"), check=True, timeout=60, **options)
+    subprocess.run(python("pillarbox --app shop:box init"), check=True, timeout=60, **options)
     with (
         listening() as (socket, address),
-        process(python(f"{server}{socket} --workers {workers} shop:app"), pass_fds=[socket], **options) as serving,
+        process(python(f"{server}{socket} --workers {workers} shop:box"), pass_fds=[socket], **options) as serving,
         httpx.Client(timeout=90, trust_env=False, headers={"Connection": "close"}) as client,
     ):
         for _ in range(20):
@@ -64,7 +64,7 @@ def test_each_worker_runs_a_relay_and_releases_its_leases_at_shutdown(
             lambda: (count(postgres_url, "pillarbox_relay"), count(postgres_url, "pillarbox_receipt")) == (workers, 20),
             interval=0.1,
         )
-        with process(python("pillarbox --app shop:pillarbox consume search"), **options):
+        with process(python("pillarbox --app shop:box consume search"), **options):
             wait_until(lambda: count(postgres_url, "item WHERE indexed") == 20, interval=0.1)
         serving.terminate()
         serving.wait(60)

@@ -55,6 +55,6 @@ class Network(httpx.HTTPTransport):
 
 engine = create_engine(os.environ["SHOP_DATABASE"])
 SessionLocal = sessionmaker(engine)
-pillarbox = Pillarbox(SessionLocal, broker="database")
+box = Pillarbox(SessionLocal, broker="database")
 network = Network(verify=False)
 provider = httpx.Client(base_url=os.environ["SHOP_PROVIDER"], transport=network)

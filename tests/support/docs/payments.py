@@ -32,7 +32,7 @@ def import_payment_guide(
         monkeypatch.setitem(sys.modules, name, module)
         exec((folder / f"{name}.py").read_text(), vars(module))
     shop = modules["shop"]
-    shop.pillarbox.install()
+    shop.box.install()
     shop.Base.metadata.create_all(shop.engine)
     try:
         yield modules

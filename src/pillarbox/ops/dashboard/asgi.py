@@ -63,8 +63,8 @@ class Dashboard:
         >>> def login(request):
         ...     name = request.session.get("user")
         ...     return User(name, "operator") if name else None
-        >>> pillarbox = Pillarbox("sqlite:///shop.db", broker="database")
-        >>> dashboard = Dashboard(pillarbox, login=login, secret=secrets.token_hex())
+        >>> box = Pillarbox("sqlite:///shop.db", broker="database")
+        >>> dashboard = Dashboard(box, login=login, secret=secrets.token_hex())
         >>> app = Starlette()
         >>> app.mount("/outbox", dashboard)
     """

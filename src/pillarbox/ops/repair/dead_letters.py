@@ -110,7 +110,7 @@ class DeadLetters:
     The calls are thread-safe and blocking. In async code, use ``asyncio.to_thread``.
 
     Example:
-        dead_letters = pillarbox.dead_letters()
+        dead_letters = box.dead_letters()
         timed_out = dead_letters.list(consumer="stock", error="TimeoutError")
         dead_letters.replay(timed_out, by="ann", reason="the warehouse is reachable again")
     """

@@ -40,9 +40,9 @@ def running_as(program: str) -> Iterator[None]:
 def adapt_commands(text: str) -> str:
     """Add `PROGRAM` and `OPTIONS` to the commands in a hint, so that they work when pasted.
 
-    >>> with running_as("pillarbox --app shop:app"):
+    >>> with running_as("pillarbox --app shop:box"):
     ...     adapt_commands("Run `pillarbox status`.")
-    'Run `pillarbox --app shop:app status`.'
+    'Run `pillarbox --app shop:box status`.'
     """
     return _COMMAND.sub(lambda match: _adapt_command(*match.groups()), text)
 
