@@ -26,6 +26,11 @@ def after(connection: Connection, seconds: str) -> str:
     return dialect_of(connection).now_plus(seconds)
 
 
+def ago(connection: Connection, seconds: float) -> str:
+    """Return SQL for the time ``seconds`` ago. Unlike `after`, it can limit an index scan on PostgreSQL."""
+    return dialect_of(connection).as_index_bound(after(connection, f"{-seconds:.6f}"))
+
+
 def age(connection: Connection, timestamp: str) -> str:
     """Return SQL for the number of seconds since ``timestamp``, which is a SQL expression."""
     return dialect_of(connection).seconds_since(timestamp)

@@ -200,8 +200,14 @@ class GroupMember:
         values = [(part.next_offset, part.next_offset + count - 1, self.consumer, self.id, part.id) for part in parts]
         parameters = [*chain.from_iterable(values)]
         if others := changed - {part.id for part in parts}:
-            selects.append(f"{select} AND {self._database.dialect.id_in(others, 'o.partition_id')}")
-            parameters += 0, -1, self.consumer, self.id  # The range of messages is empty.
+            # This SELECT does not join the messages. For an empty range of offsets, MySQL would read all of them.
+            selects.append(
+                "SELECT o.next_offset, p.next_offset, p.id, NULL, NULL, NULL, NULL"
+                " FROM pillarbox_broker_offset o"
+                " JOIN pillarbox_broker_partition p ON p.id = o.partition_id"
+                f" WHERE o.consumer = ? AND o.owner = ? AND {self._database.dialect.id_in(others, 'o.partition_id')}"
+            )
+            parameters += self.consumer, self.id
         rows = self._database.query(" UNION ALL ".join(selects), *parameters)
         offsets = {(partition_id, committed, end) for committed, end, partition_id, *_ in rows}
         is_consistent = len(offsets) == len(parts) + len(others)

@@ -38,12 +38,20 @@ def prune(location: Location, keep: float, batch: int) -> Iterator[int]:
     """
     # Usually not even the oldest message of any partition has expired. One statement finds that out.
     with closing(BrokerDatabase(location, POOL_TIMEOUT, shared=True)) as database:
-        oldest_age = (
-            f"SELECT {database.dialect.seconds_since('published_at')} FROM pillarbox_broker_message m"
-            " WHERE m.partition_id = p.id AND m.message_offset >= p.first_offset ORDER BY m.message_offset LIMIT 1"
+        # The subquery names the whole primary key. With "ORDER BY ... LIMIT 1", MySQL would read the whole partition.
+        is_first_expired = (
+            f"SELECT {database.dialect.seconds_since('published_at')} >= ?"
+            " FROM pillarbox_broker_message m"
+            " WHERE m.partition_id = p.id AND m.message_offset = p.first_offset"
         )
-        sql = f"SELECT p.id, p.first_offset, {_FIRST_NEEDED_OFFSET} FROM pillarbox_broker_partition p"
-        partitions = database.query(f"{sql} WHERE ({oldest_age}) >= ?", keep, periodic=True)
+        # If the first message is missing, `_find_expired` checks the next ones.
+        sql = (
+            f"SELECT p.id, p.first_offset, {_FIRST_NEEDED_OFFSET}"
+            " FROM pillarbox_broker_partition p"
+            f" WHERE p.first_offset < p.next_offset AND COALESCE(({is_first_expired}), true)"
+        )
+        partitions = database.query(sql, keep, periodic=True)
+
     with closing(BrokerDatabase(location, _TIMEOUT)) as database:
         for partition_id, first, needed in partitions:
             while first < needed and (end := _find_expired(database, partition_id, needed, keep, first, batch)):

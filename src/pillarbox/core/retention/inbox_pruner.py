@@ -25,7 +25,7 @@ from pillarbox.core.retention.pruner import StepResult
 from pillarbox.core.retention.redelivery import has_older_messages
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.dialects import dialect_of
+from pillarbox.db.dialects import dialect_of, with_index
 from pillarbox.db.queries.audit_log import Action, delete_old_entries
 from pillarbox.db.schema import inbox_audit, inbox_erasure, inbox_event, inbox_parked, inbox_repair
 from pillarbox.effects.sql import count_expired_effects, delete_effects, delete_expired_effects
@@ -274,7 +274,9 @@ class InboxPruner:
 
 def delete_history(connection: Connection, keep: float, limit: int) -> int:
     """Delete one batch of the inbox's repairs or erasures, and return its size. Also shorten the audit log."""
-    replay, erasure, cutoff = inbox_repair.c, inbox_erasure.c, text(clock.after(connection, f"{-keep:.3f}"))
+    replay = inbox_repair.c
+    erasure = inbox_erasure.c
+    cutoff = text(clock.ago(connection, keep))
     is_parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id == replay.event_id).exists()
     # Without its repair, the inbox record of a discarded event would look like that of a handled event.
     record = inbox_event.c
@@ -282,7 +284,8 @@ def delete_history(connection: Connection, keep: float, limit: int) -> int:
     is_needed = is_parked | ((replay.action == "discard") & has_record)
     expiries = (replay.seq, (replay.acted_at < cutoff) & ~is_needed), (erasure.event_id, erasure.erased_at < cutoff)
     for key, is_expired in expiries:
-        if keys := connection.scalars(select(key).where(is_expired).limit(limit)).all():
+        expired = with_index(select(key).where(is_expired), key.table, f"{key.table.name}_time")
+        if keys := connection.scalars(expired.limit(limit)).all():
             connection.execute(delete(key.table).where(key.in_(keys)))
             return len(keys)
     delete_old_entries(connection, inbox_audit)

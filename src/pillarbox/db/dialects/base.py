@@ -65,7 +65,8 @@ class KeyIndex(NamedTuple):
 
     def in_values(self, keys: Keys) -> str:
         """Return a condition that matches these keys."""
-        return f"({', '.join(self.columns)}) IN ({values_list(keys)})"
+        # SQLite 3.40 scans the table for "(a, b) IN (VALUES ...)". With a SELECT around the list, it uses the index.
+        return f"({', '.join(self.columns)}) IN (SELECT * FROM ({values_list(keys)}) AS v)"
 
 
 def values_list(keys: Keys) -> str:
@@ -119,9 +120,9 @@ class Dialect(ABC):
 
     # Time
 
-    def now_as_index_bound(self) -> str:
-        """Return SQL for the current time that the server can use to limit an index scan."""
-        return self.now
+    def as_index_bound(self, time: str) -> str:
+        """Return the SQL from `now` or `now_plus` in a form that the server can use to limit an index scan."""
+        return time
 
     @abstractmethod
     def now_plus(self, seconds: str) -> str:

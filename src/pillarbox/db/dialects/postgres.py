@@ -35,9 +35,9 @@ class PostgresDialect(Dialect):
     error_aborts_transaction = True
     begin = "BEGIN ISOLATION LEVEL READ COMMITTED"
 
-    def now_as_index_bound(self) -> str:
+    def as_index_bound(self, time: str) -> str:
         # clock_timestamp() is volatile, so it cannot bound an index scan. A subquery can, because it runs only once.
-        return f"(SELECT {self.now})"
+        return f"(SELECT {time})"
 
     def now_plus(self, seconds: str) -> str:
         return f"{self.now} + ({seconds}) * interval '1 second'"

@@ -27,7 +27,7 @@ from pillarbox.events.ids import derived_id_prefix
 from pillarbox.events.message import CONTENT_TYPE, ORIGINAL_ID
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.ops.queries.holds import HeldKey
-from pillarbox.ops.queries.inbox import HOLD_CONSUMER
+from pillarbox.ops.queries.inbox import HOLD_CONSUMER, REPAIR_ORDER
 
 _parked: Final = inbox_parked.c
 _hold: Final = inbox_hold.c
@@ -208,7 +208,7 @@ def read_repairs(connection: Connection, consumer: str, event_id: str) -> list[R
     query = select(inbox_repair).where(_replay.event_id == event_id, _replay.consumer == consumer)
     return [
         RepairRecord(0, row.action, aware(row.acted_at), row.acted_by, row.reason, row.attempts, row.error)
-        for row in connection.execute(query.order_by(_replay.seq))
+        for row in connection.execute(query.order_by(REPAIR_ORDER))
     ]
 
 
@@ -216,7 +216,7 @@ def find_new_id(connection: Connection, consumer: str, event_id: str) -> str | N
     """Return the ID that the consumer has found in a message that it could not parse before its replay."""
     query = select(_replay.new_event_id).where(_replay.event_id == event_id, _replay.consumer == consumer)
     new_id: str | None = connection.scalar(
-        query.where(_replay.action == "rename").order_by(_replay.seq.desc()).limit(1)
+        query.where(_replay.action == "rename").order_by(REPAIR_ORDER.desc()).limit(1)
     )
     return new_id
 

@@ -18,7 +18,7 @@ from pillarbox.db import clock
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of, with_index
 from pillarbox.db.inspection import check_schema, has_table
-from pillarbox.db.schema import inbox_effect, inbox_event, inbox_hold, inbox_parked
+from pillarbox.db.schema import inbox_effect, inbox_event, inbox_hold, inbox_parked, inbox_repair
 from pillarbox.effects.sql import WILL_BE_RETRIED
 from pillarbox.events.ids import is_uuid
 from pillarbox.ops.queries.snapshot import EffectsInDoubt
@@ -30,6 +30,9 @@ MAX_CALL_DURATION: Final = timedelta(minutes=5)
 
 HOLD_CONSUMER: Final[ColumnElement[str]] = inbox_hold.c.consumer + func.substr(inbox_hold.c.claim, 1, 0)
 """Equals the hold's `consumer`, but makes the server scan the table. An index scan would read a page for each hold."""
+
+REPAIR_ORDER: Final[ColumnElement[int]] = inbox_repair.c.seq + 0
+"""Sorts one event's repairs. With the plain column, PostgreSQL would read all repairs through the primary key."""
 
 _SAMPLE_SIZE: Final = 1_000
 _record: Final = inbox_event.c

@@ -31,7 +31,7 @@ from pillarbox.db.dialects import POSTGRES, dialect_of, with_index
 from pillarbox.db.inspection import has_table
 from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_repair
 from pillarbox.ops.queries.consumer_health import ParkedFacts, ParkedGroup, is_running
-from pillarbox.ops.queries.inbox import read_latest_applied
+from pillarbox.ops.queries.inbox import REPAIR_ORDER, read_latest_applied
 
 PAGE_SIZE: Final = 1_000
 
@@ -210,7 +210,7 @@ def find_event(connection: Connection, event_id: str) -> tuple[list[ParkedRow], 
     """Return the event's row for each consumer that has parked it, and the operators' latest actions on it."""
     replay = inbox_repair.c
     query = select(*replay[ActionRow._fields]).where(replay.event_id == event_id)
-    rows = connection.execute(query.order_by(replay.seq.desc()).limit(_MAX_ACTIONS)).all()
+    rows = connection.execute(query.order_by(REPAIR_ORDER.desc()).limit(_MAX_ACTIONS)).all()
     actions = [ActionRow._make((*columns, aware(acted_at))) for *columns, acted_at in reversed(rows)]
     return _read_rows(connection, _parked.event_id == event_id), actions
 

@@ -55,7 +55,7 @@ def describe_unpruned_consumers(connection: Connection) -> list[str]:
     """
     if not has_table(connection, "pillarbox_inbox_event"):
         return []
-    since = clock.after(connection, str(-INBOX_RETENTION))
+    since = clock.ago(connection, INBOX_RETENTION)
     by_command = (
         f"SELECT 1 FROM pillarbox_inbox_audit WHERE action = 'prune' AND acted_at > {since} AND reason <> 'retention'"
     )
@@ -78,7 +78,7 @@ def describe_unpruned_consumers(connection: Connection) -> list[str]:
 
 def has_forced_prune(connection: Connection) -> bool:
     """Return whether inbox records were pruned with `--force` so recently that their events may be delivered again."""
-    since = clock.after(connection, str(-REDELIVERY_WINDOW))
+    since = clock.ago(connection, REDELIVERY_WINDOW)
     sql = f"SELECT 1 FROM pillarbox_inbox_audit WHERE action = 'prune' AND acted_at > {since} AND forced LIMIT 1"
     return bool(connection.scalar(text(sql)))
 
@@ -89,11 +89,16 @@ def oldest_prunable_age(connection: Connection) -> float | None:
     A pruner always keeps the newest event. It also keeps events that still have a row in `pillarbox_parked`, such as a
     dead letter or a pending retry.
     """
+    # Each state has its own lookup in the index (state, id). With "state IN (...)", MySQL and MariaDB ignore the ID,
+    # and read all rows of these states for each receipt.
+    is_not_parked = " AND ".join(
+        f"(SELECT COUNT(*) FROM pillarbox_parked p WHERE p.state = '{state}' AND p.id = r.id) = 0"
+        for state in ("DEAD", "DISCARDED", "HELD", "RETRY", "CANCELED")
+    )
     oldest_receipt = (
         f"SELECT MAX({clock.age(connection, 'sent_at')})"
         f" FROM (SELECT id, sent_at FROM pillarbox_receipt ORDER BY id LIMIT {SAMPLE_SIZE}) r"
-        " WHERE r.id < (SELECT MAX(id) FROM pillarbox_event) AND (SELECT COUNT(*) FROM pillarbox_parked p"
-        " WHERE p.state IN ('DEAD', 'DISCARDED', 'HELD', 'RETRY', 'CANCELED') AND p.id = r.id) = 0"
+        f" WHERE r.id < (SELECT MAX(id) FROM pillarbox_event) AND {is_not_parked}"
     )
     age = connection.scalar(text(oldest_receipt))
     return None if age is None else max(0.0, float(age))

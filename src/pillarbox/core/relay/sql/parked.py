@@ -189,7 +189,7 @@ def _due_rows_sql(dialect: Dialect, state: str, partition_nos: Sequence[int]) ->
     """Return the SQL after FROM for due rows ``p`` without a hold. The index scan stops at the current time."""
     return (
         f"pillarbox_parked p{dialect.force_index('pillarbox_parked_due')}{_join_holds(dialect)}"
-        f" WHERE p.state = '{state}' AND p.due_at <= {dialect.now_as_index_bound()}"
+        f" WHERE p.state = '{state}' AND p.due_at <= {dialect.as_index_bound(dialect.now)}"
         f" AND p.partition_no IN ({sql_list(partition_nos)}) AND h.key_hash IS NULL AND d.key_hash IS NULL"
     )
 
