@@ -1,7 +1,7 @@
 """Look up and search events, and read the history of a single event.
 
-`pillarbox_event` is indexed only by row ID and by event ID. A search therefore scans one window (a range of consecutive
-row IDs) at a time, so that the cost of a statement does not grow with the table.
+`pillarbox_event` is indexed only by row ID, event ID and key. A search examines one *window* of row IDs at a time, so
+that the cost of a statement does not grow with the table. A window is a range, or a list of one key's row IDs.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from pillarbox.events.destination import Destination
 T = TypeVar("T")
 
 FIRST_WINDOW_SIZE: Final = 5_000
+KEY_WINDOW_SIZE: Final = 200
 _MIN_WINDOW_SIZE: Final = 1_000
 _MAX_WINDOW_SIZE: Final = 50_000
 _SECONDS_PER_WINDOW: Final = 0.05
@@ -70,6 +71,7 @@ class EventFilter:
         since: The earliest time at which the event was added (timezone-aware, by the database's clock).
         until: The latest time at which the event was added.
         search_term: A value that equals the event's ordering key, type or aggregate ID.
+        except_key: Leave out the events with this ordering key.
     """
 
     event_id: str | None = None
@@ -81,6 +83,14 @@ class EventFilter:
     since: datetime | None = None
     until: datetime | None = None
     search_term: str | None = field(default=None, kw_only=True)
+    except_key: str | None = field(default=None, kw_only=True)
+
+    @property
+    def likely_key(self) -> str | None:
+        """The key whose events a search lists first. An event's key defaults to its aggregate ID."""
+        if self.key is not None:
+            return self.key
+        return self.aggregate_id or self.search_term
 
 
 def get_by_event_ids(connection: Connection, event_ids: Sequence[str]) -> list[EventRow]:
@@ -98,8 +108,26 @@ def get_by_row_ids(connection: Connection, row_ids: Sequence[int]) -> list[Event
     return [event for query in queries for event in _fetch_events(connection, query)]
 
 
+def read_row_ids_of_key(
+    connection: Connection, key: str, row_ids: range, limit: int, *, ascending: bool = False
+) -> list[int]:
+    """Return up to `limit` of the `row_ids` whose events have this key, newest first unless `ascending` is set."""
+    has_key = _event.event_key == key
+    sort_columns = [_event.id]
+    if connection.dialect.name == "postgresql":
+        # For a frequent key, PostgreSQL would scan the primary key, through all events of other keys. So ask for an
+        # order that only `pillarbox_event_key` has. With a single value, the planner would drop the key from the order.
+        # This form does not suit MariaDB, which then reads all events of the key.
+        has_key = _event.event_key.in_([key, key])
+        sort_columns = [_event.event_key, _event.id]
+
+    order = [column if ascending else column.desc() for column in sort_columns]
+    query = select(_event.id).where(has_key, in_range(_event.id, row_ids)).order_by(*order).limit(limit)
+    return list(connection.scalars(with_index(query, outbox_event, "pillarbox_event_key")))
+
+
 def search_window(
-    connection: Connection, criteria: EventFilter, window: range, limit: int, *, ascending: bool = False
+    connection: Connection, criteria: EventFilter, window: Sequence[int], limit: int, *, ascending: bool = False
 ) -> list[EventRow]:
     """Return up to `limit` matching events from a window of row IDs, newest first unless `ascending` is set."""
     exact_matches = (
@@ -112,24 +140,26 @@ def search_window(
     if criteria.search_term is not None:
         columns = (_event.event_key, _event.aggregate_id, _event.event_type)
         query = query.where(or_(*(column == criteria.search_term for column in columns)))
+    if criteria.except_key is not None:
+        query = query.where(_event.event_key.is_distinct_from(criteria.except_key))
     if criteria.since is not None:
         query = query.where(_event.recorded_at >= criteria.since.astimezone(UTC))
     if criteria.until is not None:
         query = query.where(_event.recorded_at <= criteria.until.astimezone(UTC))
     query = with_index(query, outbox_event).order_by(_event.id if ascending else _event.id.desc()).limit(limit)
     if criteria.error is None:
-        return _fetch_events(connection, query.where(in_range(_event.id, window)))
+        return _fetch_events(connection, query.where(_in_window(_event.id, window)))
     # Use two queries instead of a join. With a join, PostgreSQL would scan all events to avoid a sort.
     failed_ids = sorted(_find_row_ids_with_error(connection, criteria.error, window), reverse=not ascending)
     queries = (query.where(_event.id.in_(chunk)) for chunk in chunked(failed_ids, 500))
     return [*islice((event for chunk_query in queries for event in _fetch_events(connection, chunk_query)), limit)]
 
 
-def _find_row_ids_with_error(connection: Connection, substring: str, window: range) -> set[int]:
+def _find_row_ids_with_error(connection: Connection, substring: str, window: Sequence[int]) -> set[int]:
     """Search the current errors, and the earlier ones in `pillarbox_attempt` and `pillarbox_repair`."""
 
     def search(table: Table, index: str) -> Select[Any]:
-        conditions = in_range(table.c.id, window), table.c.error.contains(substring, autoescape=True)
+        conditions = _in_window(table.c.id, window), table.c.error.contains(substring, autoescape=True)
         return with_index(select(table.c.id).where(*conditions), table, index)
 
     query = union_all(
@@ -165,6 +195,10 @@ def in_list(column: ColumnElement[int], row_ids: Collection[int]) -> ColumnEleme
     Without the redundant BETWEEN, PostgreSQL may scan a whole index if the column is not the index's first column.
     """
     return column.in_(sorted(row_ids)) & column.between(min(row_ids, default=0), max(row_ids, default=0))
+
+
+def _in_window(column: ColumnElement[int], window: Sequence[int]) -> ColumnElement[bool]:
+    return in_range(column, window) if isinstance(window, range) else column.in_(window)
 
 
 # Scanning the table in windows
@@ -215,6 +249,26 @@ def scan_newest_first(
         return window.start, read_window(connection, window)
 
     return _scan(transactions, read_next, row_ids.stop, row_ids.start) if row_ids else iter(())
+
+
+def scan_key_newest_first(
+    transactions: Transactions, key: str, row_ids: range, read_window: Callable[[Connection, Sequence[int]], T]
+) -> Iterator[tuple[int, T]]:
+    """Call `read_window` on descending windows of the `row_ids` that have this key, each in its own transaction.
+
+    Yields:
+        The row ID that the scan has reached, which is `row_ids.start` at the end, and the result of `read_window`.
+    """
+
+    def read_next(connection: Connection, remaining: range) -> tuple[int, T]:
+        window = read_row_ids_of_key(connection, key, remaining, KEY_WINDOW_SIZE)
+        reached_id = window[-1] if len(window) == KEY_WINDOW_SIZE else remaining.start
+        return reached_id, read_window(connection, window)
+
+    while row_ids:
+        reached_id, result = transactions.read(partial(read_next, remaining=row_ids))
+        yield reached_id, result
+        row_ids = range(row_ids.start, reached_id)
 
 
 def scan_oldest_first(

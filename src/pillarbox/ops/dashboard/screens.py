@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -14,11 +13,11 @@ from pillarbox.db.queries.events import EventFilter
 from pillarbox.errors import InvalidEventIdError
 from pillarbox.ops.dashboard import audit, holds, overview, previews
 from pillarbox.ops.dashboard.cache import SHORT_WAIT_SECONDS, CachedQuery, QueryResult
-from pillarbox.ops.dashboard.http import BAD_REQUEST, NOT_FOUND, Fields, HttpError
+from pillarbox.ops.dashboard.http import NOT_FOUND, Fields, HttpError
 from pillarbox.ops.dashboard.pipeline import build_pipeline
 from pillarbox.ops.dashboard.sources import Sources
 from pillarbox.ops.queries import failure_groups
-from pillarbox.ops.search.find import parse_event_id
+from pillarbox.ops.search.find import Position, parse_event_id
 from pillarbox.ops.status import coverage
 from pillarbox.ops.status.diagnose import runbooks
 from pillarbox.ops.status.diagnose.database import count_rewound_minutes, diagnose_database_error
@@ -44,8 +43,7 @@ def now(sources: Sources, query: Fields) -> Context:
 
 
 def events(sources: Sources, query: Fields) -> Context:
-    if not re.fullmatch("[0-9]{0,18}", query["before"]):
-        raise HttpError(400, BAD_REQUEST)
+    before = Position.parse(query["before"]) if query["before"] else None
     criteria = EventFilter(
         search_term=query["q"].strip() or None,
         key=query.get("key"),
@@ -54,7 +52,7 @@ def events(sources: Sources, query: Fields) -> Context:
         since=_parse_time(query["since"]),
         until=_parse_time(query["until"]),
     )
-    result = sources.find(criteria, int(query["before"]) if query["before"] else None).result()
+    result = sources.find(criteria, before).result()
     # Without criteria, the screen refreshes itself. It must not scan the parked events each time.
     inboxes = () if query["before"] or criteria == EventFilter() else sources.systems.inboxes
     deliveries = result.value.deliveries if result.value else ()

@@ -23,7 +23,7 @@ from pillarbox.ops.dashboard.options import DashboardOptions
 from pillarbox.ops.queries.consumer_states import read_consumer_states
 from pillarbox.ops.queries.failure_groups import ConsumerMatches, search_consumers
 from pillarbox.ops.queries.systems import InboxAccess, Systems
-from pillarbox.ops.search.find import SearchResult, find
+from pillarbox.ops.search.find import Position, SearchResult, find
 from pillarbox.ops.search.reconcile import Report, Scope, reconcile
 from pillarbox.ops.search.trace import Trace, trace
 from pillarbox.ops.search.wiring import open_systems
@@ -127,7 +127,7 @@ class Sources:
 
         return self._panels.get(("ghosts", detected_at), run, cache_seconds=4 * _RECONCILE_TIMEOUT)
 
-    def find(self, criteria: EventFilter, before: int | None) -> CachedQuery[SearchResult]:
+    def find(self, criteria: EventFilter, before: Position | None) -> CachedQuery[SearchResult]:
         timeout = 0.1 if before is None else 1.5  # a user who asks for older events is willing to wait longer
         search = partial(find, self.transactions, criteria, limit=30, before=before, timeout=timeout)
         return self._searches.get((criteria, before), search)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
@@ -16,7 +17,7 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.db.queries import events
 from pillarbox.db.queries.deliveries import DeliveryState, add_consumer_states, read_deliveries
-from pillarbox.db.queries.events import EventFilter
+from pillarbox.db.queries.events import EventFilter, EventRow
 from pillarbox.errors import ConfigError, DatabaseError, InvalidEventIdError
 from pillarbox.ops.queries.consumer_states import read_consumer_states
 from pillarbox.ops.queries.failure_groups import FailureSummary, search_consumers
@@ -24,6 +25,29 @@ from pillarbox.ops.queries.failures import Failures
 
 TimeOrAge = datetime | timedelta
 """A timezone-aware time, or a duration before the database's current time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """Where a search continues: below `row_id`, among the events of the key or else among all other events."""
+
+    row_id: int
+    in_key: bool = False
+
+    def __str__(self) -> str:
+        return f"key-{self.row_id}" if self.in_key else str(self.row_id)
+
+    @classmethod
+    def parse(cls, text: str) -> Position:
+        """Convert the result of `str` back. Raises ConfigError (PB-001) for any other text.
+
+        >>> Position.parse("key-42")
+        Position(row_id=42, in_key=True)
+        """
+        number = text.removeprefix("key-")
+        if not re.fullmatch("[0-9]{1,18}", number):
+            raise ConfigError(f"Cannot continue a search at {text[:80]!r}.", fix="Copy the previous search's position.")
+        return cls(int(number), in_key=number != text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,14 +59,16 @@ class SearchResult:
         next: The `before` argument that continues the search, or None if the search is complete.
         error: The database's error, if it interrupted the search.
         failures: The matching events that have failed in consumers. `more_failures` is True if there are older ones.
+        completed_key: The key whose events have all been searched, even if the search for other events is incomplete.
     """
 
     deliveries: tuple[DeliveryState, ...] = ()
     searched_back_to: datetime | None = None
-    next: int | None = None
+    next: Position | None = None
     error: str | None = None
     failures: tuple[FailureSummary, ...] = ()
     more_failures: bool = False
+    completed_key: str | None = None
 
 
 def parse_event_id(text: str) -> str:
@@ -67,13 +93,14 @@ def find(
     criteria: EventFilter,
     *,
     limit: int = 50,
-    before: int | None = None,
+    before: Position | None = None,
     timeout: float = 0.1,
 ) -> SearchResult:
-    """Return up to `limit` matching events with row IDs below `before`.
+    """Return up to `limit` matching events, from the start or from the position `before`.
 
-    The search reads the table in windows (ranges of row IDs). It always reads the first window, and does not start
-    another after `timeout` seconds.
+    The search has two steps, and each lists its newest events first. It looks up `criteria.likely_key` in the index.
+    Unless the criteria require that key, it then scans the table for matches with other keys. A step always reads
+    its first window of row IDs, and does not start another after `timeout` seconds.
 
     Raises:
         InvalidEventIdError: The event ID is not a UUID (PB-077).
@@ -83,30 +110,77 @@ def find(
     _check_storable(criteria)
     if transactions.read(is_inbox_only):
         return SearchResult()
-    deadline = time.monotonic() + timeout
-    candidates = transactions.read(partial(_find_candidate_row_ids, criteria=criteria))
-    row_ids = range(candidates.start, candidates.stop if before is None else min(candidates.stop, before))
-    result, remaining = SearchResult(), limit
 
-    def search(connection: Connection, window: range) -> tuple[int, SearchResult]:
-        """Return the number of matches in this window, and the result so far with those matches added."""
-        matches = events.search_window(connection, criteria, window, remaining)
-        lowest_searched_id = matches[-1].id if len(matches) == remaining else window.start
-        oldest = events.read_first_event_from(connection, lowest_searched_id)  # (row ID, time added), or None
-        deliveries = (*result.deliveries, *read_deliveries(connection, matches))
-        next_id = lowest_searched_id if lowest_searched_id > row_ids.start else None
-        return len(matches), SearchResult(deliveries, oldest[1] if oldest else None, next_id)
-
+    search = _Search(transactions, limit, deadline=time.monotonic() + timeout)
     try:
-        for _, (count, extended_result) in events.scan_newest_first(transactions, row_ids, search):
-            result, remaining = extended_result, remaining - count
-            if not remaining or time.monotonic() > deadline:
-                break
+        search.run(criteria, before)
     except DatabaseError as error:
-        if result.next is None:  # No window has been read, so there is no partial result to return.
+        if search.result.next is None:  # No window has been read, so there is no partial result to return.
             raise
-        return replace(result, error=error.message)
-    return result
+        return replace(search.result, error=error.message)
+    return search.result
+
+
+class _Search:
+    """One call of `find`. It updates `result` after each window, so an error does not lose the earlier matches."""
+
+    def __init__(self, transactions: Transactions, limit: int, deadline: float) -> None:
+        self.result = SearchResult()
+        self._transactions = transactions
+        self._remaining = limit
+        self._deadline = deadline
+
+    def run(self, criteria: EventFilter, before: Position | None) -> None:
+        candidates = self._transactions.read(partial(_find_candidate_row_ids, criteria=criteria))
+        row_ids = candidates if before is None else range(candidates.start, min(candidates.stop, before.row_id))
+        key = criteria.likely_key
+
+        starts_in_key = before is None or before.in_key or criteria.key is not None
+        if key is not None and starts_in_key and candidates:
+            self._scan(replace(criteria, key=key), row_ids)
+            if self.result.next is not None or criteria.key is not None:
+                return
+
+            # The events with other keys can be newer than those that were just listed.
+            row_ids = candidates
+            self.result = SearchResult(self.result.deliveries, next=Position(row_ids.stop), completed_key=key)
+
+        if self._remaining:
+            self._scan(replace(criteria, except_key=key), row_ids)
+
+    def _scan(self, criteria: EventFilter, row_ids: range) -> None:
+        """Add matches to the result, until the limit, the deadline or the start of `row_ids` is reached."""
+
+        def read_window(connection: Connection, window: Sequence[int]) -> tuple[list[EventRow], list[DeliveryState]]:
+            matches = events.search_window(connection, criteria, window, self._remaining)
+            return matches, read_deliveries(connection, matches)
+
+        if criteria.key is None:
+            windows = events.scan_newest_first(self._transactions, row_ids, read_window)
+        else:
+            windows = events.scan_key_newest_first(self._transactions, criteria.key, row_ids, read_window)
+
+        for window_start, (matches, deliveries) in windows:
+            self._remaining -= len(matches)
+            reached_id = window_start if self._remaining else matches[-1].id
+            position = Position(reached_id, in_key=criteria.key is not None)
+            self.result = replace(
+                self.result,
+                deliveries=(*self.result.deliveries, *deliveries),
+                searched_back_to=self._read_time_of(reached_id),
+                next=position if reached_id > row_ids.start else None,
+            )
+
+            if not self._remaining or time.monotonic() > self._deadline:
+                return
+
+    def _read_time_of(self, row_id: int) -> datetime | None:
+        found = self._transactions.read(partial(events.read_first_event_from, row_id=row_id))
+        if found is None:
+            return None
+
+        _, recorded_at = found
+        return recorded_at
 
 
 def find_everywhere(
@@ -115,7 +189,7 @@ def find_everywhere(
     criteria: EventFilter,
     *,
     limit: int,
-    before: int | None,
+    before: Position | None,
     timeout: float,
 ) -> SearchResult:
     """Like `find`, and also return up to `limit` failures of each consumer. A continued search omits those.

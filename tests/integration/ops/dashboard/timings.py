@@ -24,7 +24,7 @@ def timed(site: Site, link: str) -> tuple[float, str]:
     started_at = time.perf_counter()
     html = site.handle(Request("GET", path, query, {}, User("ann", "operator"))).body.decode()
     seconds = time.perf_counter() - started_at
-    assert 'class="fresh"' in html or "Searched back" in html, html
+    assert 'class="fresh"' in html or "Searched " in html, html
     assert "card unavailable" not in html, html
     site.sources.status().result()  # let the query finish, so that it does not affect the next measurement
     return 1000 * seconds, html

@@ -76,7 +76,7 @@ def test_each_filter_finds_its_events_newest_first(outbox: SqlOutbox, transactio
 def test_search_reports_how_far_it_got_and_can_be_continued(
     outbox: SqlOutbox, transactions: Transactions, monkeypatch: pytest.MonkeyPatch, limit: int
 ) -> None:
-    monkeypatch.setattr(events, "FIRST_WINDOW_SIZE", 4)
+    monkeypatch.setattr(events, "KEY_WINDOW_SIZE", 2)
     ids = outbox.add([event(key=str(n % 2)) for n in range(12)])
     pages = [find(transactions, EventFilter(key="0"), limit=limit, timeout=0)]
     while pages[-1].next is not None:

@@ -21,7 +21,7 @@ from pillarbox.db import clock, modes
 from pillarbox.db.inspection import check_installation
 from pillarbox.db.queries import events
 from pillarbox.db.queries.deliveries import ConsumerState, DeliveryState, add_consumer_states, read_deliveries
-from pillarbox.db.queries.events import EventFilter, EventRow
+from pillarbox.db.queries.events import EventRow
 from pillarbox.db.queries.outbox_state import read_mode
 from pillarbox.ops.queries import inbox, parked_health
 from pillarbox.ops.queries.consumer_health import group_by_source
@@ -37,8 +37,6 @@ from pillarbox.ops.queries.systems import (
 )
 from pillarbox.support.text.i18n import gettext
 
-NEIGHBOR_SEARCH_ROWS: Final = 20_000
-"""The search for events with the same key covers this many rows before and after the traced event."""
 _MAX_NEIGHBORS: Final = 3
 
 Presence = Literal["there", "expired", "missing"]
@@ -143,17 +141,24 @@ def _read_outbox(connection: Connection, name: str, event_id: str) -> TraceFacts
         deliveries=tuple(deliveries),
         attempts=tuple(events.read_attempts(connection, event.id)),
         repairs=tuple(events.read_repairs(connection, event.id)),
-        neighbors=() if event.key is None else tuple(read_deliveries(connection, _with_neighbors(connection, event))),
+        neighbors=tuple(read_deliveries(connection, _with_neighbors(connection, event))),
         by_debezium=read_mode(connection) == modes.DEBEZIUM,
     )
     return TraceFacts(event_id, record)
 
 
 def _with_neighbors(connection: Connection, event: EventRow) -> list[EventRow]:
-    search = partial(events.search_window, connection, EventFilter(key=event.key), limit=_MAX_NEIGHBORS)
-    before = search(range(event.id - NEIGHBOR_SEARCH_ROWS, event.id))
-    after = search(range(event.id + 1, event.id + NEIGHBOR_SEARCH_ROWS + 1), ascending=True)
-    return [*reversed(before), event, *after]
+    """Return the event and the nearest events with its key, oldest first. Without a key, return nothing."""
+    if event.key is None:
+        return []
+
+    row_ids = events.row_ids_between(connection, since=None)
+    read_nearest = partial(events.read_row_ids_of_key, connection, event.key, limit=_MAX_NEIGHBORS)
+    before = read_nearest(range(row_ids.start, event.id))
+    after = read_nearest(range(event.id + 1, row_ids.stop), ascending=True)
+
+    neighbors = events.get_by_row_ids(connection, [*before, *after])
+    return sorted([event, *neighbors], key=lambda row: row.id)
 
 
 def _check_broker(

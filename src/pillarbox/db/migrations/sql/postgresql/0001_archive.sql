@@ -7,7 +7,7 @@ CREATE TABLE IF NOT EXISTS pillarbox_archive (
     schema_version INTEGER NOT NULL,
     aggregate_type VARCHAR(255),
     aggregate_id VARCHAR(255),
-    event_key VARCHAR(255),
+    event_key VARCHAR(255) COLLATE "C",
     destination VARCHAR(255) NOT NULL,
     routing_key VARCHAR(255),
     more_destinations TEXT,
