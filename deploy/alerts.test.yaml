@@ -139,6 +139,18 @@ tests:
       - expr: *rang
         eval_time: 30m
         exp_samples: [{labels: '{alertname="OutboxConsumerBehind"}', value: 1}]
+  - name: a pause fires an alert only when it has become critical
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-paused"}', values: 1x100 2x20}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 24m
+        exp_samples: []
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxConsumerStillPaused"}', value: 1}]
   - name: a handler is stuck
     interval: 15s
     input_series:

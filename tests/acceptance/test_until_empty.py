@@ -3,7 +3,9 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from sqlalchemy import NullPool, create_engine
 
+from pillarbox.core.inbox import pauses
 from pillarbox_lab.ports import free_port
 from tests.support.cli.pipeline import PAIRS, Pipeline
 from tests.support.cli.processes import Cli, Inline
@@ -62,6 +64,25 @@ def test_run_ends_although_the_retries_of_failing_events_are_always_due(cli: Cli
     for attempts, command in enumerate(("run", "consume"), start=1):
         assert cli.run(command, "stock", "--until-empty", env=ENV | {"FAULT": "1 / 0"}).code == 0
         assert shop.rows("SELECT state, attempts FROM pillarbox_inbox_parked") == [("RETRY", attempts)] * 3
+
+
+@pytest.mark.parametrize("waiting", [0, pytest.param(3, marks=pytest.mark.long)])
+def test_a_paused_consumer_is_not_empty_but_the_others_finish(
+    cli: Cli, inline: Inline, shop: Shop, waiting: int
+) -> None:
+    shop.add_events(waiting)
+    shop.add_events(2, event_type="stock.reserved", to="mails")
+    with create_engine(shop.database, poolclass=NullPool).begin() as connection:
+        pauses.begin(connection, "stock", by="ann", reason="maintenance")
+
+    result = cli.run("run", "--until-empty", "--scheduled-every", "86400", "--json", env=ENV)
+
+    assert result.assert_stderr("an operator has paused stock").code == 4
+    assert [consumer["applied"] for consumer in result.json["consumers"]] == [0, 2]
+
+    shop.execute("UPDATE pillarbox_inbox_consumer SET seen_at = datetime('now', '-1 hour')")
+    findings = inline.run("status", "--json", env=shop.env).json["findings"]
+    assert [finding["cause"] for finding in findings] == ["consumer-paused"]
 
 
 def test_a_new_dead_letter_gives_exit_code_1(cli: Cli, shop: Shop) -> None:

@@ -251,16 +251,18 @@ def test_a_period_is_processed_again_in_order(workload: Workload) -> None:
     first_bad = f"SELECT MIN(applied_at) FROM pillarbox_inbox_event WHERE applied_at > '{last_good_time}'"
 
     page = Page("reprocess", workload, NAME=stock.name, TIME=str(workload.inbox.execute(first_bad)[0][0]))
-    page.says("Replay or discard the consumer's dead letters. When it has no waiting events, stop it")
+    page.says("Replay or discard the consumer's dead letters. When it has no waiting events, stop the relays")
     workload.fix_handler_and_replay()
     with workload.running(stock):
         workload.wait_for_status(lambda status: not workload.list_parked(stock))
-    workload.add_round()
-    page.says("Undo the handler's writes")
-    workload.inbox.execute(f"DELETE FROM ledger WHERE id > {last_good_row}")
-    page.says("On PostgreSQL, end it with `+00`")  # The driver's timestamp has its offset.
-    page.execute_all("DELETE")
-    page.reconcile_and_requeue()
+        page.run("pause", *workload.inbox_option)
+        workload.add_round()
+        page.says("Undo the handler's writes")
+        workload.inbox.execute(f"DELETE FROM ledger WHERE id > {last_good_row}")
+        page.says("On PostgreSQL, end it with `+00`")  # The driver's timestamp has its offset.
+        page.execute_all("DELETE")
+        page.reconcile_and_requeue()
+    page.run("resume", *workload.inbox_option)
 
     workload.finish()
     workload.assert_applied_once_in_order()

@@ -23,13 +23,13 @@ class ExitCode(IntEnum):
     CONFIG = 3
     """A setting, URL, driver or consumer name is invalid. Retrying will not help."""
     UNAVAILABLE = 4
-    """A database or broker is unavailable, a port is in use, or another `init` or `prune` is running. Retry later."""
+    """A server is unavailable, a port is in use, a consumer is paused, or `init` or `prune` is running. Retry later."""
     TABLES = 5
     """The tables are missing or have a different version. Run `pillarbox init`."""
     REFUSED = 6
     """Authentication failed, or the user lacks a privilege."""
     WARNED = 7
-    """`doctor` or `debezium check` reported only warnings, or `trace` or `reconcile` could not verify the events."""
+    """`doctor` or `debezium check` only warned, or `trace`, `reconcile` or `pause` could not verify its result."""
     INTERRUPTED = 130
     """The command was interrupted with Ctrl-C."""
 

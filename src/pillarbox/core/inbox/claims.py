@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.core.inbox import parking
+from pillarbox.core.inbox import parking, pauses
 from pillarbox.core.inbox.deduplication_sql import find_applied, insert_records
 from pillarbox.core.inbox.parking import Failure, Hold, Schedule
 from pillarbox.db.dialects import dialect_of
@@ -344,8 +344,14 @@ def _has_not_failed_since(connection: Connection) -> str:
     return f"({has_failed}) IS NOT TRUE"
 
 
-def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, Sequence[str]]]) -> list[bool]:
-    """Return for each consumer, given with its sources, whether it has a hold that is not behind a dead letter."""
+def find_holds_and_pauses(
+    connection: Connection, consumers: Sequence[tuple[str, Sequence[str]]]
+) -> tuple[list[bool], bool]:
+    """Check several consumers, each given with its sources. Idle processes repeat this, so it is one statement.
+
+    Returns:
+        For each consumer, whether it has a hold that is not behind a dead letter. Then whether any of them is paused.
+    """
     select = f"SELECT 1 FROM pillarbox_inbox_hold{dialect_of(connection).force_index('pillarbox_inbox_hold_due')}"
     columns = ", ".join(
         f"EXISTS ({select} WHERE consumer = ? AND is_retry IN (false, true) AND due_at IS NOT NULL"
@@ -353,7 +359,12 @@ def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, 
         for _, sources in consumers
     )
     parameters = [value for name, sources in consumers for value in (name, *sources)]
-    return [*map(bool, execute(connection, f"SELECT {columns}", *parameters).one())]
+
+    pause_keys = [pauses.derive_key(name) for name, _ in consumers]
+    pause_column = f"EXISTS (SELECT 1 FROM pillarbox_inbox_audit WHERE action_id IN ({placeholders(pause_keys)}))"
+
+    *has_holds, is_any_paused = execute(connection, f"SELECT {columns}, {pause_column}", *parameters, *pause_keys).one()
+    return [*map(bool, has_holds)], bool(is_any_paused)
 
 
 def _to_event(row: Sequence[Any]) -> ParkedEvent:

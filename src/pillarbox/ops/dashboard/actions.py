@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.core.inbox import pauses
 from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.queries.deliveries import read_deliveries
@@ -28,6 +29,7 @@ from pillarbox.ops.dashboard import previews
 from pillarbox.ops.dashboard.http import NOT_FOUND, Fields, HttpError
 from pillarbox.ops.dashboard.sources import Sources
 from pillarbox.ops.queries.failure_groups import EXAMPLES_PER_GROUP
+from pillarbox.ops.queries.paused_consumers import COSTLY_LIMITS
 from pillarbox.ops.queries.systems import InboxAccess
 from pillarbox.ops.repair import actions, effects, requeue, scheduled
 from pillarbox.ops.repair.actions import ConsumerSnapshot, FailureSnapshot, RelayFailureSnapshot
@@ -235,6 +237,49 @@ def _get_inbox(sources: Sources, name: str) -> InboxAccess:
     raise HttpError(404, NOT_FOUND)
 
 
+def _preview_pause(sources: Sources, query: Fields) -> Preview:
+    name = query["consumer"]
+    facts = sources.monitor.status().facts
+    beats = [beat for consumer in facts.consumers if consumer.name == name for beat in consumer.heartbeats]
+    if not beats or name in facts.fully_paused:
+        return _NOTHING_TO_DO
+
+    databases = sorted({beat.database for beat in beats})
+    return Preview(name, count=1, data=[name, databases], context={"databases": databases, "limits": COSTLY_LIMITS})
+
+
+def _pause(sources: Sources, submission: Submission) -> ActionResult:
+    name, databases = submission.data
+    begin_pause = partial(pauses.begin, consumer=name, by=submission.by, reason=submission.reason)
+    for database in databases:
+        _get_inbox(sources, database).transactions.write(begin_pause)
+    return ActionResult(1)
+
+
+def _preview_resume(sources: Sources, query: Fields) -> Preview:
+    name = query["consumer"]
+    paused = sources.monitor.status().facts.paused.get(name)
+    if paused is None:
+        return _NOTHING_TO_DO
+
+    pause_ids = {database: pause.id for database, pause in paused.by_database.items()}
+    context = {"pause": paused.oldest, "databases": sorted(pause_ids), "limits": COSTLY_LIMITS}
+    return Preview(name, count=1, data=[name, pause_ids], context=context)
+
+
+def _resume(sources: Sources, submission: Submission) -> ActionResult:
+    name, pause_ids = submission.data
+
+    def end_unless_replaced(connection: Connection) -> bool:
+        pause = pauses.read_open(connection).get(name)
+        if pause is None or pause.id not in pause_ids.values():
+            return False
+        return pauses.end(connection, name, by=submission.by, reason=submission.reason)
+
+    ended = [_get_inbox(sources, database).transactions.write(end_unless_replaced) for database in pause_ids]
+    return ActionResult(int(any(ended)))
+
+
 def _preview_effect(sources: Sources, query: Fields) -> Preview:
     """Preview an in-doubt effect: an external action, such as a handler's API call, that may or may not have run."""
     inbox = _get_inbox(sources, query["inbox"])
@@ -274,5 +319,7 @@ ACTIONS: Final = {
     ),
     "release": Action("waiting", _FAILURE_FIELDS, _preview_failures, partial(_change_failures, "release")),
     "cancel": Action("waiting", ("id",), _preview_scheduled, _cancel),
+    "pause": Action("consumers", ("consumer",), _preview_pause, _pause),
+    "resume": Action("consumers", ("consumer",), _preview_resume, _resume),
     "resolve": Action("consumers", ("effect",), _preview_effect, _resolve),
 }

@@ -17,7 +17,7 @@ _CAUSES_BY_STAGE: Final = {
         *("broker-unavailable", "broker-changed", "destination-missing", "destination-rejects", "too-few-replicas"),
         *("destination-unconsumed", "queue-discards", "queue-unordered"),
     },
-    "consumers": {"consumer-down", "consumer-shared", "consumer-behind", "consumer-missed-events"},
+    "consumers": {"consumer-down", "consumer-shared", "consumer-behind", "consumer-missed-events", "consumer-paused"},
     "handlers": {
         *("handler-stuck", "effects-in-doubt", "consumer-failing", "consumer-retries"),
         *("consumer-dead-letters", "consumer-held-keys", "consumer-parked-limit", "consumer-drops-events"),
@@ -27,6 +27,7 @@ _STAGE_BY_CAUSE: Final = {cause: stage for stage, causes in _CAUSES_BY_STAGE.ite
 _CAUSES_THAT_LEAVE_EVENTS_IN_BROKER: Final = {
     "consumer-down",
     "consumer-behind",
+    "consumer-paused",
     "handler-stuck",
     "destination-unconsumed",
 }

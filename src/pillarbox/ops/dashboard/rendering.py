@@ -36,7 +36,7 @@ _CONTENT_TYPES: Final = {
 }
 _TRACEPARENT: Final = re.compile(r'"traceparent": ?"[0-9a-f]{2}-([0-9a-f]{32})-')
 # Maps a screen to the other screen whose template it uses.
-_SHARED_TEMPLATES: Final = {"close": "ack", "discard": "replay", "release": "replay"}
+_SHARED_TEMPLATES: Final = {"close": "ack", "discard": "replay", "release": "replay", "resume": "pause"}
 
 
 def render(screen: str, language: str, /, **context: Any) -> str:

@@ -79,7 +79,7 @@ SUBSCRIPTION_GAUGES: Final[Mapping[str, str]] = {
     "instances": "Running processes of a consumer, according to their heartbeats or else to the broker",
     "lag_events": "The consumer's waiting events: those that are pending, retrying or held",
     "lag_seconds": "How long the oldest of those events has waited at least",
-    "ready_events": "The part of the lag that waits only for a worker, and not for a retry or a replay",
+    "ready_events": "The part of the lag that waits only for a worker, and not for a retry, a replay or `resume`",
     "retrying_events": "Events that have failed in the consumer, and wait for their next attempt",
     "held_events": "Events that wait in the consumer behind a failed event of their key",
     "dead_letters": "Dead letters in the consumer's database",
@@ -298,14 +298,15 @@ def _subscription_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Me
             "instances": consumer.instances,
             "lag_events": consumer.waiting,
             "lag_seconds": consumer.lag,
-            "ready_events": consumer.ready,
+            "ready_events": 0 if consumer.name in reading.backlog.paused else consumer.ready,
             "retrying_events": consumer.counts.retrying,
             "held_events": consumer.counts.held,
             "dead_letters": consumer.counts.dead_letters,
             "handling_seconds": consumer.handling_seconds,
         }
         for outbox, reading in readings.items()
-        for consumer in (reading.backlog.consumers if reading.backlog else ())
+        if reading.backlog
+        for consumer in reading.backlog.consumers
     }
     for name, help_text in SUBSCRIPTION_GAUGES.items():
         samples = [(labels, value) for labels, values in gauges.items() if (value := values[name]) is not None]

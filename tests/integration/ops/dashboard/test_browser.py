@@ -30,6 +30,7 @@ NAVIGATION = {
     **{name: ("waiting", name) for name in ("release",)},
     **{name: ("now", name) for name in ("ack", "requeue")},
     "resolve": ("consumers", "resolve"),
+    "pause": ("consumers", "pause"),
     "runbook": ("runbook?name=crash-loop",),
     "nothing": ("replay?to=nowhere",),
     "refused": ("nowhere",),
@@ -158,7 +159,7 @@ def test_each_action_is_done_with_and_without_javascript(
         "release": "Released",
         "replay": "confirmed it",
     }
-    banners |= {"discard": "Discarded 2", "resolve": "Resolved"}
+    banners |= {"discard": "Discarded 2", "resolve": "Resolved", "pause": "Requested a pause"}
     with dashboard.relay().running(), dashboard.consumer().start(60):
         for name, text in banners.items():
             page.goto(dashboard_url + NAVIGATION[name][0])

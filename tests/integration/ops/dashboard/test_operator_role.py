@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from pillarbox.core.inbox import heartbeats
 from tests.support.cli.processes import Inline
 from tests.support.cli.shop import Shop, parked_event
 from tests.support.ops.dashboard import SCREENS, DashboardHarness
@@ -50,3 +51,7 @@ def test_an_operator_can_use_the_dashboard_and_repair_events(
             assert page.status == 200
             assert not re.search("(permission|command) denied", page.text)
         dashboard.open("failures").click("Replay…").send().go("log").assert_text("it is fixed")
+
+        with doctor.engine.begin() as connection:
+            heartbeats.write(connection, "stock", "host-1", heartbeats.Report(sources=["orders"]))
+        dashboard.open("consumers").click("Pause…").send().click("Resume…").send().assert_text("Ended a pause")
