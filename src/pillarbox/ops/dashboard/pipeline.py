@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from pillarbox.ops.dashboard.overview import measure_handled
-from pillarbox.ops.queries.snapshot import LATE_SECONDS
+from pillarbox.ops.queries.snapshot import LATE_SECONDS, Facts
 from pillarbox.ops.status.monitor import Status
 from pillarbox.support.text.i18n import gettext, ngettext
 
@@ -40,7 +41,7 @@ class Stage:
     Attributes:
         value: The stage's main number with its unit, or None if the stage is not visible.
         severity: The severity of the stage's worst finding, or an empty string.
-        is_waiting: True if events are waiting here for longer than they should.
+        is_waiting: True if events are waiting here for longer than they should. `value` is then their number.
     """
 
     label: str
@@ -64,7 +65,7 @@ def build_pipeline(status: Status) -> list[Stage]:
     lags = [consumer.in_broker for consumer in facts.consumers if consumer.in_broker is not None]
     lags += [finding.events or 0 for finding in findings if finding.cause == "destination-unconsumed"]
     instances = [consumer.instances for consumer in by_name.values() if consumer.instances is not None]
-    has_heartbeats = any(consumer.heartbeats for consumer in facts.consumers)
+    is_unread = any(finding.events and finding.cause in _CAUSES_THAT_LEAVE_EVENTS_IN_BROKER for finding in findings)
     relays = "Debezium" if facts.mode == "debezium" else _running(len(facts.active_relays()))
     producer = [
         Stage(gettext("Application"), _format_traffic(facts.write_rate, facts.added_last_hour)),
@@ -82,18 +83,25 @@ def build_pipeline(status: Status) -> list[Stage]:
             gettext("Broker"),
             _waiting(sum(lags)) if lags else None,
             severities.get("broker", ""),
-            is_waiting=any(
-                finding.events and finding.cause in _CAUSES_THAT_LEAVE_EVENTS_IN_BROKER for finding in findings
-            ),
+            is_waiting=is_unread and any(lags),
         ),
         Stage(gettext("Consumers"), _running(sum(instances)) if instances else None, severities.get("consumers", "")),
-        Stage(
-            gettext("Handlers"),
-            _format_traffic(*measure_handled(facts)) if has_heartbeats else None,
-            severities.get("handlers", ""),
-            is_waiting="handlers" in severities and any(parked.count("RETRY", "HELD") for parked in facts.parked),
-        ),
+        _build_handlers_stage(facts, severities),
     ]
+
+
+def _build_handlers_stage(facts: Facts, severities: Mapping[str, str]) -> Stage:
+    """Show the parked events if a problem keeps them waiting, and otherwise the handled events."""
+    label = gettext("Handlers")
+    severity = severities.get("handlers", "")
+
+    waiting = sum(parked.count("RETRY", "HELD") for parked in facts.parked)
+    has_problem = "handlers" in severities or "consumers" in severities
+    if waiting and has_problem:
+        return Stage(label, _waiting(waiting), severity, is_waiting=True)
+
+    has_heartbeats = any(consumer.heartbeats for consumer in facts.consumers)
+    return Stage(label, _format_traffic(*measure_handled(facts)) if has_heartbeats else None, severity)
 
 
 def _waiting(events: int) -> str:

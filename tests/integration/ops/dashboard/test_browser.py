@@ -7,19 +7,22 @@ import os
 import re
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
 from itertools import cycle
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from pillarbox.ops.dashboard import Dashboard
 from pillarbox.ops.dashboard.standalone import running
 from tests.support.cli.endpoints import HTTP_ON_ANY_PORT
 from tests.support.cli.incidents import INCIDENTS, Deployment, Incident, until
 from tests.support.cli.processes import Cli
+from tests.support.cli.shop import Shop, parked_event
 from tests.support.ops.chromium import DESKTOP, PHONE, ZOOMED, chromium, find_violations, wait_until_loaded
-from tests.support.ops.dashboard import HOSTILE, SCREENS, DashboardHarness
+from tests.support.ops.dashboard import HOSTILE, SCREENS, SECRET, DashboardHarness, login
 from tests.support.outbox.state_query import DELIVERIES
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -146,6 +149,39 @@ def test_counters_add_no_line_to_the_header(new_page: Any, dashboard_url: str) -
     assert page.locator("nav a").evaluate_all(count_lines) == 1
     page.goto(dashboard_url + "log")
     assert page.locator("nav [aria-current]").evaluate("tab => tab.getBoundingClientRect().right <= innerWidth")
+
+
+@pytest.mark.usefixtures("dashboard_url")  # It causes the counters in the menu.
+def test_with_two_outboxes_the_menu_has_one_line_and_the_search_box_is_readable(
+    new_page: Any, dashboard: DashboardHarness, tmp_path: Path
+) -> None:
+    dashboard.shop.park(*(parked_event(f"retry-{n}", f"key-{n}", "KeyError: amount", delay=3600) for n in range(30)))
+    orders = Shop.create(f"sqlite:///{tmp_path / 'orders.db'}", dashboard.shop.broker)
+    databases = {"orders": orders.database, "payments": dashboard.shop.database}
+    app = Dashboard(databases, broker=dashboard.shop.broker, login=login, secret=SECRET)
+
+    with closing(app), socket.create_server(("127.0.0.1", 0)) as listener, running(app, listener):
+        page = new_page(viewport={"width": 1280, "height": 720}, extra_http_headers={"x-user": "anna@example.com"})
+        page.goto(f"http://127.0.0.1:{listener.getsockname()[1]}/payments/")
+        page.locator("nav b").nth(3).wait_for()
+        save_screenshot(page, "two-outboxes")
+
+        assert len({tab.bounding_box()["y"] for tab in page.locator("nav a").all()}) == 1
+        search_box = page.locator("#find")
+        search_box.fill(search_box.get_attribute("placeholder"))
+        assert search_box.evaluate("box => box.scrollWidth <= box.clientWidth")
+
+        page.click("nav a[href='./consumers']")
+        wait_until_loaded(page)
+        save_screenshot(page, "two-outboxes-consumers")
+        assert page.locator(".scrolls").first.evaluate("table => table.scrollWidth <= table.clientWidth")
+
+        follow(page, "pause")
+        save_screenshot(page, "two-outboxes-pause")
+        submit(page)
+        save_screenshot(page, "two-outboxes-paused")
+        assert not find_violations(page)
+        page.close()
 
 
 @pytest.mark.parametrize(("dashboard", "scripts"), [("postgres", True), ("mysql", False)], indirect=["dashboard"])

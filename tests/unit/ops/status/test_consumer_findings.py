@@ -9,8 +9,8 @@ import pytest
 from pillarbox.brokers import Subscription
 from pillarbox.core.inbox.heartbeats import Heartbeat, Minute, Report, RunningHandler
 from pillarbox.ops.dashboard.pipeline import build_pipeline
-from pillarbox.ops.queries.consumer_health import combine
-from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.ops.queries.consumer_health import ParkedFacts, ParkedGroup, combine
+from pillarbox.ops.queries.snapshot import Facts, Finding
 from pillarbox.ops.status.diagnose.consumers import check_consumer_health
 from pillarbox.ops.status.monitor import Status
 
@@ -134,6 +134,21 @@ def test_the_pipeline_marks_the_stage_that_fails_and_the_stage_where_events_wait
     stages = build_pipeline(Status([*check_consumer_health(facts)], {}, frozenset(), facts))
     assert [(stage.label, stage.value) for stage in stages if stage.is_waiting] == [("Broker", "300 events")]
     assert [(stage.label, stage.value) for stage in stages if stage.severity] == [("Consumers", "0 running")]
+
+
+@pytest.mark.parametrize("cause", ["consumer-failing", "consumer-paused", "consumer-down"])
+def test_the_stage_where_parked_events_wait_shows_their_number(cause: str) -> None:
+    groups = [
+        ParkedGroup("orders", state, "backoff", events=events, keys=1, size=0, age=60.0)
+        for state, events in {"RETRY": 20, "HELD": 10, "DEAD": 4}.items()
+    ]
+    facts = facts_of([beat(history=[Minute(age=600, handled=25, failed=0)])], group(1, waiting=0))
+    facts = replace(facts, parked=[ParkedFacts("stock", "shop", groups)])
+    finding = Finding(cause, "warning", title="", advice="", commands=[], evidence=[], events=30)
+
+    stages = build_pipeline(Status([finding], {}, frozenset(), facts))
+
+    assert [(stage.label, stage.value) for stage in stages if stage.is_waiting] == [("Handlers", "30 events")]
 
 
 @pytest.mark.parametrize(("handled", "is_idle"), [(0, True), (120, False)])
