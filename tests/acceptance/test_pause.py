@@ -14,7 +14,7 @@ from sqlalchemy import Connection, Table, select, text, update
 
 from pillarbox import Received
 from pillarbox.core.consumer.heartbeat import _Sender
-from pillarbox.core.inbox import gaps, heartbeats, pauses
+from pillarbox.core.inbox import heartbeats, pauses
 from pillarbox.db.queries.audit_log import delete_old_entries
 from pillarbox.db.schema import inbox_audit, inbox_consumer
 from pillarbox.errors import DatabaseUnavailableError
@@ -223,34 +223,21 @@ def test_the_lag_of_a_paused_consumer_causes_no_autoscaling(service: Service) ->
     assert read_gauge("ready_events") == {"stock": 0, "mail": 3}
 
 
-@pytest.mark.parametrize("has_later_message", [True, pytest.param(False, marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     "service", ["redis", *(pytest.param(name, marks=pytest.mark.long) for name in ("nats", "kafka"))], indirect=True
 )
-def test_messages_deleted_during_a_pause_are_reported_without_a_restart(
-    service: Service, has_later_message: bool
-) -> None:
+def test_deleted_messages_are_reported_while_the_consumer_is_paused(service: Service) -> None:
     harness = service.harness
     service.name = unique("stock")
-    with harness.recording_consumer(service.name, prefetch=10).start():
+    with harness.recording_consumer(service.name).start():
         harness.send(harness.message(0))
         wait_until(harness.notes, WAIT)
         assert service.pause().code == 0
 
-        for _ in range(30):  # This is more than a client buffers.
-            harness.send(*(harness.message(1) for _ in range(100)))
+        harness.send(*map(harness.message, range(1, 600)))  # NATS delivers 500 messages to a paused process.
         delete_stored_messages(str(harness.under_test.broker), harness.source)
-        if has_later_message:
-            harness.send(harness.message(2))
-        assert service.resume().code == 0
 
-        def has_gap() -> bool:
-            with harness.database.connect() as connection:
-                return bool(gaps.read_open(connection, ""))
-
-        wait_until(lambda: "2" in harness.notes() if has_later_message else has_gap(), WAIT)
-        assert has_gap(), len(harness.notes())
-        assert (service.name, "consumer-missed-events") in service.read_findings()
+        wait_until(lambda: (service.name, "consumer-missed-events") in service.read_findings(), WAIT, interval=0.5)
 
 
 # The commands

@@ -14,13 +14,18 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from confluent_kafka import TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, KafkaException, TopicPartition
 from confluent_kafka.cimpl import Consumer
 
 from pillarbox.brokers.gaps import GapLog
 from pillarbox.brokers.kafka.offsets import PartitionTracker, TopicAndPartition
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.brokers.kafka")
 
 IDLE_CHECK_SECONDS: Final = 1.0
+PAUSED_CHECK_SECONDS: Final = 10.0
+_PAUSED_CHECK_TIMEOUT: Final = 2.0
 _PREFIX: Final = "kafka "
 
 
@@ -33,6 +38,8 @@ class GapDetector:
         self._checked_ids: dict[str, str] = {}  # by topic
         self._expected: dict[TopicAndPartition, int] = {}  # negative if the group has no offset
         self._idle_check_at = 0.0
+        self._reading_at = time.monotonic()  # when the consumer last asked for records
+        self._paused_check_at = 0.0
 
     def check_topic(self, topic: str, starts: Mapping[int, int], committed: Mapping[int, int]) -> None:
         """Check all partitions before joining the group. A short run may end before it is assigned any of them."""
@@ -66,6 +73,35 @@ class GapDetector:
         """Find gaps that no record follows. The empty poll has shown that the client buffers no deleted record."""
         for partition_id, start in starts.items():
             self._check_start(partition_id, start)
+
+    def check_paused(self, client: Consumer, partitions: PartitionTracker, *, is_reading: bool) -> None:
+        """Ask Kafka for the starts while the consumer does not read, and once more when it continues.
+
+        The other checks would find a gap only after the client's buffer is handled, which can be thousands of records.
+        Those records count as part of the gap here, because a long pause or a restart discards them.
+        """
+        now = time.monotonic()
+        was_paused = now - self._reading_at >= PAUSED_CHECK_SECONDS
+        is_due = is_reading or now >= self._paused_check_at
+        if was_paused and is_due:
+            self._paused_check_at = now + PAUSED_CHECK_SECONDS
+            for partition_id, start in self._fetch_starts(client, partitions).items():
+                self._check_start(partition_id, start)
+
+        if is_reading:
+            self._reading_at = now
+
+    def _fetch_starts(self, client: Consumer, partitions: PartitionTracker) -> dict[TopicAndPartition, int]:
+        request = [TopicPartition(topic, number, OFFSET_BEGINNING) for topic, number in partitions.assignment]
+        if not request:
+            return {}
+
+        try:
+            starts = client.offsets_for_times(request, timeout=_PAUSED_CHECK_TIMEOUT)
+        except KafkaException as error:  # A later check finds the gap.
+            _log.info("consumer %s could not look up the oldest records: %s", self._gaps.consumer, error)
+            return {}
+        return {(start.topic, start.partition): start.offset for start in starts if not start.error}
 
     def _check_start(self, partition_id: TopicAndPartition, start: int) -> None:
         (topic, number), expected = partition_id, self._expected[partition_id]

@@ -203,6 +203,29 @@ def test_a_consumer_that_lags_reports_a_gap(
         assert len(topic.gaps.descriptions) == 1
 
 
+@on("kafka")
+def test_the_first_kafka_poll_after_a_pause_reports_only_unread_records(
+    topic: Topic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with topic.member() as member:
+        topic.send(1)
+        member.acknowledge(fetch(member, 1))
+        monkeypatch.setattr("pillarbox.brokers.kafka.gaps.PAUSED_CHECK_SECONDS", 0)
+        topic.delete_messages()
+        member.poll(0.0, 0)
+        assert topic.gaps.descriptions == []
+
+        topic.send(3)
+        topic.delete_messages()
+        member.poll(0.0, 1)
+        (description,) = topic.gaps.descriptions
+        assert "offsets 1 to 3 " in description
+
+        (later,) = topic.send(1)
+        wait_until(lambda: later in ids(member.poll(0.1, 1)), WAIT)
+        assert topic.gaps.descriptions == [description]
+
+
 @on("nats", "redis", long=("kafka",))
 def test_unacknowledged_messages_that_are_deleted_after_a_stop_are_a_gap(topic: Topic) -> None:
     topic.send(3)
