@@ -9,7 +9,7 @@ import pytest
 
 from pillarbox import install, sqlite_engine
 from pillarbox.effects import MANUAL, SAME_KEY, Effects, Lookup
-from pillarbox.errors import ConfigError
+from pillarbox.errors import ConfigError, EffectInDoubtError, RetryLaterError
 
 EVENT = "0195d3c1-7d6e-7c6b-8f0a-3f1f3c1f8a11"
 
@@ -43,3 +43,20 @@ def test_function_without_a_key_parameter_is_rejected_before_the_effect_starts(e
     with pytest.raises(ConfigError, match=r"cannot be called with the key.*\n?.*lambda key"):
         effects.call(EVENT, "charge", lambda: 7)  # type: ignore[arg-type, misc]
     assert effects.call(EVENT, "charge", lambda key: 8, in_doubt=MANUAL) == 8
+
+
+def test_retry_later_inside_an_effect_names_the_option_that_allows_the_retry(sqlite_url: str) -> None:
+    install(sqlite_url, ["inbox"])
+    effects = Effects("billing", sqlite_url)
+
+    def get_429(key: str) -> None:
+        raise RetryLaterError("The provider is busy.", seconds=1)
+
+    for error_class in (RetryLaterError, EffectInDoubtError):
+        with pytest.raises(error_class, match=r"not_done=\(RetryLaterError,\)") as caught:
+            effects.call("event-1", "charge", get_429)
+        assert "No action is needed" not in str(caught.value)
+
+    with pytest.raises(RetryLaterError):
+        effects.call("event-2", "charge", get_429, not_done=(RetryLaterError,))
+    assert effects.call("event-2", "charge", lambda key: "receipt") == "receipt"
