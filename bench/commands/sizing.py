@@ -127,7 +127,7 @@ def _add_events(engine: Engine, numbers: Sequence[int]) -> list[str]:
     """Add events in one transaction. Each payload is 300 bytes of JSON."""
     events = [Event({"lines": secrets.token_hex(144)}, type="order.placed", aggregate=("order", n)) for n in numbers]
     with engine.begin() as connection:
-        return [str(queued.id) for queued in Outbox().add_all(connection, events, to="orders")]
+        return [queued.id for queued in Outbox().add_all(connection, events, to="orders")]
 
 
 def _read_counters(engine: Engine) -> dict[str, int]:

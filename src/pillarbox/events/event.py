@@ -33,7 +33,8 @@ class Event(Generic[P]):
             with neither a key nor an aggregate is unordered.
         headers: Strings that are sent with the event, up to 16 KiB in total.
         occurred_at: When the event happened (timezone-aware). Defaults to the time at which it is added.
-        id: The event's unique ID. Defaults to a new version 7 UUID.
+        id: The event's unique ID: a UUID, or its text. A UUID is converted to a string. By default, ``add`` generates
+            a version 7 UUID.
         type: The name of the event's type. Defaults to the name declared with ``@event_type``.
         version: The payload's schema version. Defaults to the declared version, or to 1 if ``type`` is passed.
         content_type: The payload's media type. It is required for bytes, and otherwise defaults to that of the
@@ -53,11 +54,15 @@ class Event(Generic[P]):
     key: str | None = None
     headers: Mapping[str, str] | None = None
     occurred_at: datetime | None = None
-    id: UUID | None = None
+    id: UUID | str | None = None
     type: str | None = None
     version: int | None = None
     content_type: str | None = None
     ordered: bool = True
+
+    def __post_init__(self) -> None:
+        if isinstance(self.id, UUID):
+            object.__setattr__(self, "id", str(self.id))
 
 
 def get_event_type(event: Event[object]) -> EventType:
@@ -158,12 +163,15 @@ def _encode_aggregate(event: Event[object], type_name: str) -> tuple[str | None,
 def _choose_id(event: Event[object], default: UUID) -> UUID:
     if event.id is None:
         return default
-    if not isinstance(event.id, UUID):
-        raise InvalidEventError(
-            f"The event id must be a UUID, got {type(event.id).__name__}.",
-            fix="Pass uuid.UUID(text), or leave it out.",
-        )
-    return event.id
+
+    fix = "Pass a uuid.UUID or its text, or leave it out."
+    if not isinstance(event.id, str):
+        raise InvalidEventError(f"The event id must be a UUID, got {type(event.id).__name__}.", fix=fix)
+
+    try:
+        return UUID(event.id)
+    except ValueError as error:
+        raise InvalidEventError(f"The event id must be a UUID, got {event.id[:100]!r}.", fix=fix) from error
 
 
 def to_utc(name: str, value: object) -> datetime:

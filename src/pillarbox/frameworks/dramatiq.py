@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from datetime import UTC, datetime, timedelta
 from inspect import unwrap
 from typing import Any, Final, overload
-from uuid import UUID
 
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, Publisher, PublisherCapabilities, Rejected
@@ -112,7 +111,7 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
     outbox = _get_middleware().outbox
     event, to, available_at = _make_event(message)
     return run_in_session(
-        session, "send()", lambda sync_session: str(outbox.add(sync_session, event, to, available_at=available_at).id)
+        session, "send()", lambda sync_session: outbox.add(sync_session, event, to, available_at=available_at).id
     )
 
 
@@ -131,7 +130,7 @@ def _make_event(message: dramatiq.Message[Any]) -> OutgoingEvent:
     priority = message.options.get("broker_priority")
     event = Event(
         body,
-        id=UUID(message.message_id),
+        id=message.message_id,
         type=message.actor_name,
         content_type=JSON if isinstance(dramatiq.get_encoder(), dramatiq.JSONEncoder) else "application/octet-stream",
         headers=None if priority is None else AmqpProperties(priority=priority).as_header(),

@@ -122,7 +122,8 @@ def test_bytes_pass_untouched_under_their_content_type() -> None:
         (untyped_event({}, key=""), InvalidEventError, "key is empty"),
         (untyped_event({}, key=7), InvalidEventError, "key must be a string, got int"),
         (untyped_event({}, key="k\0"), InvalidEventError, "key contains a NUL"),
-        (untyped_event({}, id="no"), InvalidEventError, "event id must be a UUID, got str"),
+        (untyped_event({}, id="no"), InvalidEventError, "event id must be a UUID, got 'no'"),
+        (untyped_event({}, id=7), InvalidEventError, "event id must be a UUID, got int"),
         (untyped_event({}, occurred_at=datetime(2026, 1, 1)), InvalidEventError, "with a time zone"),  # noqa: DTZ001
         (untyped_event({}, occurred_at=0), InvalidEventError, "with a time zone, got 0"),
         (

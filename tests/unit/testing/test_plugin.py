@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Literal
+from uuid import UUID
 
 import pytest
 from sqlalchemy import Column, Engine, Integer, MetaData, String, Table, func, insert, select, text
@@ -30,6 +31,8 @@ from pillarbox import (
 from pillarbox.db.connections.engines import use_explicit_begin
 from pillarbox.errors import DeserializationError, TablesMissingError
 from pillarbox.testing.recorder import OutboxRecorder
+
+EVENT_ID = "0193a5c2-7b1e-7cde-8f00-0123456789ab"
 
 tables = MetaData()
 stock = Table("stock", tables, Column("order_id", Integer, primary_key=True), Column("total", String(20)))
@@ -78,7 +81,7 @@ def test_a_committed_event_is_recorded_with_its_typed_payload(engine: Engine, pi
     event = pillarbox_outbox.committed(OrderCreated).one()
     assert event.payload == OrderCreated(Decimal("19.90"))
     assert (event.type, event.version, event.aggregate, event.key) == ("order.created", 2, ("order", "7"), "7")
-    assert (event.to, event.id.version, event.occurred_at.utcoffset() is not None) == ("orders", 7, True)
+    assert (event.to, UUID(event.id).version, event.occurred_at.utcoffset() is not None) == ("orders", 7, True)
     assert pillarbox_outbox.committed("order.created").one().payload == {"total": "19.90"}
     assert len(pillarbox_outbox.committed()) == 1
 
@@ -329,3 +332,38 @@ def test_events_that_cannot_be_read_are_reported(
         connection.execute(text("DROP TABLE pillarbox_parked"))
         Outbox().add(connection, Event(OrderCreated(Decimal(1))), to="orders")
     assert "not recorded, because they cannot be read: no such table: pillarbox_parked" in caplog.text
+
+
+@pytest.mark.parametrize("given", [None, UUID(EVENT_ID), EVENT_ID, EVENT_ID.upper()], ids=repr)
+def test_an_event_has_the_same_id_everywhere(
+    engine: Engine, pillarbox_outbox: OutboxRecorder, given: UUID | str | None
+) -> None:
+    consumer = Consumer("audit", database=engine, broker="database", sources=["orders"])
+    received_ids: list[str] = []
+    consumer.on("order.placed")(lambda event: received_ids.append(event.id))
+
+    with engine.begin() as connection:
+        queued = Outbox().add(connection, Event({}, type="order.placed", id=given), to="orders")
+        stored_id = connection.scalar(text("SELECT event_id FROM pillarbox_event"))
+    pillarbox_outbox.deliver_to(consumer)
+
+    assert [queued.id, pillarbox_outbox.one().id, *received_ids] == [stored_id] * 3
+    assert given is None or stored_id == EVENT_ID
+
+
+def test_an_id_that_is_given_as_a_uuid_is_read_as_a_string() -> None:
+    assert Event({}, id=UUID(EVENT_ID)).id == EVENT_ID
+    assert Received({}, id=UUID(EVENT_ID)).id == EVENT_ID  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(("version", "names_upcaster"), [(1, True), (2, False)])
+def test_only_the_error_for_an_old_version_names_an_upcaster(
+    engine: Engine, consumer: Consumer, pillarbox_outbox: OutboxRecorder, version: int, names_upcaster: bool
+) -> None:
+    with engine.begin() as connection:
+        Outbox().add(connection, Event({"amount": 1}, type="order.created", version=version), to="orders")
+
+    with pytest.raises(DeserializationError, match="total") as caught:
+        pillarbox_outbox.deliver_to(consumer)
+
+    assert ("@upcaster(OrderCreated, version=1)" in str(caught.value)) == names_upcaster

@@ -128,7 +128,7 @@ def add_huge_transaction(harness: Harness, wrong: bool) -> Measurements:
         session.commit()
     harness.drain(harness.database)
     (first_added, first_sent), (last_added, _), (alarm_added, alarm_sent) = (
-        _added_and_sent_at(harness, str(queued.id)) for queued in (added[0], added[-1], alarm)
+        _added_and_sent_at(harness, queued.id) for queued in (added[0], added[-1], alarm)
     )
     figures: dict[str, float | str] = {
         "messages": len(harness.broker.records()),

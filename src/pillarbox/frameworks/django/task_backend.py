@@ -127,7 +127,7 @@ class TaskBackend(BaseTaskBackend):
         except (NoTransactionError, EngineMismatchError) as error:
             error.fix = 'Use a backend in TASKS whose "OPTIONS": {"DATABASE": …} is the database of your data.'
             raise
-        result = replace(result, id=str(queued.id))
+        result = replace(result, id=queued.id)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 

@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Generic, TypeVar
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import msgspec
 
@@ -82,6 +82,10 @@ class Received(msgspec.Struct, Generic[T], frozen=True):
     attempt: int = 1
 
     def __post_init__(self) -> None:
+        given_id: object = self.id
+        if isinstance(given_id, UUID):
+            msgspec.structs.force_setattr(self, "id", str(given_id))
+
         if not (self.type and self.version):
             declared = find_declared_type(type(self.payload)) or EventType("")
             msgspec.structs.force_setattr(self, "type", self.type or declared.name)
