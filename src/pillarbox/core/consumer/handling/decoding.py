@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from uuid import UUID, uuid4
 
 import msgspec
@@ -17,7 +17,13 @@ from pillarbox.events.message import Message
 from pillarbox.events.types import Codec, EventType, find_codec, find_declared_type
 from pillarbox.events.upcasting import needs_upcast, upcast
 
-T = TypeVar("T")
+if TYPE_CHECKING:
+    # With the default, strict type checkers accept a bare `Received`. `typing.TypeVar` has it only from Python 3.13.
+    import typing_extensions
+
+    T = typing_extensions.TypeVar("T", default=Any)
+else:
+    T = TypeVar("T")
 
 
 class MalformedMessageError(DeserializationError):
