@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
@@ -11,7 +10,7 @@ from alembic.autogenerate import comparators, renderers
 from alembic.autogenerate.api import AutogenContext
 from alembic.operations.ops import MigrateOperation, UpgradeOps
 
-from pillarbox.db.migrations.installation import Installation, find_installations
+from pillarbox.db.migrations.installation import TABLE_NAMES, Installation, find_installations
 from pillarbox.db.migrations.revision import read_revision
 from pillarbox.db.migrations.scripts import PARTS, Part, latest_revision
 
@@ -53,11 +52,19 @@ def _replace_table_operations(context: AutogenContext, upgrade: UpgradeOps, _sch
     """Replace the operations that Alembic generated for Pillarbox's tables with calls to `install`."""
     assert context.connection is not None
     schemas_with_inbox: set[str] = set()  # Outboxes share an inbox, whose SQL must be printed only once.
+
     for installation in find_installations(context.metadata):
-        upgrade.ops[:] = [op for op in upgrade.ops if getattr(op, "table_name", None) not in installation.table_names]
         naming = installation.naming
-        parts: Sequence[Part] = ["outbox"] if naming.schema in schemas_with_inbox else PARTS
-        schemas_with_inbox.add(naming.schema)
+        # This includes a part that `tables` left out. Alembic would drop its tables, which may hold events.
+        table_names = {naming.name(name) for name in TABLE_NAMES}
+        upgrade.ops[:] = [op for op in upgrade.ops if getattr(op, "table_name", None) not in table_names]
+
+        parts = installation.parts
+        if naming.schema in schemas_with_inbox:
+            parts = [part for part in parts if part != "inbox"]
+        elif "inbox" in parts:
+            schemas_with_inbox.add(naming.schema)
+
         parts_by_revision: dict[int, list[Part]] = {}
         for part in parts:
             parts_by_revision.setdefault(read_revision(context.connection, part, naming), []).append(part)

@@ -2,46 +2,50 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from sqlalchemy import Connection, MetaData, Table
 
 from pillarbox.db.migrations.install import install
-from pillarbox.db.migrations.scripts import REVISION_TABLES
+from pillarbox.db.migrations.scripts import REVISION_TABLES, Part
 from pillarbox.db.naming import Naming
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
 
-TABLE_NAMES: Final = frozenset(
-    {*outbox_metadata.tables, *inbox_metadata.tables, *archive_metadata.tables, *REVISION_TABLES.values()}
-)
-
+_NAMES_BY_PART: Final[Mapping[Part, set[str]]] = {
+    "outbox": {*outbox_metadata.tables, *archive_metadata.tables, REVISION_TABLES["outbox"]},
+    "inbox": {*inbox_metadata.tables, REVISION_TABLES["inbox"]},
+}
+TABLE_NAMES: Final = frozenset(_NAMES_BY_PART["outbox"] | _NAMES_BY_PART["inbox"])
 
 INFO_KEY: Final = "pillarbox"
 """The key in ``Table.info`` under which a placeholder table stores its `Installation`."""
 
 
 class Installation:
-    """The outbox and the inbox that one call to `tables` has added to the metadata."""
+    """The parts that one call to `tables` has added to the metadata."""
 
-    def __init__(self, naming: Naming) -> None:
+    def __init__(self, naming: Naming, parts: Sequence[Part]) -> None:
         self.naming = naming
-        self.table_names = {naming.name(name) for name in TABLE_NAMES}
+        self.parts = parts
+
         arguments = {"table_prefix": naming.prefix, "schema": naming.schema}
         self.arguments: dict[str, Any] = {name: value for name, value in arguments.items() if value}
 
     def after_create(self, _metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
         """Install the real tables if ``create_all`` found that any were missing."""
         if self._has_placeholder_in(tables):
-            install(connection, **self.arguments)
+            install(connection, self.parts, **self.arguments)
 
     def before_drop(self, metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
         """Drop those of Pillarbox's tables that ``drop_all`` does not find in the metadata."""
         if not self._has_placeholder_in(tables):
             return
+
+        own_names = {self.naming.name(name) for part in self.parts for name in _NAMES_BY_PART[part]}
         quote = connection.dialect.identifier_preparer.quote_identifier
         qualifier = f"{quote(self.naming.schema)}." if self.naming.schema else ""
-        for name in sorted(self.table_names - {table.name for table in metadata.tables.values()}):
+        for name in sorted(own_names - {table.name for table in metadata.tables.values()}):
             connection.exec_driver_sql(f"DROP TABLE IF EXISTS {qualifier}{name}")
 
     def _has_placeholder_in(self, tables: Sequence[Table]) -> bool:

@@ -7,12 +7,14 @@ would create a placeholder, `install` creates the real tables instead.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from importlib.util import find_spec
 from typing import Any
 
 from sqlalchemy import BLANK_SCHEMA, Column, Connection, MetaData, Table, event
 
 from pillarbox.db.migrations.installation import INFO_KEY, TABLE_NAMES, Installation, find_installations
+from pillarbox.db.migrations.scripts import PARTS, Part, check_parts
 from pillarbox.db.naming import Naming, strip_prefix
 from pillarbox.db.schema import inbox_metadata, outbox_meta, outbox_metadata, outbox_partition
 
@@ -43,7 +45,7 @@ def include_object(item: Any, name: str | None, kind: str, reflected: bool, comp
     return strip_prefix(table or "") not in TABLE_NAMES
 
 
-def tables(metadata: MetaData, *, table_prefix: str = "", schema: str = "") -> None:
+def tables(metadata: MetaData, parts: Sequence[Part] = PARTS, *, table_prefix: str = "", schema: str = "") -> None:
     """Add the outbox and inbox tables to your SQLAlchemy metadata.
 
     ``create_all()`` then installs the tables, and ``drop_all()`` removes them. ``alembic revision --autogenerate``
@@ -55,12 +57,14 @@ def tables(metadata: MetaData, *, table_prefix: str = "", schema: str = "") -> N
 
     Args:
         metadata: Your application's metadata, such as ``Base.metadata``.
+        parts: ``["outbox"]`` to publish events, ``["inbox"]`` to consume them, or both. Defaults to both.
+            Autogenerate neither upgrades nor drops a part that is left out.
         table_prefix: A prefix for the names of the outbox tables. Defaults to none.
         schema: The PostgreSQL schema of the tables. Defaults to the connection's ``search_path``.
 
     Raises:
         SetupError: The prefix is not valid (PB-033).
-        ConfigError: The schema name is not valid (PB-001).
+        ConfigError: A part does not exist, or the schema name is not valid (PB-001).
 
     Example:
         >>> from pillarbox import sqlite_engine
@@ -68,26 +72,41 @@ def tables(metadata: MetaData, *, table_prefix: str = "", schema: str = "") -> N
         >>> tables(metadata)
         >>> metadata.create_all(sqlite_engine("sqlite://"))
     """
-    installation = Installation(Naming(table_prefix, schema))
-    if any(existing.arguments == installation.arguments for existing in find_installations(metadata)):
+    naming = Naming(table_prefix, schema)
+    new_parts = check_parts(parts)
+    for existing in find_installations(metadata):
+        if (existing.naming.prefix, existing.naming.schema) == (table_prefix, schema):
+            new_parts = [part for part in new_parts if part not in existing.parts]
+    if not new_parts:
         return
-    for table in (*outbox_metadata.sorted_tables, *inbox_metadata.sorted_tables):
-        if table not in (outbox_meta, outbox_partition):
-            Table(
-                installation.naming.name(table.name),
-                metadata,
-                *(Column(column.name, column.type, nullable=column.nullable) for column in table.c),
-                schema=schema or BLANK_SCHEMA,
-                info={INFO_KEY: installation},
-                listeners=[("after_create", _drop_placeholder)],
-                keep_existing=True,
-            )
+
+    installation = Installation(naming, new_parts)
+    for part in new_parts:
+        _add_placeholders(metadata, installation, part)
+
     event.listen(metadata, "after_create", installation.after_create)
     event.listen(metadata, "before_drop", installation.before_drop)
     if find_spec("alembic"):
         from pillarbox.db.migrations.autogenerate import register_with_alembic
 
         register_with_alembic()
+
+
+def _add_placeholders(metadata: MetaData, installation: Installation, part: Part) -> None:
+    definitions = outbox_metadata if part == "outbox" else inbox_metadata
+    for table in definitions.sorted_tables:
+        if table in (outbox_meta, outbox_partition):
+            continue
+
+        Table(
+            installation.naming.name(table.name),
+            metadata,
+            *(Column(column.name, column.type, nullable=column.nullable) for column in table.c),
+            schema=installation.naming.schema or BLANK_SCHEMA,
+            info={INFO_KEY: installation},
+            listeners=[("after_create", _drop_placeholder)],
+            keep_existing=True,
+        )
 
 
 def _drop_placeholder(table: Table, connection: Connection, **_: Any) -> None:

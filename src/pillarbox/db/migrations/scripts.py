@@ -24,6 +24,20 @@ def latest_revision() -> int:
     return max(int(script.name[:4]) for script in FOLDER.glob("*/[0-9]*.sql"))
 
 
+def check_parts(parts: Iterable[Part]) -> list[Part]:
+    """Return the parts without repetitions. Raise ConfigError (PB-001) unless all of them exist."""
+    fix = 'Pass ["outbox"], ["inbox"] or both.'
+    if isinstance(parts, str):
+        raise ConfigError(f"`parts` must be a list, got the string {parts!r}.", fix=fix)
+
+    unique_parts = list(dict.fromkeys(parts))
+    for part in unique_parts:
+        if part not in PARTS:
+            raise ConfigError(f"There is no part {part!r}, only {' and '.join(PARTS)}.", fix=fix)
+
+    return unique_parts
+
+
 def check_revisions(since: int, revision: int) -> None:
     """Raise ConfigError (PB-001) unless this release can migrate from ``since`` to ``revision``."""
     latest = latest_revision()
