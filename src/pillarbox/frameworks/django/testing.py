@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from typing import Any
 
 from django.db import transaction
@@ -32,6 +33,7 @@ class DjangoRecorder(OutboxRecorder):
             outbox.rows_written.disconnect(self._on_rows_written)
 
     def _on_rows_written(self, sender: str, rows: Sequence[Row], **_: Any) -> None:
+        self._commit_times |= {row.message.event_id: datetime.now(UTC) for row in rows}
         self._written += [(sender, row) for row in rows]
 
     def _get_schedule(self) -> Schedule:
