@@ -91,6 +91,19 @@ def needs_upcast(into: object, event_type: str, version: int) -> bool:
     return any(version <= from_version < declared.version for from_version in get_upcasters(into))
 
 
+def find_missing_upcaster(into: object, event_type: str, version: int) -> int | None:
+    """Return the first version without an upcaster between ``version`` and that of the class ``into``, if any."""
+    declared = find_declared_type(into)
+    if declared is None or declared.name != event_type:
+        return None
+
+    upcasters = get_upcasters(into)
+    while version in upcasters:
+        version += 1
+
+    return version if version < declared.version else None
+
+
 def upcast(into: type, payload: Any, version: int) -> Any:
     """Convert a payload of plain JSON types from ``version`` to the version of the class ``into``.
 

@@ -15,7 +15,7 @@ from pillarbox.events.codec import JSON, decode, decode_plain, encode, error_tex
 from pillarbox.events.foreign import is_json_document
 from pillarbox.events.message import Message
 from pillarbox.events.types import Codec, EventType, find_codec, find_declared_type
-from pillarbox.events.upcasting import needs_upcast, upcast
+from pillarbox.events.upcasting import find_missing_upcaster, needs_upcast, upcast
 
 if TYPE_CHECKING:
     # With the default, strict type checkers accept a bare `Received`. `typing.TypeVar` has it only from Python 3.13.
@@ -168,7 +168,7 @@ def decode_payload(message: Message, payload_type: Any) -> Any:
     if (codec := find_codec(payload_type)) is not None and _may_have_format(message, codec):
         return _decode_with_codec(message, codec, payload_type)
     if is_json(message.content_type):
-        return decode(_upcast_body(message, payload_type), payload_type, event_type=message.event_type)
+        return _decode_json(message, payload_type)
     if payload_type is Any or payload_type is object:
         return message.payload
     raise DeserializationError(
@@ -202,6 +202,20 @@ def _decode_with_codec(message: Message, codec: Codec, into: Any) -> Any:
             f"The body of {message.event_type!r} ({message.content_type}) does not fit {into.__name__}: "
             f"{type(error).__name__}: {error_text(error):.500}."
         ) from error
+
+
+def _decode_json(message: Message, payload_type: Any) -> Any:
+    body = _upcast_body(message, payload_type)
+    try:
+        return decode(body, payload_type, event_type=message.event_type)
+    except DeserializationError as error:
+        version = find_missing_upcaster(payload_type, message.event_type, message.schema_version)
+        if version is not None:
+            error.fix = (
+                f"The event has the older version {message.schema_version}. Convert it in a function with"
+                f" @upcaster({payload_type.__name__}, version={version}), or give the new fields default values."
+            )
+        raise
 
 
 def _upcast_body(message: Message, payload_type: Any) -> bytes:
