@@ -16,7 +16,7 @@ def error_classes() -> list[type[PillarboxError]]:
         value
         for module in (pillarbox.errors, pillarbox_lab.errors)
         for value in vars(module).values()
-        if isinstance(value, type) and issubclass(value, PillarboxError) and value.code != PillarboxError.code
+        if isinstance(value, type) and issubclass(value, PillarboxError) and _has_own_code(value)
     }
     return sorted(classes, key=lambda error: error.code)
 
@@ -31,6 +31,10 @@ def generate() -> Iterator[str]:
         public_class = next(filter(_is_public, error.__mro__))
         status = exit_code(error.__new__(error)).value
         yield f"Catch it as {_link(public_class)}. [Exit code](cli.md#exit-codes): {status}."
+
+
+def _has_own_code(error: type[PillarboxError]) -> bool:
+    return error.code != getattr(error.__base__, "code", error.code)
 
 
 def _is_public(error: type) -> bool:

@@ -29,6 +29,16 @@ def test_the_base_classes_are_public() -> None:
     assert {base.__name__ for base in BASES} <= set(errors.__all__)
 
 
+def test_only_the_commands_create_errors_that_are_not_public() -> None:
+    internal = [name for name in vars(errors) if name.endswith("Error") and name not in errors.__all__]
+    creation = re.compile(rf"(?<!class )\b({'|'.join(internal)})[(.]")
+
+    package = ROOT / "src" / "pillarbox"
+    paths = [path for path in package.rglob("*.py") if creation.search(path.read_text(encoding="utf-8"))]
+
+    assert {path.relative_to(package).parts[0] for path in paths} == {"cli", "ops"}
+
+
 def test_the_fix_of_an_error_is_its_argument_or_else_that_of_its_class() -> None:
     assert errors.ConfigError("Wrong.", fix="Correct it.").fix == "Correct it."
     assert errors.ConfigError("Wrong.", fix="").fix == ""

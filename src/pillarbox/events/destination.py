@@ -37,8 +37,8 @@ def Topic(name: str) -> Destination:
         A destination for ``to`` or ``routes``. A plain string has the same meaning there.
 
     Raises:
-        EventError: The name is empty (PB-014).
-        EventError: The name is too long or contains unsupported characters (PB-010).
+        NoDestinationError: The name is empty (PB-014).
+        InvalidEventError: The name is too long or contains unsupported characters (PB-010).
 
     Example:
         >>> Topic("orders")
@@ -60,8 +60,8 @@ def Exchange(name: str, routing_key: str) -> Destination:
         A destination for ``to`` or ``routes``.
 
     Raises:
-        EventError: An argument is not a string, or both are empty (PB-014).
-        EventError: An argument is too long or contains unsupported characters (PB-010).
+        NoDestinationError: An argument is not a string, or both are empty (PB-014).
+        InvalidEventError: An argument is too long or contains unsupported characters (PB-010).
 
     Example:
         >>> Exchange("billing", "paid")

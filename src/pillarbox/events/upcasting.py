@@ -33,8 +33,8 @@ def upcaster(cls: type, version: int) -> Callable[[U], U]:
         A decorator that registers the function and returns it.
 
     Raises:
-        EventError: ``cls`` does not declare an event type (PB-015).
-        EventError: ``version`` is too high, or already has an upcaster (PB-010).
+        UndeclaredEventTypeError: ``cls`` does not declare an event type (PB-015).
+        InvalidEventError: ``version`` is too high, or already has an upcaster (PB-010).
 
     Example:
         >>> from dataclasses import dataclass

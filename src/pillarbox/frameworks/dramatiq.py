@@ -87,9 +87,9 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
         The message's ID.
 
     Raises:
-        EventError: ``actor`` is not an actor, a message or a pipeline (PB-010).
-        EventError: Dramatiq cannot encode the arguments (PB-011).
-        ConsumerError: ``configure()`` has not been called (PB-041).
+        InvalidEventError: ``actor`` is not an actor, a message or a pipeline (PB-010).
+        SerializationError: Dramatiq cannot encode the arguments (PB-011).
+        InvalidConsumerError: ``configure()`` has not been called (PB-041).
         PillarboxError: The other errors of ``Outbox.add()``.
 
     Example:
@@ -152,7 +152,7 @@ def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Fun
         A decorator for the actor's function.
 
     Raises:
-        ConsumerError: The decorated object is not a plain function (PB-040).
+        InvalidHandlerError: The decorated object is not a plain function (PB-040).
 
     Example:
         @dramatiq.actor

@@ -203,8 +203,8 @@ def once(
         A decorator for the subscriber's function.
 
     Raises:
-        ConsumerError: Both ``sessions`` and ``Depends`` provide a session, or neither does (PB-040).
-        ConsumerError: Raised when the broker starts, if the subscriber uses ``AckPolicy.ACK_FIRST`` (PB-041).
+        InvalidHandlerError: Both ``sessions`` and ``Depends`` provide a session, or neither does (PB-040).
+        InvalidConsumerError: Raised when the broker starts, if the subscriber uses ``AckPolicy.ACK_FIRST`` (PB-041).
 
     Example:
         @broker.subscriber("orders", ack_policy=AckPolicy.NACK_ON_ERROR)

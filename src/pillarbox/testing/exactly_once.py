@@ -41,7 +41,7 @@ def assert_exactly_once_effect(
 
     Raises:
         AssertionError: Some effects are missing, duplicated or unexpected. The message lists them.
-        TransactionError: ``database`` is async or has another unsupported type (PB-027).
+        SessionTypeError: ``database`` is async or has another unsupported type (PB-027).
 
     Example:
         After the consumer has been started:

@@ -97,7 +97,7 @@ def fail_at(point: str, error: BaseException | type[BaseException], *, times: in
         The fault. Its ``reached`` attribute is True once it has triggered, and ``wait(seconds)`` waits for that.
 
     Raises:
-        FaultInjectionError: The block ended before the fault was triggered (PB-111).
+        FaultPointNotReachedError: The block ended before the fault was triggered (PB-111).
 
     Example:
         >>> from pillarbox.testing import fail_at, reach
@@ -128,7 +128,7 @@ def stall_at(point: str, *, times: int = 1) -> Iterator[StalledThread]:
         The fault. ``wait(seconds)`` waits until a thread is stalled, and ``resume()`` lets it continue.
 
     Raises:
-        FaultInjectionError: The block ended before the fault was triggered (PB-111).
+        FaultPointNotReachedError: The block ended before the fault was triggered (PB-111).
 
     Example:
         >>> from pillarbox.testing import reach, stall_at

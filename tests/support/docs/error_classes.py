@@ -16,9 +16,10 @@ BASES = (
     errors.OperationError,
     errors.FaultInjectionError,
 )
+WITH_INHERITED_CODE = (errors.MalformedMessageError, errors.UnknownTaskError)
 CLASSES = [
     cls
     for module in (errors, lab_errors)
     for _, cls in inspect.getmembers(module, inspect.isclass)
-    if issubclass(cls, PillarboxError) and cls not in (PillarboxError, *BASES)
+    if issubclass(cls, PillarboxError) and cls not in (PillarboxError, *BASES, *WITH_INHERITED_CODE)
 ]

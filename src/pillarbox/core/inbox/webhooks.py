@@ -68,7 +68,7 @@ class WebhookReceiver:
 
     Raises:
         ConfigError: The secret is empty or malformed (PB-001).
-        EventError: The name is empty or too long (PB-010).
+        InvalidEventError: The name is empty or too long (PB-010).
 
     Example:
         receiver = WebhookReceiver("shop", os.environ["SHOP_WEBHOOK_SECRET"])

@@ -58,7 +58,7 @@ class Relay(ABC):
 
         Raises:
             BrokerUnavailableError: The broker was unavailable for ``outage_timeout`` seconds (PB-005).
-            SetupError: ``until_empty`` is set and the outbox is recorded as using another broker (PB-155).
+            BrokerMismatchError: ``until_empty`` is set and the outbox is recorded as using another broker (PB-155).
             PillarboxError: An error that waiting cannot resolve, such as an invalid URL, a missing client library or
                 a duplicate relay ID.
 
@@ -81,7 +81,7 @@ class Relay(ABC):
             A context manager that yields the relay itself.
 
         Raises:
-            SetupError: The relay was created in another process (PB-028).
+            UsedAfterForkError: The relay was created in another process (PB-028).
 
         Example:
             with relay_for(engine, "amqp://localhost/").running() as relay:
@@ -105,7 +105,7 @@ class Relay(ABC):
         """Make the relay check for new events now instead of at its next poll. Safe to call from any thread.
 
         Raises:
-            SetupError: The relay was created in another process (PB-028).
+            UsedAfterForkError: The relay was created in another process (PB-028).
 
         Example:
             session.commit()
@@ -120,7 +120,7 @@ class Relay(ABC):
             Whether the relay is live and ready, and if not, why.
 
         Raises:
-            SetupError: The relay was created in another process (PB-028).
+            UsedAfterForkError: The relay was created in another process (PB-028).
 
         Example:
             status_code = 200 if relay.health().ready else 503

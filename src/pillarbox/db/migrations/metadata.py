@@ -63,7 +63,7 @@ def tables(metadata: MetaData, parts: Sequence[Part] = PARTS, *, table_prefix: s
         schema: The PostgreSQL schema of the tables. Defaults to the connection's ``search_path``.
 
     Raises:
-        SetupError: The prefix is not valid (PB-033).
+        InvalidTablePrefixError: The prefix is not valid (PB-033).
         ConfigError: A part does not exist, or the schema name is not valid (PB-001).
 
     Example:

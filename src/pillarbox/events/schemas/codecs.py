@@ -51,7 +51,7 @@ class SchemaRegistry:
 
     Raises:
         InvalidUrlError: The URL or a setting is invalid (PB-002).
-        SetupError: The extra is not installed (PB-003).
+        MissingDependencyError: The extra is not installed (PB-003).
 
     Example:
         registry = SchemaRegistry("https://registry.example.com", {"basic.auth.user.info": "shop:secret"})
@@ -87,8 +87,8 @@ class SchemaRegistry:
             normalize: Let the registry normalize schemas before it compares them. Defaults to False.
 
         Raises:
-            EventError: The registry is unavailable, denies access, or lacks or rejects a schema (PB-190). Or a class
-                has no codec that uses this registry (PB-010).
+            SchemaLookupError: The registry is unavailable, denies access, or lacks or rejects a schema (PB-190).
+            InvalidEventError: A class has no codec that uses this registry (PB-010).
         """
         for cls in classes:
             codec = find_codec(cls)
@@ -137,8 +137,8 @@ class AvroCodec:
         content_type: The media type of the events.
 
     Raises:
-        EventError: The schema is invalid, or does not describe a record (PB-010).
-        SetupError: `pillarbox[schema-registry]` is not installed (PB-003).
+        InvalidEventError: The schema is invalid, or does not describe a record (PB-010).
+        MissingDependencyError: `pillarbox[schema-registry]` is not installed (PB-003).
 
     Example:
         schema = {"type": "record", "name": "shop.OrderCreated", "fields": [{"name": "cents", "type": "long"}]}
@@ -190,7 +190,7 @@ class AvroCodec:
             The schema ID and the value.
 
         Raises:
-            EventError: `SchemaRegistry.resolve_schemas` was not called for the class (PB-191).
+            UnresolvedSchemaError: `SchemaRegistry.resolve_schemas` was not called for the class (PB-191).
         """
         prefix = self._registry._get_prefix(type(payload))
         record = msgspec.to_builtins(payload, builtin_types=_AVRO_VALUE_TYPES, enc_hook=_dump_model)
@@ -207,7 +207,7 @@ class AvroCodec:
             An instance of that class.
 
         Raises:
-            EventError: The registry did not return the record's schema in time (PB-190).
+            SchemaLookupError: The registry did not return the record's schema in time (PB-190).
         """
         return msgspec.convert(self._deserialize(body), into, builtin_types=_AVRO_VALUE_TYPES, dec_hook=_load_model)
 
@@ -265,8 +265,8 @@ class ProtobufCodec:
             The serialized message. With a registry, the schema ID precedes it.
 
         Raises:
-            EventError: The codec has a registry, but `SchemaRegistry.resolve_schemas` was not called for the class
-                (PB-191).
+            UnresolvedSchemaError: The codec has a registry, but `SchemaRegistry.resolve_schemas` was not called for the
+                class (PB-191).
         """
         prefix = self._registry._get_prefix(type(payload)) if self._registry else b""
         return prefix + cast("bytes", payload.SerializeToString())

@@ -98,8 +98,8 @@ def delay(session: Target | AsyncTarget, task: Task | Signature, /, *args: Any, 
         The task's ID.
 
     Raises:
-        EventError: ``task`` is not a task or a signature (PB-010).
-        EventError: Celery cannot serialize the arguments (PB-011).
+        InvalidEventError: ``task`` is not a task or a signature (PB-010).
+        SerializationError: Celery cannot serialize the arguments (PB-011).
         ConfigError: The task's class overrides ``apply_async``, or the application uses task protocol 1 (PB-001).
         PillarboxError: The other errors of ``Outbox.add()``.
 
@@ -202,7 +202,7 @@ def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Fun
         A decorator for the task's function.
 
     Raises:
-        ConsumerError: The decorated object is not a plain function (PB-040).
+        InvalidHandlerError: The decorated object is not a plain function (PB-040).
 
     Example:
         @app.task

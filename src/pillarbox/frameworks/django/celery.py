@@ -92,7 +92,7 @@ def once(consumer: str, *, using: conf.Using = None) -> Callable[[Function], Fun
         A decorator to place below ``@shared_task``.
 
     Raises:
-        EventError: ``consumer`` is not a valid name (PB-010).
+        InvalidEventError: ``consumer`` is not a valid name (PB-010).
 
     Example:
         In ``tasks.py``:

@@ -33,7 +33,7 @@ def effects_for(consumer: str, using: conf.Using = None) -> Effects:
         A `pillarbox.effects.Effects`. It has its own connections, so its records survive a rollback of the handler.
 
     Raises:
-        EventError: The name is empty or longer than 100 characters (PB-010).
+        InvalidEventError: The name is empty or longer than 100 characters (PB-010).
 
     Example:
         effects = effects_for("billing")

@@ -28,8 +28,8 @@ def once(consumer: str, event_id: UUID | str, *, using: conf.Using = None) -> bo
         True if the event is new and you should process it, or False if this consumer has already processed it.
 
     Raises:
-        TransactionError: The call is outside ``transaction.atomic()`` (PB-020).
-        ConsumerError: A handler passed its own event's ID and the name of a consumer (PB-063).
+        OutsideAtomicError: The call is outside ``transaction.atomic()`` (PB-020).
+        ReservedInboxRecordError: A handler passed its own event's ID and the name of a consumer (PB-063).
 
     Example:
         In a webhook view:
@@ -56,7 +56,7 @@ def receive_webhook(receiver: WebhookReceiver, request: HttpRequest, *, using: c
 
     Raises:
         InvalidWebhookError: The verification failed, so nothing was recorded. Respond with 401 (PB-180).
-        TransactionError: The call is outside ``transaction.atomic()`` (PB-020).
+        OutsideAtomicError: The call is outside ``transaction.atomic()`` (PB-020).
 
     Example:
         with transaction.atomic():

@@ -103,8 +103,8 @@ class TaskBackend(BaseTaskBackend):
             A result with the status ``READY``, which is never updated. Its ``id`` is the event's ID.
 
         Raises:
-            EventError: A consumer could not find the task by its name (PB-010).
-            TransactionError: An ``atomic`` block is open, but only on another database (PB-020).
+            InvalidEventError: A consumer could not find the task by its name (PB-010).
+            OutsideAtomicError: An ``atomic`` block is open, but only on another database (PB-020).
             PillarboxError: For the same reasons as `pillarbox.frameworks.django.outbox.add`.
         """
         self.validate_task(task)

@@ -18,12 +18,12 @@ from django.utils import timezone
 from django.utils.module_loading import module_has_submodule
 
 from pillarbox.core.consumer import Broker, ConsumerSettings, FailurePolicy, Received
-from pillarbox.core.consumer.handling.handlers import UnknownTaskError
 from pillarbox.core.consumer.parking.failure_handling import choose_error_action
 from pillarbox.effects.tracking import has_unresolved_effects
 from pillarbox.errors import (
     DeserializationError,
     InvalidConsumerError,
+    UnknownTaskError,
 )
 from pillarbox.frameworks.django import conf
 from pillarbox.frameworks.django.consumer import Consumer, import_module_attributes
@@ -69,7 +69,7 @@ class TaskConsumer(Consumer):
             connection options in ``PILLARBOX["BROKER_OPTIONS"]``. Defaults to none.
 
     Raises:
-        SetupError: An app's ``tasks.py`` cannot be imported (PB-051).
+        ObjectImportError: An app's ``tasks.py`` cannot be imported (PB-051).
 
     Example:
         In ``shop/consumers.py``:

@@ -52,7 +52,7 @@ class Dashboard:
         options: Further settings. Defaults to `DashboardOptions()`.
 
     Raises:
-        SetupError: `login` is not callable (PB-082).
+        AuthenticationRequiredError: `login` is not callable (PB-082).
         ConfigError: `outbox` or `secret` is invalid, or an application has a second broker or table prefix (PB-001).
 
     Example:

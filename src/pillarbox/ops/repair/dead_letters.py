@@ -144,7 +144,7 @@ class DeadLetters:
             The relay's dead letters, and then those of each consumer, each oldest first.
 
         Raises:
-            OperationError: The consumer has never run on this database (PB-050).
+            FailureNotFoundError: The consumer has never run on this database (PB-050).
             ConfigError: A filter is not a string, or ``limit`` or ``offset`` is out of range (PB-001).
         """
         if not 1 <= limit <= _MAX_LIMIT or offset < 0:
@@ -169,7 +169,7 @@ class DeadLetters:
             One dead letter for each destination and each consumer in which the event is dead. There may be none.
 
         Raises:
-            OperationError: The consumer has never run on this database (PB-050).
+            FailureNotFoundError: The consumer has never run on this database (PB-050).
         """
         _check_strings(event_id=str(event_id))
         with self._open_failures(consumer) as failures:
@@ -185,7 +185,7 @@ class DeadLetters:
             The current details.
 
         Raises:
-            OperationError: The event was deleted, or the consumer has since handled or discarded it (PB-050).
+            FailureNotFoundError: The event was deleted, or the consumer has since handled or discarded it (PB-050).
         """
         _check_dead_letter(letter)
         with self._open_failures(None) as failures:

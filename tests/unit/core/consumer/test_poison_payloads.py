@@ -8,9 +8,8 @@ import pytest
 
 from pillarbox import Received, event_type, upcaster
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.handling.decoding import MalformedMessageError
 from pillarbox.core.consumer.handling.handlers import HandlerRegistry, decode_message, make_handler
-from pillarbox.errors import DeserializationError
+from pillarbox.errors import DeserializationError, MalformedMessageError
 from pillarbox.events import message as wire
 
 HEADERS: Mapping[str, str] = {wire.ID: "e-1", wire.TYPE: "versioned", wire.OCCURRED_AT: "2026-01-01T00:00:00Z"}

@@ -10,7 +10,7 @@ from uuid import UUID, uuid4
 
 import msgspec
 
-from pillarbox.errors import DeserializationError, PillarboxError, SerializationError
+from pillarbox.errors import DeserializationError, MalformedMessageError, PillarboxError, SerializationError
 from pillarbox.events.codec import JSON, decode, decode_plain, encode, error_text, is_json
 from pillarbox.events.foreign import is_json_document
 from pillarbox.events.message import Message
@@ -24,10 +24,6 @@ if TYPE_CHECKING:
     T = typing_extensions.TypeVar("T", default=Any)
 else:
     T = TypeVar("T")
-
-
-class MalformedMessageError(DeserializationError):
-    """The message is not an event: it has no ID or type, an unexpected content type, or invalid JSON."""
 
 
 class TombstoneError(MalformedMessageError):

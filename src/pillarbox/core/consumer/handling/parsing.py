@@ -20,9 +20,9 @@ import msgspec
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.error_reporting import format_reason
-from pillarbox.core.consumer.handling.decoding import MalformedMessageError, OversizedMessageError, TombstoneError
+from pillarbox.core.consumer.handling.decoding import OversizedMessageError, TombstoneError
 from pillarbox.db.raw_sql import encode_json
-from pillarbox.errors import DeserializationError
+from pillarbox.errors import DeserializationError, MalformedMessageError
 from pillarbox.events import cloudevents
 from pillarbox.events.codec import JSON, encode
 from pillarbox.events.foreign import (

@@ -19,7 +19,6 @@ from sqlalchemy import Connection
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.context import ConsumerContext
 from pillarbox.core.consumer.error_reporting import DatabaseOutage, describe_database_error, is_bug
-from pillarbox.core.consumer.handling.decoding import MalformedMessageError
 from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.handling.parsing import MessageParser
 from pillarbox.core.consumer.jobs import ClaimKind
@@ -32,6 +31,7 @@ from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.expiry_watch import ExpiryWatch
 from pillarbox.db.raw_sql import execute
+from pillarbox.errors import MalformedMessageError
 from pillarbox.events.foreign import is_unparsed
 from pillarbox.events.ids import read_event_id
 from pillarbox.support import faultpoints
