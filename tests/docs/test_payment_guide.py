@@ -4,7 +4,6 @@ import itertools
 import multiprocessing
 import os
 import signal
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,9 +15,8 @@ from typing import Any, cast
 import httpx
 import pytest
 from sqlalchemy import select, text
-from sqlalchemy.ext.asyncio import async_sessionmaker
 
-from pillarbox import Event, FailurePolicy, Pillarbox, RetryPolicy, relay_for
+from pillarbox import Event, FailurePolicy, RetryPolicy, relay_for
 from pillarbox.brokers.database.source import DatabaseSource
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.db import clock
@@ -26,7 +24,6 @@ from pillarbox.support import faultpoints
 from services.access import fresh_database
 from services.waiting import wait_until
 from tests.support.docs.payments import import_payment_guide
-from tests.support.outbox.shop import open_async_engine
 from tests.support.plugins.services_fixtures import require_server
 from tests.support.servers.payment_server import Bank, payment_server
 
@@ -45,14 +42,15 @@ class Checkout:
 
     def __init__(self, modules: dict[str, ModuleType], bank: Bank) -> None:
         self.shop, self.guide, self.bank = modules["shop"], modules["checkout"], bank
+        self.models = modules["models"]
         self.id = next(_order_ids)
         with self.shop.SessionLocal.begin() as session:
-            session.add(self.shop.Order(id=self.id))
+            session.add(self.models.Order(id=self.id, total=17))
         self._call(self.guide.schedule_timeout)
 
     def _call(self, function: Callable[[Any, Any], None]) -> None:
         with self.shop.SessionLocal.begin() as session:
-            function(session, session.get(self.shop.Order, self.id))
+            function(session, session.get(self.models.Order, self.id))
 
     def request_payment(self, attempt: int = 1) -> None:
         self._call(partial(self.guide.request_payment, attempt=attempt))
@@ -102,13 +100,13 @@ class Checkout:
         assert exit_code == -signal.SIGKILL
 
     def assert_result(self, status: str, payments: list[str]) -> None:
-        payment = self.shop.Payment
+        payment = self.models.Payment
         with self.shop.SessionLocal() as session:
             rows = session.scalars(select(payment).filter_by(order_id=self.id).order_by(payment.id)).all()
         assert self.query("SELECT status FROM orders WHERE id = :id") == [status]
         assert [row.status for row in rows] == payments
         ledger = [(charge["id"], len(self.bank.refunds(charge["id"]))) for charge in self.bank.charges(str(self.id))]
-        assert ledger == [(row.receipt, row.status == "refunded") for row in rows if row.receipt]
+        assert ledger == [(int(row.receipt), row.status == "refunded") for row in rows if row.receipt]
         types = self.query("SELECT event_type FROM pillarbox_event WHERE event_key = :key ORDER BY id")
         follow_ups = [name for name in types if name not in ("order.expired", "payment.requested")]
         assert follow_ups == [f"payment.{name}".replace("refunded", "unwanted") for name in payments]
@@ -234,27 +232,3 @@ def test_a_payment_after_the_timeout_is_refunded(checkout: Checkout) -> None:
         checkout.request_payment()
         checkout.wait_for("payment.unwanted")
     checkout.assert_result("canceled", ["refunded"])
-
-
-@pytest.mark.parametrize("checkout", ["with a session"], indirect=True)
-def test_the_async_handler_saves_a_decline_and_charges_once_after_a_timeout_and_a_second_request(
-    checkout: Checkout, database: str, tmp_path: Path
-) -> None:
-    shop, billing = checkout.shop, vars(sys.modules["billing"])
-    sessions = async_sessionmaker(open_async_engine(database.replace("pymysql", "asyncmy")))
-    box, failures = Pillarbox(sessions, broker="database"), runtime_of(billing["billing"]).failures
-    consumer = box.consumer("billing", sources=["orders"], failures=failures)
-
-    def forward(request: httpx.Request) -> httpx.Response:
-        response = shop.network.handle_request(request)
-        return httpx.Response(response.status_code, content=response.content)
-
-    provider = httpx.AsyncClient(base_url=checkout.bank.url, transport=httpx.MockTransport(forward))
-    billing.update(box=box, billing=consumer, provider=provider)
-    exec((tmp_path / "async_pay.py").read_text(), billing)
-    shop.network.faults = ("decline", "timeout", "down", "")
-    for attempt in (1, 1, 2, 2):
-        checkout.request_payment(attempt)
-    with relay_for(shop.engine, "database").running(), consumer.start():
-        wait_until(lambda: consumer.stats.applied == 4, WAIT)
-    checkout.assert_result("paid", ["declined", "accepted"])

@@ -30,7 +30,7 @@ class Chain:
         workload.stock.add_follow_up = self._request_payment
         vars(modules["checkout"])["box"] = Outbox()  # The request belongs in the outbox of `stock`.
         with modules["shop"].SessionLocal.begin() as session:
-            session.add_all(modules["shop"].Order(id=order_id) for order_id in ORDER_IDS)
+            session.add_all(modules["models"].Order(id=order_id, total=17) for order_id in ORDER_IDS)
 
     def _request_payment(self, session: Session, key: str, number: int) -> None:
         if (order_id := number * len(KEYS) + KEYS.index(key)) not in self.skipped_orders:

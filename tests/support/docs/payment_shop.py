@@ -5,31 +5,10 @@ import os
 import signal
 
 import httpx
-from sqlalchemy import String, create_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+from sqlalchemy import create_engine
+from sqlalchemy.orm import sessionmaker
 
 from pillarbox import Pillarbox
-
-
-class Base(DeclarativeBase):
-    pass
-
-
-class Order(Base):
-    __tablename__ = "orders"
-
-    id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
-    total: Mapped[int] = mapped_column(default=17)
-    status: Mapped[str] = mapped_column(String(20), default="unpaid")
-
-
-class Payment(Base):
-    __tablename__ = "payments"
-
-    id: Mapped[str] = mapped_column(String(50), primary_key=True)
-    order_id: Mapped[int]
-    receipt: Mapped[int | None]
-    status: Mapped[str] = mapped_column(String(20))
 
 
 class Network(httpx.HTTPTransport):
@@ -41,8 +20,11 @@ class Network(httpx.HTTPTransport):
         fault, self.faults = self.faults[0], self.faults[1:] or self.faults
         if fault == "down":
             raise httpx.ConnectError("connection refused")
+        if fault == "busy":
+            return httpx.Response(429)
         body = json.loads(request.content)
-        body |= {"reference": str(body.get("order_id")), "charge": body.get("receipt"), "refuse": fault == "decline"}
+        charge = int(body["receipt"]) if "receipt" in body else None
+        body |= {"reference": str(body.get("order_id")), "charge": charge, "refuse": fault == "decline"}
         key = {"Idempotency-Key": request.headers["Idempotency-Key"]}
         response = super().handle_request(httpx.Request("POST", request.url, json=body, headers=key))
         response.read()

@@ -17,7 +17,7 @@ from tests.support.servers.payment_server import Bank
 def import_payment_guide(
     database: str, bank: Bank, folder: Path, monkeypatch: pytest.MonkeyPatch, *, slow_form: bool = False
 ) -> Iterator[dict[str, ModuleType]]:
-    """Yield the modules `shop`, `billing` and `checkout`, after creating their tables."""
+    """Yield the modules `models`, `shop`, `billing` and `checkout`, after creating their tables."""
     write_files("payments", folder)
     (folder / "shop.py").write_text(Path(__file__).with_name("payment_shop.py").read_text())
     if slow_form:
@@ -27,13 +27,14 @@ def import_payment_guide(
     monkeypatch.setenv("SHOP_DATABASE", database)
     monkeypatch.setenv("SHOP_PROVIDER", bank.url)
     monkeypatch.setattr(test_mode, "enabled", False)
-    modules = {name: ModuleType(name) for name in ("shop", "billing", "checkout")}
+    modules = {name: ModuleType(name) for name in ("models", "shop", "billing", "checkout")}
     for name, module in modules.items():
         monkeypatch.setitem(sys.modules, name, module)
         exec((folder / f"{name}.py").read_text(), vars(module))
     shop = modules["shop"]
     shop.box.install()
-    shop.Base.metadata.create_all(shop.engine)
+    modules["models"].Order.__table__.c.id.autoincrement = False  # MySQL would replace the ID 0.
+    modules["models"].Base.metadata.create_all(shop.engine)
     try:
         yield modules
     finally:

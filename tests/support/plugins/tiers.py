@@ -43,6 +43,7 @@ MODEL_CHECKS = ["design/"]
 TOOLS = [*LAB_INTERNALS, "integration/lab/", "test_bench.py", "test_services.py"]
 GUIDES = [
     "docs/test_consumer_guides.py",
+    "docs/test_payment_services.py",
     "docs/test_redis_guide.py",
     "docs/test_setup_guides.py",
     "docs/test_sqs_guide.py",

@@ -133,9 +133,9 @@ def test_add_returns_the_id_that_is_stored(engine: Engine, outbox: Outbox) -> No
     stored = "SELECT event_id FROM pillarbox_event WHERE aggregate_id = :name ORDER BY id"
     with engine.connect() as connection:
         ids = connection.execute(text(stored), {"name": name}).scalars().all()
-    assert ids == [str(generated.id), str(event_id)]
-    assert explicit == Queued(event_id)
-    assert generated.id.version == 7
+    assert ids == [generated.id, str(event_id)]
+    assert explicit == Queued(str(event_id))
+    assert UUID(generated.id).version == 7
 
 
 def test_add_all_keeps_the_order_and_uses_a_constant_number_of_statements(engine: Engine, outbox: Outbox) -> None:

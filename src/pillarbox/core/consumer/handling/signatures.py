@@ -130,7 +130,7 @@ class SignatureReader:
         empty = inspect.Parameter.empty
         parameters = [item for item in parameters if item.annotation is not empty or item.default is empty]
         if len(parameters) == 1 and parameters[0].annotation is empty:
-            annotation = list[Received] if self._kind.batched else self._kind.event_class  # type: ignore[type-arg]
+            annotation = list[Received] if self._kind.batched else self._kind.event_class
             return [parameters[0].replace(annotation=annotation)]
         return parameters
 
