@@ -84,7 +84,7 @@ def test_a_setting_without_a_description_fails_the_build(monkeypatch: pytest.Mon
 def test_every_error_code_is_described() -> None:
     headings = list(sections("errors"))
     assert [heading.split()[0] for heading in headings] == sorted(error.code for error in CLASSES)
-    assert "Catch it as [`DatabaseError`]" in sections("errors")["PB-006 TablesMissingError"]
+    assert "Catch it as [`TablesMissingError`]" in sections("errors")["PB-006 TablesMissingError"]
 
 
 def test_every_metric_and_alert_is_described() -> None:
