@@ -34,6 +34,7 @@ from bench.commands import (
     sources,
     takeover,
     web,
+    week,
     write,
 )
 from bench.servers import NoServerError
@@ -52,6 +53,7 @@ COMMANDS = (
     write,
     consume,
     history,
+    week,
     shards,
     sizing,
     memory,

@@ -63,6 +63,8 @@ RUNS = (
     Run("scenarios-one-key", "scenarios one-key", 45),
     Run("history-postgres", f"history --database postgres {_HISTORY}", 360),
     Run("history-mysql", f"history --database mysql {_HISTORY}", 600),
+    Run("week-postgres", "week --database postgres", 600),
+    Run("week-mysql", "week --database mysql", 900),
     Run("orders", "orders", 90),
     Run("lab", "lab --publish", 600),
 )

@@ -77,7 +77,7 @@ def record_result(benchmark: Run) -> str:
         return f"FAILED after {duration}"
     summary = json.loads(process.stdout)
     summary["commit"] = _git("rev-parse", "--short=8", "HEAD").stdout.strip()
-    if summary["bench"] == "history":  # It checks the CPU again after it has filled the tables.
+    if summary["bench"] in ("history", "week"):  # They check the CPU again after they have filled the tables.
         busy = summary["machine"]["busy_before"]
     summary["machine"]["busy_before"] = busy
     (RESULTS / f"{benchmark.name}.json").write_text(json.dumps(summary, indent=1) + "\n")

@@ -12,9 +12,9 @@ import secrets
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
 from ctypes import c_int64
 from typing import Any
+from uuid import uuid4
 
 from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.orm import Session
@@ -87,13 +87,13 @@ def measure_traffic(engine: Engine, events: int, *, with_session: bool) -> dict[
         for consumer in consumers:
             consumer.on("order.placed")(handle_in_session if with_session else handle)
         with pillarbox.running():
-            _add_events(engine, range(1))
+            _add_events(engine, 1)
             wait_until(lambda: all(consumer.stats.applied for consumer in consumers), 60)
             time.sleep(_STATISTICS_DELAY if engine.dialect.name == "postgresql" else 1)
             before, round_trips.value, started_at = _read_counters(engine), 0, time.monotonic()
             for number in range(events):
                 time.sleep(max(0.0, started_at + number / RATE - time.monotonic()))
-                _add_events(engine, [number])
+                _add_events(engine, 1)
             wait_until(lambda: all(consumer.stats.applied > events for consumer in consumers), 60)
             trips = round_trips.value
     engine.dispose()
@@ -113,7 +113,7 @@ def measure_traffic(engine: Engine, events: int, *, with_session: bool) -> dict[
 def measure_disk(engine: Engine, events: int) -> dict[str, int]:
     """Return the bytes per event, including indexes. The inbox's figure is for one consumer."""
     for first in range(0, events, 500):
-        event_ids = _add_events(engine, range(first, min(events, first + 500)))
+        event_ids = _add_events(engine, min(500, events - first))
         with engine.begin() as connection:
             for consumer in CONSUMERS:
                 insert_records(connection, consumer, event_ids)
@@ -123,9 +123,14 @@ def measure_disk(engine: Engine, events: int) -> dict[str, int]:
     return {part: round(size) for part, size in sizes.items()}
 
 
-def _add_events(engine: Engine, numbers: Sequence[int]) -> list[str]:
-    """Add events in one transaction. Each payload is 300 bytes of JSON."""
-    events = [Event({"lines": secrets.token_hex(144)}, type="order.placed", aggregate=("order", n)) for n in numbers]
+def create_order() -> Event[dict[str, str]]:
+    """Return an event with a random UUID as its key, and 300 bytes of JSON."""
+    return Event({"lines": secrets.token_hex(144)}, type="order.placed", aggregate=("order", str(uuid4())))
+
+
+def _add_events(engine: Engine, count: int) -> list[str]:
+    """Add events in one transaction, and return their IDs."""
+    events = [create_order() for _ in range(count)]
     with engine.begin() as connection:
         return [queued.id for queued in Outbox().add_all(connection, events, to="orders")]
 

@@ -1,0 +1,1 @@
+"""The application and the history that `python -m bench week` measures."""
