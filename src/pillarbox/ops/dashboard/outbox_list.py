@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
 
-from pillarbox.db.queries.events import EventFilter
-from pillarbox.errors import InvalidEventIdError, PillarboxError
+from pillarbox.errors import PillarboxError
 from pillarbox.ops.dashboard.cache import CachedQuery
 from pillarbox.ops.dashboard.http import NOT_FOUND, Fields, HttpError, Request, Response
 from pillarbox.ops.dashboard.options import DashboardOptions
+from pillarbox.ops.dashboard.outbox_search import search_outboxes
 from pillarbox.ops.dashboard.rendering import static_files
 from pillarbox.ops.dashboard.site import Site
-from pillarbox.ops.search.find import parse_event_id
 from pillarbox.ops.status.monitor import Status
 from pillarbox.ops.status.outboxes import OutboxHealth, sort_worst_first
 from pillarbox.support.config import Config
@@ -56,15 +54,14 @@ class OutboxList:
                 statuses[name] = site.sources.status()
             except PillarboxError as error:
                 rows.append(OutboxHealth(name, None, error))
-        searches = {
-            name: [self.sites[name].sources.find(criteria, None) for criteria in _parse_search(query["q"].strip())]
-            for name in statuses
-        }
+
+        term = query["q"].strip()
+        search = search_outboxes({name: self.sites[name].sources for name in statuses}, term) if term else None
+
         results = {name: status.result() for name, status in statuses.items()}
         rows += [OutboxHealth(name, result.value, result.error) for name, result in results.items()]
-        matches = {name: [search.result().value for search in queries] for name, queries in searches.items()}
         return self._root.render(
-            request, "outboxes", query=query, outboxes=sort_worst_first(rows), matches=matches, is_list=True
+            request, "outboxes", query=query, outboxes=sort_worst_first(rows), search=search, is_list=True
         )
 
 
@@ -75,11 +72,3 @@ def build_site(
     if len(outboxes) == 1:
         return Site(next(iter(outboxes.values())), options, secret, login_hint)
     return OutboxList(outboxes, options, secret, login_hint)
-
-
-def _parse_search(term: str) -> list[EventFilter]:
-    """Return the searches for a term. A UUID can be an event ID as well as a key or an aggregate ID."""
-    filters = [EventFilter(search_term=term)] if term else []
-    with suppress(InvalidEventIdError):
-        filters.append(EventFilter(event_id=parse_event_id(term)))
-    return filters

@@ -34,6 +34,8 @@ from pillarbox.support.text.i18n import gettext
 
 T = TypeVar("T")
 
+FIRST_PAGE_SECONDS: Final = 0.1
+_LATER_PAGE_SECONDS: Final = 1.5  # A user who asks for older events is willing to wait longer.
 _DOCTOR_CACHE_SECONDS: Final = 60.0
 _RECONCILE_TIMEOUT: Final = 30.0
 
@@ -128,13 +130,13 @@ class Sources:
         return self._panels.get(("ghosts", detected_at), run, cache_seconds=4 * _RECONCILE_TIMEOUT)
 
     def find(self, criteria: EventFilter, before: Position | None) -> CachedQuery[SearchResult]:
-        timeout = 0.1 if before is None else 1.5  # a user who asks for older events is willing to wait longer
+        timeout = FIRST_PAGE_SECONDS if before is None else _LATER_PAGE_SECONDS
         search = partial(find, self.transactions, criteria, limit=30, before=before, timeout=timeout)
         return self._searches.get((criteria, before), search)
 
     def find_in_inbox(self, inbox: InboxAccess, criteria: EventFilter) -> CachedQuery[ConsumerMatches]:
         search = partial(search_consumers, criteria=criteria, limit=30)
-        return self._searches.get((inbox.name, criteria), partial(inbox.transactions.read, search))
+        return self._lookups[inbox.name].get(criteria, partial(inbox.transactions.read, search))
 
     def consumer_states(self, event_ids: Sequence[str]) -> dict[str, CachedQuery[list[ConsumerState]]]:
         read = partial(read_consumer_states, event_ids=event_ids)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import heapq
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -60,6 +61,7 @@ class SearchResult:
         error: The database's error, if it interrupted the search.
         failures: The matching events that have failed in consumers. `more_failures` is True if there are older ones.
         completed_key: The key whose events have all been searched, even if the search for other events is incomplete.
+        searched_outbox: False if no outbox was read, for example because the database has only an inbox.
     """
 
     deliveries: tuple[DeliveryState, ...] = ()
@@ -69,6 +71,7 @@ class SearchResult:
     failures: tuple[FailureSummary, ...] = ()
     more_failures: bool = False
     completed_key: str | None = None
+    searched_outbox: bool = False
 
 
 def parse_event_id(text: str) -> str:
@@ -125,7 +128,7 @@ class _Search:
     """One call of `find`. It updates `result` after each window, so an error does not lose the earlier matches."""
 
     def __init__(self, transactions: Transactions, limit: int, deadline: float) -> None:
-        self.result = SearchResult()
+        self.result = SearchResult(searched_outbox=True)
         self._transactions = transactions
         self._remaining = limit
         self._deadline = deadline
@@ -143,7 +146,7 @@ class _Search:
 
             # The events with other keys can be newer than those that were just listed.
             row_ids = candidates
-            self.result = SearchResult(self.result.deliveries, next=Position(row_ids.stop), completed_key=key)
+            self.result = replace(self.result, searched_back_to=None, next=Position(row_ids.stop), completed_key=key)
 
         if self._remaining:
             self._scan(replace(criteria, except_key=key), row_ids)
@@ -220,6 +223,23 @@ def _find_candidate_row_ids(connection: Connection, criteria: EventFilter) -> ra
         return events.row_ids_between(connection, criteria.since, criteria.until)
     matches = events.get_by_event_ids(connection, [parse_event_id(criteria.event_id)])
     return range(matches[0].id, matches[0].id + 1) if matches else range(0)
+
+
+def merge_by_time(
+    by_outbox: Mapping[str, Sequence[DeliveryState]], first_key: str | None
+) -> list[tuple[str, DeliveryState]]:
+    """Merge the results of `find` into one list of outbox names and deliveries, newest first.
+
+    Each outbox keeps its own order, so the events with `first_key` come before those with other keys.
+    """
+
+    def rank(row: tuple[str, DeliveryState]) -> tuple[bool, datetime]:
+        _, delivery = row
+        has_first_key = first_key is not None and delivery.event.key == first_key
+        return has_first_key, delivery.event.recorded_at
+
+    lists = [[(name, delivery) for delivery in deliveries] for name, deliveries in by_outbox.items()]
+    return list(heapq.merge(*lists, key=rank, reverse=True))
 
 
 def _check_storable(criteria: EventFilter) -> None:

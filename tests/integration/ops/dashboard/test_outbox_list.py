@@ -49,7 +49,7 @@ def test_an_action_changes_only_its_own_outbox(dashboard: DashboardHarness, othe
     (event_id,) = other.add_events(1)
     other.dead_letter_all()
     page = open_list(dashboard, one=dashboard.shop.database, two=other.database)
-    page.go(f"./?q={event_id}").assert_text("Found in: two")
+    assert page.go(f"./?q={event_id}").click("order.created").response.url.path == "/ops/two/event"
     form = page.go(f"./two/discard?id={event_id}&to=orders")
     fields = {"ticket": form.ticket, "reason": "test", "number": "1"}
     assert page.client.post(str(form.response.url).replace("/two/", "/one/"), data=fields).status_code == 403
