@@ -97,7 +97,7 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "lab-postgres-rabbitmq": Part([f"{LAB_MATRIX}_on_postgresql_and_rabbitmq"], workers=1),
     "deploy": Part(["deploy/"], workers=1),
     "platforms": Part(["platforms/"], workers=1),
-    "bench": Part(["test_bench.py"], workers=1),
+    "bench": Part(["test_bench.py", "test_bench_week.py"], workers=1),
     "soak": Part(["crash/test_soak.py"], workers=1),
     "soak-ten-minutes": Part(["crash/test_soak.py::test_ten_minutes_of_kills_and_server_restarts"], workers=1),
 }
