@@ -55,5 +55,5 @@ def test_a_cancellation_during_the_call_leaves_the_effect_in_doubt(async_engine:
 
 
 def test_an_async_step_needs_a_block_that_can_await_its_undo(async_engine: AsyncEngine) -> None:
-    with Effects("billing", async_engine).steps("e-1") as steps, pytest.raises(ConfigError, match="async with"):
+    with pytest.raises(ConfigError, match="async with"), Effects("billing", async_engine).steps("e-1") as steps:
         asyncio.run(steps.call_async("charge", must_not_run))
