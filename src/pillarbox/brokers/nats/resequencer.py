@@ -3,6 +3,10 @@
 JetStream delivers new messages while earlier ones still wait for their ``ack_wait`` to expire. The order is safe only
 if this process has *all* of the durable's unacknowledged messages. The server's count of those messages proves that
 once. From then on, consecutive delivery numbers prove that no message went to another process or was lost in transit.
+
+A delivery does not say when it was sent. After a freeze, the socket can contain deliveries that another process has
+since received and acknowledged, and counting those would hide missing messages. So the order is restored only once for
+each connection. A later gap in the delivery numbers ends the connection, and so does a freeze during the restoration.
 """
 
 from __future__ import annotations
@@ -21,6 +25,8 @@ _CHECK_SECONDS: Final = 0.05
 _PULLS_PER_ACK_WAIT: Final = 10
 _MAX_ACK_WAITS: Final = 3
 _MIN_REDELIVERY_BATCH: Final = 100
+_MAX_PAUSE_FRACTION: Final = 2 / 3  # of ack_wait; the rest can pass before a delivery is reported as in progress
+_RECONNECT_FIX: Final = "No action is needed. The consumer reconnects to keep the events in order."
 
 
 class MissingMessagesError(BrokerUnavailableError):
@@ -61,23 +67,39 @@ class Resequencer:
             self._unacked.release(self._waiting.pop().position)
 
     async def run(self, api: JetStreamApi, wake_puller: Callable[[], None], on_complete: Callable[[], object]) -> None:
-        """Fill each gap until cancelled. Raise MissingMessagesError if the earlier messages do not arrive."""
-        while True:
-            await self._wait_for_missing(api, wake_puller)
-            waiting, self._waiting, self.pull_limit = self._waiting, [], None
-            for incoming in sorted(waiting, key=lambda incoming: incoming.position.sequence):
-                self._deliver(incoming)
-            wake_puller()
-            on_complete()
-            self._has_gap.clear()
-            await self._has_gap.wait()
+        """Restore the order once, and then wait for a gap.
+
+        Raises:
+            MissingMessagesError: The earlier messages do not arrive.
+            BrokerUnavailableError: The connection must end, because its deliveries may have expired.
+        """
+        await self._wait_for_missing(api, wake_puller)
+
+        for incoming in sorted(self._waiting, key=lambda incoming: incoming.position.sequence):
+            self._deliver(incoming)
+        self._waiting.clear()
+        self.pull_limit = None
+        wake_puller()
+        on_complete()
+
+        self._has_gap.clear()
+        await self._has_gap.wait()
+        raise BrokerUnavailableError(
+            f"A delivery from {self._durable} has expired or gone to another process.", fix=_RECONNECT_FIX
+        )
 
     async def _wait_for_missing(self, api: JetStreamApi, wake_puller: Callable[[], None]) -> None:
         durable = self._durable
-        pull_at = progress_at = time.monotonic()
+        pull_at = progress_at = counted_at = time.monotonic()
         fewest_missing = None
-        while missing := await self._count_missing(api):
+        while True:
+            missing = await self._count_missing(api)
             now = time.monotonic()
+            self._check_pause(now - counted_at)
+            counted_at = now
+            if not missing:
+                return
+
             if fewest_missing is None or missing < fewest_missing:
                 fewest_missing, progress_at = missing, now
             if now - progress_at > _MAX_ACK_WAITS * durable.ack_wait:
@@ -92,6 +114,14 @@ class Resequencer:
                 self.pull_limit, pull_at = 1, now + durable.ack_wait / _PULLS_PER_ACK_WAIT
             wake_puller()
             await asyncio.sleep(_CHECK_SECONDS)
+
+    def _check_pause(self, seconds: float) -> None:
+        """End the connection if a delivery could have expired in the time between two responses of the server."""
+        if seconds > _MAX_PAUSE_FRACTION * self._durable.ack_wait:
+            raise BrokerUnavailableError(
+                f"Reading {self._durable} was interrupted for {seconds:.1f} s, so deliveries may have expired.",
+                fix=_RECONNECT_FIX,
+            )
 
     async def _count_missing(self, api: JetStreamApi) -> int:
         """Return how many unacknowledged messages this process lacks. The result may be too high, but not too low."""

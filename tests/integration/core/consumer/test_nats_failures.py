@@ -4,9 +4,10 @@ import signal
 import subprocess
 import sys
 import textwrap
+import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,7 @@ from pillarbox.brokers.nats import source as nats_source
 from pillarbox.brokers.nats.subscriptions import read_subscriptions
 from pillarbox.brokers.nats.url import durable_name
 from pillarbox.core.consumer.consumer import runtime_of
+from pillarbox.core.consumer.single_fetcher import SingleFetcher
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
@@ -28,6 +30,7 @@ from pillarbox.events.destination import Topic
 from pillarbox_lab.brokers import make_source
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, make_message, write_effect
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
+from services.waiting import wait_until
 from tests.support.brokers.nats import Nats
 from tests.support.servers.nats_server import OwnNats, own_nats
 
@@ -227,6 +230,62 @@ def test_later_messages_wait_for_one_that_went_to_another_client(harness: Consum
             other.close()
             running.wait_until(lambda: consumer.stats.applied == 10 and consumer.health().ready, WAIT)
     assert list(map(int, harness.notes())) == list(range(10))
+
+
+@contextmanager
+def frozen(source: nats_source.NatsSource) -> Iterator[None]:
+    """Block the source's event loop, so that its deliveries wait in the socket."""
+    barrier = threading.Barrier(2, timeout=3 * WAIT)
+
+    async def block() -> None:
+        barrier.wait()
+        barrier.wait()
+
+    thread = threading.Thread(target=source.run_in_loop, args=(block(),))
+    thread.start()
+    barrier.wait()
+    try:
+        yield
+    finally:
+        barrier.wait()
+        thread.join()
+
+
+@pytest.mark.parametrize("is_restoring", [False, True], ids=["after-restoring-the-order", "while-restoring-the-order"])
+def test_process_that_continues_after_a_freeze_skips_no_message(nats: Nats, is_restoring: bool) -> None:
+    """The frozen process gets a message that another one finishes. It must not count in place of an earlier one."""
+    harness = SourceHarness(nats)
+    earlier, finished, later = map(harness.message, range(3))
+    source = nats_source.NatsSource(nats.broker, harness.consumer, [harness.source], prefetch=1, timeout=WAIT)
+    info = f"CONSUMER.INFO.{harness.source}.{durable_name(harness.consumer, harness.source)}"
+
+    def wait_for_pull_requests(count: int) -> None:
+        wait_until(lambda: nats.streams.api(info)["num_waiting"] == count, WAIT)
+
+    with closing(SingleFetcher(source, harness.consumer, database=None, lease=10)) as fetcher:
+        with harness.member(prefetch=1, ack_wait=2.0) as slow_member:
+            wait_for_pull_requests(1)
+            if is_restoring:
+                harness.send(earlier)
+                wait_for_pull_requests(0)
+            fetcher.open()
+            wait_for_pull_requests(1 if is_restoring else 2)
+
+            with frozen(source):
+                if not is_restoring:
+                    harness.send(earlier)
+                harness.send(finished)
+                assert ids(fetch(slow_member, 1)) == [earlier.event_id]
+                with harness.member() as quick_member:
+                    quick_member.acknowledge(fetch(quick_member, 1))
+
+            assert receives_nothing(fetcher, 0.5)
+            harness.send(later)
+            assert receives_nothing(fetcher, 0.5)
+
+        (first,) = fetch(fetcher, 1)
+        fetcher.acknowledge([first])
+        assert ids([first, *fetch(fetcher, 1)]) == [earlier.event_id, later.event_id]
 
 
 # Sources
