@@ -57,6 +57,7 @@ class KafkaBroker:
     folder: Path
     ports: Ports
     authority: Authority
+    offsets_replicas: int = 1  # With more replicas than brokers, no consumer group has a coordinator.
     process: Popen[bytes] | None = None
 
     @property
@@ -173,14 +174,14 @@ class KafkaBroker:
 
 
 @contextmanager
-def kafka_broker() -> Iterator[KafkaBroker]:
+def kafka_broker(*, offsets_replicas: int = 1) -> Iterator[KafkaBroker]:
     """Start a broker (about 5 s) and stop it afterwards."""
     folder = Path(tempfile.mkdtemp(prefix="pillarbox-kafka-"))
     first_port = free_port(len(Ports._fields))
     ports = Ports(*range(first_port, first_port + len(Ports._fields)))
     try:
         with FaultProxy("127.0.0.1", ports.plain) as proxy:
-            broker = KafkaBroker(proxy, folder, ports, Authority(folder / "tls"))
+            broker = KafkaBroker(proxy, folder, ports, Authority(folder / "tls"), offsets_replicas)
             broker.authority.issue("server", "localhost")
             command = broker.node().format_command("--add-scram", f"SCRAM-SHA-256=[name=alice,password={PASSWORD}]")
             with (folder / "log").open("wb") as log:
@@ -231,7 +232,7 @@ def _settings(broker: KafkaBroker) -> dict[str, object]:
         **_tls(broker),
         "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
         "super.users": f"User:ANONYMOUS;User:{subject_of('shop')}",
-        "offsets.topic.replication.factor": 1,
+        "offsets.topic.replication.factor": broker.offsets_replicas,
         # The first consumer group or transaction would otherwise wait until 50 partitions have been created.
         "offsets.topic.num.partitions": 1,
         "transaction.state.log.num.partitions": 1,

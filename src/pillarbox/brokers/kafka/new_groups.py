@@ -14,6 +14,7 @@ from typing import Any, Final
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka.cimpl import Consumer
 
+from pillarbox.brokers.kafka.joining import FIXES_BY_JOIN_ERROR
 from pillarbox.brokers.kafka.offsets import REBALANCING
 from pillarbox.brokers.kafka.reader import fetch_offset_ranges
 
@@ -40,7 +41,7 @@ def commit_end_offsets(create_client: Callable[[Mapping[str, Any]], Consumer], t
         deadline, has_subscribed = time.monotonic() + _JOIN_SECONDS, False
         client.commit(offsets=ends, asynchronous=True)
         while time.monotonic() < deadline:
-            client.poll(_POLL_SECONDS)
+            _poll_and_check_join(client)
             if not results:
                 continue
             if (error := results.pop()) is None:
@@ -52,6 +53,14 @@ def commit_end_offsets(create_client: Callable[[Mapping[str, Any]], Consumer], t
                 has_subscribed = True
             client.commit(offsets=ends, asynchronous=True)
         raise KafkaException(KafkaError(KafkaError._TIMED_OUT, "the group did not accept the offsets in time"))
+
+
+def _poll_and_check_join(client: Consumer) -> None:
+    """Run the client's callbacks. Raise KafkaException if the group has refused the client."""
+    message = client.poll(_POLL_SECONDS)
+    error = None if message is None else message.error()
+    if error is not None and error.code() in FIXES_BY_JOIN_ERROR:
+        raise KafkaException(error)
 
 
 def fetch_committed(client: Consumer, topic: str, numbers: Iterable[int], timeout: float) -> dict[int, int]:

@@ -32,6 +32,8 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
         yield gettext("consumers on the broker: {reason}", reason=facts.broker_problem)
     elif names := _join(consumer.name for consumer in facts.consumers if not consumer.subscription):
         yield gettext("the lag of {names}: not found on this broker", names=names)
+    if names := _join(consumer.name for consumer in facts.consumers if consumer.has_events_of_unknown_age):
+        yield gettext("how long the events for {names} have waited: the broker does not report it", names=names)
     if names := _join(consumer.name for consumer in facts.consumers if not consumer.heartbeats):
         yield gettext(
             "the handlers and dead letters of {names}: no heartbeat found; add the database with `--inbox URL`",

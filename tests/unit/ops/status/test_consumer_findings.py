@@ -11,6 +11,7 @@ from pillarbox.core.inbox.heartbeats import Heartbeat, Minute, Report, RunningHa
 from pillarbox.ops.dashboard.pipeline import build_pipeline
 from pillarbox.ops.queries.consumer_health import ParkedFacts, ParkedGroup, combine
 from pillarbox.ops.queries.snapshot import Facts, Finding
+from pillarbox.ops.status.coverage import list_not_checked
 from pillarbox.ops.status.diagnose.consumers import check_consumer_health
 from pillarbox.ops.status.monitor import Status
 
@@ -102,6 +103,22 @@ def test_only_a_lasting_problem_is_a_finding(case: str) -> None:
     heartbeats, subscription, expected = CASES[case]
     findings = check_consumer_health(facts_of(heartbeats, subscription))
     assert {f"{finding.cause} {finding.severity}" for finding in findings} == {expected} - {""}
+
+
+@pytest.mark.parametrize(
+    ("heartbeat", "subscription", "is_listed"),
+    [
+        (beat(), group(1, waiting=30, age=None), True),
+        (beat(), group(1, waiting=30, age=0.0), False),
+        (beat(), group(1, waiting=0, age=None), False),
+        (beat(lag=2.0), group(1, waiting=30, age=None), False),
+    ],
+)
+def test_waiting_events_of_unknown_age_are_listed_as_not_checked(
+    heartbeat: Heartbeat, subscription: Subscription, is_listed: bool
+) -> None:
+    not_checked = " ".join(list_not_checked(facts_of([heartbeat], subscription)))
+    assert ("how long the events for stock have waited" in not_checked) == is_listed
 
 
 @pytest.mark.parametrize("members", [1, 0])
