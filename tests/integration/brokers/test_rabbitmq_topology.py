@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 
+import pika
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable
+from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Withheld
 from pillarbox.brokers.rabbitmq.inspection import DestinationInfo, inspect
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
@@ -69,6 +70,32 @@ def test_connection_lost_during_the_exchange_check_makes_messages_unavailable(br
         broker.proxy.heal()
         broker.channel.queue_bind("events", "shop")
         assert publisher.publish(messages(Topic("shop"), 5)) == [Confirmed()] * 5
+
+
+@pytest.mark.parametrize("batch_size", [1, 60])
+@pytest.mark.parametrize("channel_max", [4, 16])
+def test_more_exchanges_than_channels_are_published_to_in_order_without_a_failure(
+    broker: RabbitBroker, channel_max: int, batch_size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The client and the broker agree on the lower of their limits.
+    monkeypatch.setattr(pika.ConnectionParameters, "DEFAULT_CHANNEL_MAX", channel_max)
+    exchanges = [f"shop-{number}" for number in range(20)]
+    for exchange in exchanges:
+        broker.channel.exchange_declare(exchange, "fanout")
+        broker.channel.queue_bind("events", exchange)
+    payloads = [b"1", b"2", b"3"]
+    unsent = [message(Topic(name), key=name, payload=payload) for payload in payloads for name in exchanges]
+
+    with closing(broker.publisher(timeout=30)) as publisher:
+        while batch := unsent[:batch_size]:
+            outcomes = publisher.publish(batch)
+            assert {type(outcome) for outcome in outcomes} - {Withheld} == {Confirmed}
+            withheld = [each for each, outcome in zip(batch, outcomes, strict=True) if isinstance(outcome, Withheld)]
+            unsent = withheld + unsent[batch_size:]
+
+    arrived = broker.arrived()
+    for exchange in exchanges:
+        assert [each.body for each in arrived if each.key == exchange] == payloads
 
 
 def test_relay_creates_nothing_even_with_the_declare_option(broker: RabbitBroker) -> None:
