@@ -29,7 +29,7 @@ Step = Callable[[str], Awaitable[Any]]
 
 
 class Trips:
-    """A consumer that drops failed events. ``calls`` lists what the providers did for each trip, by its ordering key."""
+    """A consumer that drops failed events. ``calls`` lists what the providers did for each ordering key."""
 
     def __init__(self, engine: Engine | AsyncEngine) -> None:
         name = unique_order_name()
