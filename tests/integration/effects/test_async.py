@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox.effects import Effects
-from pillarbox.errors import ConfigError, EffectInDoubtError
+from pillarbox.errors import ConfigError, EffectInDoubtError, EffectNotDoneError, EffectRefusedError
 from tests.support.outbox.shop import on_drivers, unique_order_name
 
 pytestmark = on_drivers("sqlite-aiosqlite", "postgres-asyncpg", "mysql-asyncmy", fixture="async_engine")
@@ -52,6 +52,36 @@ def test_a_cancellation_during_the_call_leaves_the_effect_in_doubt(async_engine:
         asyncio.run(effects.call_async(event, "charge", charge))
     with pytest.raises(EffectInDoubtError, match="interrupted"):
         asyncio.run(effects.call_async(event, "charge", must_not_run))
+
+
+def test_an_aborted_saga_finishes_its_undoing_and_starts_no_step_in_the_next_delivery(
+    async_engine: AsyncEngine,
+) -> None:
+    effects = Effects("billing", async_engine)
+    event = unique_order_name()
+    refunds: list[str] = []
+
+    async def charge(_key: str) -> str:
+        return "receipt"
+
+    async def deliver(attempt: int) -> None:
+        async def refund(_key: str, receipt: str) -> None:
+            if attempt == 1:
+                raise EffectNotDoneError("the bank is unavailable")
+            refunds.append(receipt)
+
+        async with effects.steps(event) as steps:
+            await steps.call_async("charge", charge, undo=refund)
+            if attempt == 1:
+                raise EffectRefusedError("sold out")
+            await steps.call_async("ship", must_not_run)
+
+    with pytest.raises(EffectNotDoneError):
+        asyncio.run(deliver(attempt=1))
+    with pytest.raises(EffectRefusedError, match="sold out"):
+        asyncio.run(deliver(attempt=2))
+
+    assert refunds == ["receipt"]
 
 
 def test_an_async_step_needs_a_block_that_can_await_its_undo(async_engine: AsyncEngine) -> None:
