@@ -56,7 +56,7 @@ class ConsumerSettings(ConsumerConfig):
         handler_timeout: Interrupt a handler after this many seconds. Its stack is logged, and the call counts
             as a failed attempt. Defaults to no timeout.
         shutdown_timeout: The number of seconds that running handlers get to finish when the consumer is stopped.
-            Defaults to 10.
+            Storing their results can take the rest of that time, and at least 2 seconds. Defaults to 10.
         lease: The duration in seconds of a process's claim on a parked event. The process renews the claim while the
             handler runs. After a crash, another process takes over when the claim has expired. Defaults to 30.
             The lease on fetching from RabbitMQ or NATS lasts equally long, but at most 10 seconds.
