@@ -39,8 +39,9 @@ class QueueHarness:
         limits: Limits | None = None,
         atomic: bool = True,
         scheme: str = "database",
+        failures: FailurePolicy | None = None,
     ) -> None:
-        self.context = context = create_context()
+        self.context = context = create_context(failures)
         context.broker = ResolvedBroker(scheme)
         self.stats, self.clock, self.stop, self.pause = (
             context.stats,

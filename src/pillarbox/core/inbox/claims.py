@@ -65,6 +65,15 @@ class ParkedEvent(NamedTuple):
         return parking.is_retry(self.state, self.attempts)
 
 
+class ScheduledHold(NamedTuple):
+    """A hold that is due in ``due_in`` seconds, which is negative if the hold is overdue."""
+
+    key_hash: int
+    due_in: float
+    is_retry: bool
+    is_shared: bool
+
+
 class ClaimedHold(NamedTuple):
     """A claimed hold with its first events. ``crashes`` counts the expired claims on the first event."""
 
@@ -118,22 +127,22 @@ class Claimant:
     def lease_schedule(self) -> Schedule:
         return Schedule(self.lease - self.grace_period, self.token)
 
-    def find_next(self, connection: Connection, limit: int, excluded: Collection[int]) -> list[tuple[int, float, bool]]:
-        """Return up to ``limit`` holds that wait for a retry, and as many others, in the order in which they are due.
-
-        Each is a hash, the seconds until the hold is due (negative if overdue), and whether it waits for a retry.
-        """
+    def find_next(self, connection: Connection, limit: int, excluded: Collection[int]) -> list[ScheduledHold]:
+        """Return up to ``limit`` holds that wait for a retry, and as many others, ordered by their due time."""
         dialect = dialect_of(connection)
         dialect.prefer_indexes(connection)
         others = f" AND NOT {dialect.id_in(excluded, 'key_hash')}" if excluded else ""
-        columns = f"key_hash, {dialect.seconds_since('due_at')} AS overdue, is_retry"
+        columns = f"key_hash, {dialect.seconds_since('due_at')} AS overdue, is_retry, is_shared"
         selects, parameters = [], list[object]()
         for is_retry in ("false", "true"):
             sql, values = self._build_select(connection, columns, is_retry)
             selects.append(f"SELECT * FROM ({sql}{others} ORDER BY due_at LIMIT {limit:d}) AS retry_{is_retry}")
             parameters += values
         rows = execute(connection, f"{' UNION ALL '.join(selects)} ORDER BY 2 DESC LIMIT {2 * limit:d}", *parameters)
-        return [(key_hash, -float(overdue), bool(is_retry)) for key_hash, overdue, is_retry in rows]
+        return [
+            ScheduledHold(key_hash, due_in=-float(overdue), is_retry=bool(is_retry), is_shared=bool(is_shared))
+            for key_hash, overdue, is_retry, is_shared in rows
+        ]
 
     def has_work(self, connection: Connection) -> bool:
         """Return whether a hold is due, is claimed by this process, is shared, or was postponed after a crash."""

@@ -104,6 +104,18 @@ def test_process_claims_ahead_only_if_no_process_has_taken_many_due_holds(
     assert harness.work.budget.count_unused(ClaimKind.HELD, harness.clock.monotonic()) == claims
 
 
+@pytest.mark.parametrize(("shared", "claims"), [(True, 5), (False, 8)])
+def test_first_search_that_finds_shared_holds_leaves_workers_for_the_own_events(
+    connection: Connection, shared: bool, claims: int
+) -> None:
+    park(connection, range(20), shared=shared)
+    harness = QueueHarness(scheme="amqp")
+    harness.put(*"abc")
+    claimer = HoldClaimer(harness.context, CLAIMANT, harness.queue, DatabaseOutage("stock", harness.clock.monotonic))
+
+    assert len(claimer._find_due(connection, {ClaimKind.HELD: 8, ClaimKind.RETRY: 2}, set())) == claims
+
+
 def test_only_recent_offers_of_the_consumers_other_processes_count(connection: Connection) -> None:
     for consumer, instance, free_workers in [
         ("stock", "idle", 1),

@@ -4,10 +4,12 @@ from typing import Any
 
 import pytest
 
+from pillarbox import FailurePolicy
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.heartbeat import _Sampler
 from pillarbox.core.consumer.jobs import ClaimKind, Done, Mode
 from pillarbox.core.consumer.scheduling.backlogs import BEHIND_SECONDS, MAX_SHARED_EVENTS, RECOUNT_SECONDS
+from pillarbox.core.consumer.scheduling.claim_budget import KEEP_WORKER_SECONDS, SHARED_BACKLOG_SECONDS
 from pillarbox.core.consumer.scheduling.worker_limits import Limits
 from pillarbox.core.consumer.workflow import ParkEvents
 from pillarbox.core.inbox.claims import ClaimedHold, ParkedEvent
@@ -41,8 +43,14 @@ class Process(QueueHarness):
 
     def run_shared_events(self, count: int) -> None:
         event, now = ParkedEvent("id", "orders", "", "k", {}, b"", "HELD", 0, 0.0, False), self.clock.monotonic()
-        self.work.add_claimed([ClaimedHold(n, 0, [event]) for n in range(count)], lambda _: Mode(), now, now)
+        self.work.add_claimed([ClaimedHold(n, 0, [event]) for n in range(count)], lambda _: Mode(self.atomic), now, now)
         assert len(self.take_all()) == count
+
+    def search(self, *, found_shared: bool = True, is_sharing: bool = False) -> int:
+        """Record the result of a search, and return how many holds the process would claim."""
+        now = self.clock.monotonic()
+        self.work.budget.record_search(now, found_shared=found_shared, is_sharing=is_sharing)
+        return self.work.budget.count_free(ClaimKind.HELD, now)
 
     @property
     def offered(self) -> int:
@@ -59,8 +67,13 @@ def test_keys_without_a_worker_are_shared_with_their_later_events(atomic: bool) 
 
 @pytest.mark.parametrize(
     "options",
-    [{"limits": Limits(1, 1)}, {"limits": Limits(2, 1, single_writer=True)}, {"scheme": "database"}],
-    ids=["one worker", "sqlite", "database broker"],
+    [
+        {"limits": Limits(1, 1)},
+        {"limits": Limits(2, 1, single_writer=True)},
+        {"scheme": "database"},
+        {"failures": FailurePolicy(max_parked=3_999)},
+    ],
+    ids=["one worker", "sqlite", "database broker", "low max_parked"],
 )
 def test_some_consumers_neither_share_nor_offer_workers(options: dict[str, Any]) -> None:
     process = Process(**options)
@@ -181,3 +194,61 @@ def test_process_claims_ahead_only_for_a_surplus_of_short_events(
     process.run_shared_events(2)
     process.work.budget.record_surplus(has_surplus=has_surplus)
     assert process.work.budget.count_free(ClaimKind.HELD, process.clock.monotonic()) == claims
+
+
+def test_helping_process_parks_nothing_until_a_search_finds_that_the_shared_backlog_has_ended() -> None:
+    process = Process()
+    process.fill("abc")
+    process.put(None)
+    process.search()
+    process.search(found_shared=False)  # Between two turns, all shared keys can be claimed.
+    assert process.list_shared(after=10 * SHARED_BACKLOG_SECONDS) == ""
+
+    process.search(found_shared=False)
+    assert "c" in process.list_shared()
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+@pytest.mark.parametrize(
+    ("running", "waiting", "claims"), [("", "", 5), ("ab", "", 3), ("ab", "ca", 2), ("abcde", "fg", 1)]
+)
+def test_helping_process_claims_for_its_spare_workers_and_at_least_one_hold(
+    atomic: bool, running: str, waiting: str, claims: int
+) -> None:
+    process = Process(limits=Limits(5, 5), atomic=atomic)
+    process.fill(running)
+    process.put(*waiting)
+
+    assert process.search() == claims
+
+
+@pytest.mark.parametrize("workers", [5, 15])
+def test_helping_process_keeps_a_transaction_free_for_a_minute_after_its_last_event(workers: int) -> None:
+    process = Process(limits=Limits(workers, 5))
+    process.run_handlers(0.2)
+    process.run_shared_events(3)
+    process.work.budget.record_surplus(has_surplus=True)
+
+    process.clock.advance(KEEP_WORKER_SECONDS - 1)
+    assert process.search() == 1
+
+    process.clock.advance(1)
+    assert process.search() == 2 + 5  # It also claims ahead again.
+
+
+def test_process_keeps_no_worker_free_for_the_events_that_it_has_shared() -> None:
+    process = Process()
+    process.run_handlers(0.2)
+
+    assert process.search(is_sharing=True) == 2
+    assert process.search(is_sharing=False) == 2
+
+
+@pytest.mark.parametrize(("atomic", "found_shared", "claims"), [(True, True, 3), (False, True, 98), (True, False, 98)])
+def test_shared_keys_that_need_transactions_are_claimed_only_for_free_transactions(
+    atomic: bool, found_shared: bool, claims: int
+) -> None:
+    process = Process(limits=Limits(100, 5), atomic=atomic)
+    process.run_shared_events(2)
+
+    assert process.search(found_shared=found_shared) == claims

@@ -25,7 +25,7 @@ from pillarbox.core.consumer.jobs import ClaimKind
 from pillarbox.core.consumer.parking.poison_detection import count_allowed_suspects, required_uptime
 from pillarbox.core.consumer.scheduling.claim_budget import POLL_SECONDS
 from pillarbox.core.consumer.work_queue import WorkQueue
-from pillarbox.core.inbox.claims import PAGE_SIZE, Claimant, ClaimedHold, ParkedEvent, Release
+from pillarbox.core.inbox.claims import PAGE_SIZE, Claimant, ClaimedHold, ParkedEvent, Release, ScheduledHold
 from pillarbox.core.inbox.parking import Hold, NewEvent, hash_event_id, hash_key, park, read_usage
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error
@@ -159,17 +159,24 @@ class HoldClaimer:
         self._review(connection)
         most = min(max(limits.values()), _MAX_CLAIMS_PER_TRANSACTION)
         with self._queue.workflow() as work:
-            spread = _SPREAD if work.sharing.is_enabled and limits[ClaimKind.HELD] else 0
+            looks_for_shared = limits[ClaimKind.HELD] > 0 or work.budget.is_helping
+            spread = _SPREAD if work.sharing.is_enabled and looks_for_shared else 0
+
+        scheduled = self._claimant.find_next(connection, most + spread + 1, excluded)
+        limits = self._adjust_to_shared_holds(limits, scheduled)
+
         upcoming: dict[ClaimKind, list[tuple[int, float]]] = {kind: [] for kind in limits}
         if self._awaited_handlers:
             hashes = self._claimant.find_waiting_for(connection, self._awaited_handlers, most + 1)
             upcoming[ClaimKind.HELD] += [(key_hash, 0.0) for key_hash in hashes if key_hash not in excluded]
-        for key_hash, seconds, is_retry in self._claimant.find_next(connection, most + spread + 1, excluded):
-            upcoming[ClaimKind.RETRY if is_retry else ClaimKind.HELD].append((key_hash, seconds))
+        for hold in scheduled:
+            upcoming[ClaimKind.RETRY if hold.is_retry else ClaimKind.HELD].append((hold.key_hash, hold.due_in))
+
         if spread:  # A process with a free worker would have taken a hold that has been due since its last poll.
             unwanted = sum(seconds < -POLL_SECONDS for _, seconds in upcoming[ClaimKind.HELD])
             with self._queue.workflow() as work:
                 work.budget.record_surplus(has_surplus=unwanted > spread)
+
         result = []
         for kind, holds in upcoming.items():
             count = min(limits[kind], most)
@@ -180,6 +187,20 @@ class HoldClaimer:
             if len(holds) > len(due):
                 self.search_after(holds[len(due)][1], kind)
         return result
+
+    def _adjust_to_shared_holds(
+        self, limits: Mapping[ClaimKind, int], holds: Sequence[ScheduledHold]
+    ) -> Mapping[ClaimKind, int]:
+        """Tell the budget whether a shared hold is due, and return the limits that apply as a result."""
+        now = self._monotonic()
+        found_shared = any(hold.is_shared and hold.due_in <= 0 and not hold.is_retry for hold in holds)
+        with self._queue.workflow() as work:
+            work.budget.record_search(now, found_shared=found_shared, is_sharing=work.sharing.is_active(now))
+            unused = max(0, work.budget.count_unused(ClaimKind.HELD, now))
+
+        if found_shared and unused < limits[ClaimKind.HELD]:
+            return {**limits, ClaimKind.HELD: unused}
+        return limits
 
     def _review(self, connection: Connection) -> None:
         """Run the queries that are too expensive for every poll."""
