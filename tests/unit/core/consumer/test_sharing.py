@@ -236,6 +236,14 @@ def test_helping_process_keeps_a_transaction_free_for_a_minute_after_its_last_ev
     assert process.search() == 2 + 5  # It also claims ahead again.
 
 
+def test_helping_process_uses_all_spare_workers_for_events_without_a_transaction() -> None:
+    process = Process(limits=Limits(100, 5), atomic=False)
+    process.fill("abcdef")
+    process.run_shared_events(1)
+
+    assert process.search() == 100 - 6 - 1
+
+
 def test_process_keeps_no_worker_free_for_the_events_that_it_has_shared() -> None:
     process = Process()
     process.run_handlers(0.2)
