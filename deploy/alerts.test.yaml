@@ -214,6 +214,24 @@ tests:
       - expr: *rang
         eval_time: 30m
         exp_samples: [{labels: '{alertname="OutboxKeysHeld"}', value: 1}]
+  - name: the consumers cannot be read
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="partial-view"}', values: _x20 2x100}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxHealthUnknown"}', value: 1}]
+  - name: a detail cannot be read, and briefly the consumers too
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="partial-view"}', values: _x20 2x8 1x92}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxPartiallyReadable"}', value: 1}]
   - name: a consumer has reached its limit of unfinished events
     interval: 15s
     input_series:

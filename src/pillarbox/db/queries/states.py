@@ -63,7 +63,8 @@ class StateCounts(NamedTuple):
     @property
     def waiting(self) -> int | None:
         counts = self.pending, self.retrying, self.held
-        return None if counts == (None, None, None) else sum(filter(None, counts))
+        visible = sum(filter(None, counts))
+        return None if self.pending is None and not visible else visible
 
     @classmethod
     def add_up(cls, parts: Iterable[StateCounts]) -> StateCounts:

@@ -66,16 +66,17 @@ def build_pipeline(status: Status) -> list[Stage]:
     lags += [finding.events or 0 for finding in findings if finding.cause == "destination-unconsumed"]
     instances = [consumer.instances for consumer in by_name.values() if consumer.instances is not None]
     is_unread = any(finding.events and finding.cause in _CAUSES_THAT_LEAVE_EVENTS_IN_BROKER for finding in findings)
-    relays = "Debezium" if facts.mode == "debezium" else _running(len(facts.active_relays()))
+    relays = None if facts.active_relay_count is None else _running(facts.active_relay_count)
+    added = None if "rate" in facts.read_errors else _format_traffic(facts.write_rate, facts.added_last_hour)
     producer = [
-        Stage(gettext("Application"), _format_traffic(facts.write_rate, facts.added_last_hour)),
+        Stage(gettext("Application"), added),
         Stage(
             gettext("Outbox"),
             _waiting(facts.relay_counts.waiting or 0) if facts.backlog else None,
             severities.get("outbox", ""),
             is_waiting=bool(findings) and (facts.relay_counts.oldest_age or 0.0) > LATE_SECONDS,
         ),
-        Stage(gettext("Relays"), relays, severities.get("relays", "")),
+        Stage(gettext("Relays"), "Debezium" if facts.mode == "debezium" else relays, severities.get("relays", "")),
     ]
     return [
         *(producer if facts.has_outbox else ()),

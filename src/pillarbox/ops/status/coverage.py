@@ -12,15 +12,17 @@ def list_checked(facts: Facts) -> Iterator[str]:
     """Yield a phrase for each part of the pipeline that was examined."""
     if facts.backlog:
         yield gettext("the outbox")
-    if not facts.has_outbox:
+    if not facts.has_outbox and facts.database not in facts.unread_inboxes:
         yield gettext("the inbox (this database has no outbox)")
-    elif facts.mode != "debezium" and "relays" not in facts.read_errors:
+    if facts.has_outbox and facts.mode != "debezium" and "relays" not in facts.read_errors:
         yield ngettext("{n} relay", "{n} relays", len(facts.active_relays()))
     if names := _join(name for name, _ in facts.missed):
         yield gettext("a sample of the events for {names}", names=names)
     if names := _join(consumer.name for consumer in facts.consumers if consumer.subscription):
         yield gettext("the lag of {names}", names=names)
-    if names := _join(consumer.name for consumer in facts.consumers if consumer.heartbeats):
+    if names := _join(
+        consumer.name for consumer in facts.consumers if consumer.heartbeats and not consumer.is_parked_unknown
+    ):
         yield gettext("the handlers of {names}", names=names)
 
 
@@ -34,7 +36,9 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
         yield gettext("the lag of {names}: not found on this broker", names=names)
     if names := _join(consumer.name for consumer in facts.consumers if consumer.has_events_of_unknown_age):
         yield gettext("how long the events for {names} have waited: the broker does not report it", names=names)
-    if names := _join(consumer.name for consumer in facts.consumers if not consumer.heartbeats):
+    if names := _join(facts.unread_inboxes):
+        yield gettext("the handlers and dead letters in {names}: the inbox could not be read", names=names)
+    elif names := _join(consumer.name for consumer in facts.consumers if not consumer.heartbeats):
         yield gettext(
             "the handlers and dead letters of {names}: no heartbeat found; add the database with `--inbox URL`",
             names=names,
@@ -57,7 +61,7 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
         yield gettext(
             "whether events were processed twice after `prune --force` (run `pillarbox reconcile --applied NAME=SQL`)"
         )
-    if not facts.consumers:
+    if not (facts.consumers or facts.unread_inboxes):
         yield gettext("whether events are handled: no consumer was found")
     elif names := _join(facts.unconsumed):
         yield gettext("whether the events of {names} are handled: no consumer was found", names=names)

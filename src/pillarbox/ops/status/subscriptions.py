@@ -58,7 +58,7 @@ def add_consumers(
     seconds = time.monotonic() - started
     if report.subscriptions:
         heartbeats = read_heartbeats()  # again, because a member may have started while the broker was queried
-    consumers = [_add_parked(consumer, facts) for consumer in combine(heartbeats, report.subscriptions, schemes)]
+    consumers = combine(heartbeats, report.subscriptions, schemes)
     retired_at = {row.retired_name: row.acted_at for row in reversed(facts.responses) if row.retired_name}
     retired = [consumer for consumer in consumers if _is_retired(consumer, retired_at.get(consumer.name), facts)]
     consumers = [consumer for consumer in consumers if consumer not in retired]
@@ -95,11 +95,6 @@ def add_outdated_broker(facts: Facts, resolve_broker: Callable[[], ResolvedBroke
 
 def _is_down_for_all_relays(facts: Facts) -> bool:
     return {relay.state for relay in facts.active_relays()} == {"broker-outage"}
-
-
-def _add_parked(consumer: ConsumerFacts, facts: Facts) -> ConsumerFacts:
-    groups = (group for parked in facts.parked if parked.consumer == consumer.name for group in parked.groups)
-    return replace(consumer, parked=[group for group in groups if group.source == consumer.source])
 
 
 def _is_retired(consumer: ConsumerFacts, retired_at: datetime | None, facts: Facts) -> bool:

@@ -45,4 +45,4 @@ def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog
         with open_monitor(config, inboxes) as monitor:
             return monitor.backlog()
     except DatabaseError as error:
-        return Backlog({}, {}, None, 0, 0, findings=[diagnose_database_error(error)])
+        return Backlog({}, {}, None, 0, 0, findings=[diagnose_database_error(error)], unread=["backlog"])

@@ -316,7 +316,7 @@ def _subscription_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Me
 def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]:
     """Return the values of each gauge, keyed by the value of its second label, or by "" if it has only one label.
 
-    Until a query has succeeded, the counts are omitted, because zeros would look like an empty outbox.
+    A count that could not be read is omitted, because a zero would look like an empty outbox.
     """
     affected_events: Counter[str] = Counter()
     for finding in reading.findings:
@@ -328,9 +328,13 @@ def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]
         return gauges
     gauges |= {"refresh_age_seconds": {"": reading.age}, "refresh_duration_seconds": {"": reading.duration}}
     gauges["events"] = {state: count for state, count in backlog.total.by_state.items() if count is not None}
-    gauges["oldest_waiting_seconds"] = {"": backlog.total.oldest_age or 0.0}
-    if not backlog.has_outbox:
+    if backlog.total.waiting is not None:
+        gauges["oldest_waiting_seconds"] = {"": backlog.total.oldest_age or 0.0}
+    if not backlog.has_outbox or "backlog" in backlog.unread:
         return gauges
+
+    if "holds" not in backlog.unread:
+        gauges["holds"] = dict.fromkeys(_HOLD_REASONS, 0) | dict(backlog.holds)
     return {
         **gauges,
         "destination_unsent": {destination.name: destination.waiting for destination in backlog.destinations},
@@ -340,7 +344,6 @@ def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]
         "unsent_deliveries": {
             state.replace("READY", "PENDING"): backlog.states.get(state, 0) for state in _DELIVERY_STATES
         },
-        "holds": dict.fromkeys(_HOLD_REASONS, 0) | dict(backlog.holds),
         "oldest_unsent_seconds": {"": backlog.oldest_age or 0.0},
         "relays": {"": backlog.relays},
         "between_runs": {"": float(backlog.between_runs)},

@@ -72,7 +72,7 @@ CASES = {
     "falling behind": (facts(relay(), stats=SENT, write_rate=150), ["warning backlog"]),
     "unreadable relay table does not mean no relay": (
         facts(oldest_age=None, read_errors={"relays": DatabaseBusyError("slow")}),
-        ["warning partial-view"],
+        ["critical partial-view"],
     ),
     "missing topic": (refusing("no", cause="destination-missing"), ["critical destination-missing"]),
     "too few replicas": (refusing("no", cause="too-few-replicas"), ["critical too-few-replicas"]),

@@ -6,12 +6,16 @@ import math
 import shlex
 from collections.abc import Iterator
 from datetime import timedelta
+from typing import Final
 
 from pillarbox.errors import AccessDeniedError, SchemaMismatchError, StatementRejectedError, TablesMissingError
 from pillarbox.ops.queries.consumer_health import GRACE_SECONDS
-from pillarbox.ops.queries.snapshot import Facts, Finding
+from pillarbox.ops.queries.snapshot import Facts, Finding, Severity
 from pillarbox.ops.status.diagnose.consumers import CRITICAL_SECONDS
 from pillarbox.support.text.i18n import gettext
+
+_ESSENTIAL_PARTS: Final = ("relays", "partitions", "backlog", "holds", "dead letters", "destinations")
+"""Without one of these parts of the outbox, a status can miss a stopped relay, a stopped consumer or a failure."""
 
 
 def diagnose_database_error(error: Exception | str) -> Finding:
@@ -58,7 +62,16 @@ def check_read_errors(facts: Facts) -> Iterator[Finding]:
         advice = gettext("There may be problems that are not shown here. The tables are older than this release.")
         command = "pillarbox init"
     title = gettext("Could not read: {parts}", parts=", ".join(facts.read_errors))
-    yield Finding("partial-view", "warning", title, advice, [command], errors[:3])
+    severity: Severity = "critical" if facts.has_failed_inbox or _has_failed_outbox(facts) else "warning"
+    yield Finding("partial-view", severity, title, advice, [command], errors[:3])
+
+
+def _has_failed_outbox(facts: Facts) -> bool:
+    """Return True if an essential part of the outbox could not be read, although the user's role should cover it."""
+    # The grants of the roles "writer" and "consumer" cover neither of these two parts. All other roles cover both.
+    if all(isinstance(facts.read_errors.get(part), AccessDeniedError) for part in ("relays", "partitions")):
+        return False
+    return any(part in facts.read_errors for part in _ESSENTIAL_PARTS)
 
 
 def check_locks(facts: Facts) -> Iterator[Finding]:

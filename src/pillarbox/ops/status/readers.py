@@ -1,0 +1,110 @@
+"""Run a status's queries so that one failure does not prevent the others, and record what could not be read."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeVar
+
+from sqlalchemy import Connection, Engine
+
+from pillarbox.core.inbox import heartbeats
+from pillarbox.db import clock
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.errors import mask_database_url
+from pillarbox.db.inspection import check_schema
+from pillarbox.errors import AccessDeniedError, DatabaseError, PillarboxError, TablesMissingError
+from pillarbox.ops.queries import parked_health
+from pillarbox.ops.queries.consumer_health import ParkedFacts
+
+T = TypeVar("T")
+
+MAX_SLOW_FAILURES: Final = 2
+"""A reader skips its remaining queries after this many timeouts, which limits the duration of a status."""
+
+_SLOW_SECONDS: Final = 0.5  # less than the shortest of a monitor's timeouts
+
+
+class PartialReader:
+    """Runs each query once in its own transaction, and records a failure in `errors` instead of raising it."""
+
+    def __init__(self, engine: Engine, errors: dict[str, PillarboxError] | None = None) -> None:
+        self.errors = {} if errors is None else errors
+        self.database = mask_database_url(engine.url)
+        self._transactions = Transactions(engine, tries=1)
+        self._slow_failures: list[PillarboxError] = []
+
+    def read(
+        self,
+        name: str,
+        query: Callable[[Connection], T],
+        default: T,
+        tolerate: type[DatabaseError] = DatabaseError,
+    ) -> T:
+        """Return the query's result, or `default` if it is skipped or raises an error of the class `tolerate`."""
+        if len(self._slow_failures) >= MAX_SLOW_FAILURES:
+            self.errors[name] = self._slow_failures[-1]
+            return default
+
+        started = time.monotonic()
+        try:
+            return self._transactions.read(query)
+        except tolerate as error:
+            if time.monotonic() - started >= _SLOW_SECONDS:
+                self._slow_failures.append(error)
+            self.errors[name] = error
+            return default
+
+
+class InboxReader(PartialReader):
+    """Reads one database's inbox. If its consumers or their failures are unreadable, the error is `errors[name]`.
+
+    Attributes:
+        name: The inbox's name in `Facts.read_errors`.
+        optional: False if the operator has named the database as an inbox, so that it should have a readable one.
+    """
+
+    def __init__(self, engine: Engine, name: str, *, optional: bool) -> None:
+        super().__init__(engine)
+        self.name = name
+        self.optional = optional
+        self._is_connected = False
+        self._is_installed = True
+        self._has_read_a_table = False
+        self._heartbeats_failed = False
+
+    @property
+    def is_unread(self) -> bool:
+        """True if the inbox may have consumers or failures that could not be read."""
+        return self._is_installed and self.name in self.errors
+
+    @property
+    def is_not_granted(self) -> bool:
+        """True if the user can log in but has no access to the inbox, like a user with only the relay's grants."""
+        is_denied = isinstance(self.errors.get(self.name), AccessDeniedError)
+        return is_denied and self.optional and self._is_connected and not self._has_read_a_table
+
+    def connect(self) -> bool:
+        """Return True if the database responds, and has an inbox or does not need one."""
+        self._is_connected = self.read(self.name, clock.read, None) is not None
+        if self._is_connected and not self.optional:
+            self.read(self.name, partial(check_schema, part="inbox"), None)
+            self._is_installed = not isinstance(self.errors.get(self.name), TablesMissingError)
+        return self.name not in self.errors
+
+    def read_heartbeats(self) -> list[heartbeats.Heartbeat]:
+        """Return the current heartbeats. After a failure, return none instead of waiting for another timeout."""
+        if self._heartbeats_failed:
+            return []
+
+        beats = self.read(self.name, partial(heartbeats.read, database=self.database), None)
+        self._heartbeats_failed = beats is None
+        self._has_read_a_table |= beats is not None
+        return beats or []
+
+    def read_parked(self) -> list[ParkedFacts]:
+        """Count the parked events of each consumer that has any."""
+        parked = self.read(self.name, partial(parked_health.summarize, database=self.database), None)
+        self._has_read_a_table |= parked is not None
+        return parked or []
