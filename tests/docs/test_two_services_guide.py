@@ -34,6 +34,10 @@ class Reader:
         self.env = {name: url.replace("root:secret@localhost", login) for name, url in exports}
         self.env |= {"BROKER": kafka.url, "PATH": str(Path(sys.executable).parent)}
 
+        (settings,) = re.findall(r"^```toml\n(.*?)^```", GUIDE, re.M | re.S)
+        settings = settings.replace("root:secret@localhost", login).replace("kafka://localhost:9092", kafka.url)
+        (folder / "services.toml").write_text(settings)
+
     def run(self, command: str, *, check: bool = True) -> str:
         options: dict[str, Any] = {"cwd": self.folder, "env": environment(self.env), "capture_output": True}
         result = subprocess.run(shlex.split(command), timeout=120, check=False, text=True, **options)
@@ -109,6 +113,8 @@ def test_orders_reach_the_stock_service_in_development_and_in_production(
     reader.run_next(2)
     stock.until(lambda: reader.has_state(8, []))
     assert stock.out.splitlines()[-2:] == ["reserved desk", "released desk"]
+    assert reader.run_next().count("handled by stock") == 2
+    assert "no heartbeat found" not in reader.run_next()
 
     use_tls_and_least_privileges(reader, request.getfixturevalue("certificates") / "ca.pem")
     reader.processes.close()

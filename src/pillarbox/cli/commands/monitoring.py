@@ -57,7 +57,13 @@ def dashboard(
     options = DashboardOptions(title, inbox or (), mask or (), cast("Any", payloads), trace_url)
     user = User(by, "viewer" if read_only else "operator")
     with serving(
-        context.settings_by_outbox(), options, user, ListenAddress.parse(http), print_login_url, session_timeout
+        context.settings_by_outbox(),
+        options,
+        user,
+        ListenAddress.parse(http),
+        announce=print_login_url,
+        session_seconds=session_timeout,
+        configured=context.configured_outboxes(),
     ):
         run_until_signaled(stopping.wait, stopping.set, timeout=5.0)
 

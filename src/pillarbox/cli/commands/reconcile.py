@@ -63,13 +63,11 @@ def reconcile(
         raise typer.BadParameter("requires the --out file of the interrupted run", param_hint="--resume")
     from pillarbox.ops.search import reconcile as ops
     from pillarbox.ops.search.wiring import open_systems
-    from pillarbox.support.config.models import config_by_outbox
 
     scope = ops.Scope(parse_time(since, "--since"), business, queries, tuple(topic or ()), grace)
     selected = context.settings_by_outbox()
     # The other outboxes are needed so that their events are not reported as ghosts (published, but in no outbox).
-    configured = config_by_outbox(context.load().config) if context.outbox else {}
-    outboxes = selected | {name: config for name, config in configured.items() if config not in selected.values()}
+    outboxes = context.configured_outboxes()
     groups = _group_by_broker(selected)
 
     def reconcile_group(names: list[str]) -> Result:

@@ -13,7 +13,7 @@ from pillarbox.ops.dashboard.outbox_search import search_outboxes
 from pillarbox.ops.dashboard.rendering import static_files
 from pillarbox.ops.dashboard.site import Site
 from pillarbox.ops.status.monitor import Status
-from pillarbox.ops.status.outboxes import OutboxHealth, sort_worst_first
+from pillarbox.ops.status.outboxes import OutboxHealth, remove_duplicates, sort_worst_first
 from pillarbox.support.config import Config
 
 
@@ -61,14 +61,26 @@ class OutboxList:
         results = {name: status.result() for name, status in statuses.items()}
         rows += [OutboxHealth(name, result.value, result.error) for name, result in results.items()]
         return self._root.render(
-            request, "outboxes", query=query, outboxes=sort_worst_first(rows), search=search, is_list=True
+            request,
+            "outboxes",
+            query=query,
+            outboxes=sort_worst_first(remove_duplicates(rows)),
+            search=search,
+            is_list=True,
         )
 
 
 def build_site(
-    outboxes: Mapping[str, Config], options: DashboardOptions, secret: str, login_hint: str = ""
+    outboxes: Mapping[str, Config],
+    options: DashboardOptions,
+    secret: str,
+    login_hint: str = "",
+    configured: Mapping[str, Config] | None = None,
 ) -> Site | OutboxList:
-    """Return the dashboard of these outboxes. A single outbox has no list."""
+    """Return the dashboard of these outboxes. A single outbox has no list.
+
+    If that outbox was selected from several, `configured` has all of them.
+    """
     if len(outboxes) == 1:
-        return Site(next(iter(outboxes.values())), options, secret, login_hint)
+        return Site(next(iter(outboxes.values())), options, secret, login_hint, outboxes=configured)
     return OutboxList(outboxes, options, secret, login_hint)

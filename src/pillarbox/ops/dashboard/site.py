@@ -67,7 +67,7 @@ class Site:
         outboxes: Mapping[str, Config] | None = None,
     ) -> None:
         self._name = name
-        self._other_outboxes = {key: other for key, other in (outboxes or {}).items() if key != name}
+        self._other_outboxes = {key: other for key, other in (outboxes or {}).items() if other != config}
         self._config, self._options, self._signer = config, options, TicketSigner(secret)
         self._login_hint = login_hint or gettext("Log in to the application, then open this page again.")
         self._lock = threading.Lock()

@@ -46,8 +46,10 @@ class Sources:
     def __init__(self, config: Config, options: DashboardOptions, other_outboxes: Mapping[str, Config]) -> None:
         self.config, self._options, self._other_outboxes = config, options, other_outboxes
         with ExitStack() as stack:
-            self.monitor = stack.enter_context(open_monitor(config, options.inboxes))
-            outbox_systems = stack.enter_context(open_systems({gettext("outbox"): config}))
+            self.monitor = stack.enter_context(open_monitor(config, options.inboxes, other_outboxes.values()))
+            outbox_systems = stack.enter_context(
+                open_systems({gettext("outbox"): config}, configured=other_outboxes.values())
+            )
             inbox_systems = stack.enter_context(open_systems({}, options.inboxes))
             self._resources = stack.pop_all()
         self.transactions = outbox_systems.outboxes[0].transactions
@@ -55,6 +57,7 @@ class Sources:
         # Remove duplicates by name, so that the dashboard shows the same inboxes as `self.monitor` reads.
         inboxes = {inbox.name: inbox for inbox in (*outbox_systems.inboxes, *inbox_systems.inboxes)}
         self.systems = replace(outbox_systems, inboxes=tuple(inboxes.values()))
+        self._own_inboxes = {inbox.name for inbox in (outbox_systems.inboxes[0], *inbox_systems.inboxes)}
         self._panels = QueryCache(max_running=64)  # for the queries that do not depend on user input
         # Users can start any number of searches and traces. Limit them, so that they cannot use up the connection pool.
         self._searches = QueryCache(max_running=2)
@@ -78,8 +81,19 @@ class Sources:
     def _read_outbox(self, read: Callable[[Connection], T], empty: T) -> T:
         return self.transactions.read(lambda connection: empty if is_inbox_only(connection) else read(connection))
 
+    def _list_consumer_inboxes(self) -> Sequence[InboxAccess]:
+        """Return the inboxes, without the other outboxes' databases that have no consumer of this outbox."""
+        has_other_inboxes = len(self.systems.inboxes) > len(self._own_inboxes)
+        status = self.status().result().value if has_other_inboxes else None
+        if status is None:
+            return self.systems.inboxes
+
+        in_use = {consumer.database for consumer in status.facts.consumers}
+        names = {*self._own_inboxes, *in_use, *status.facts.unread_inboxes}
+        return [inbox for inbox in self.systems.inboxes if inbox.name in names]
+
     def inboxes(self) -> dict[str, CachedQuery[consumers.InboxFacts]]:
-        inboxes = self.systems.inboxes
+        inboxes = self._list_consumer_inboxes()
         return {inbox.name: self._panels.get(inbox.name, partial(self.read_inbox, inbox)) for inbox in inboxes}
 
     def read_inbox(self, inbox: InboxAccess) -> consumers.InboxFacts:
@@ -93,7 +107,7 @@ class Sources:
                 inbox.transactions.read(partial(check_schema, part="inbox"))
             return inbox.transactions.read(read)
 
-        inboxes = self.systems.inboxes
+        inboxes = self._list_consumer_inboxes()
         return {inbox.name: self._panels.get((name, inbox.name), partial(read_checked, inbox)) for inbox in inboxes}
 
     def audit_logs(self) -> dict[str, CachedQuery[list[audit.AuditEntry]]]:

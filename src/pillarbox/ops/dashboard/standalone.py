@@ -90,10 +90,12 @@ def serving(
     address: ListenAddress,
     announce: Callable[[str], None],
     session_seconds: float = SESSION_SECONDS,
+    configured: Mapping[str, Config] | None = None,
 ) -> Iterator[None]:
     """Serve the dashboard until the `with` block ends.
 
     `announce` receives each new login URL. `session_seconds` is how long a browser stays logged in.
+    For `configured`, see `build_site`.
 
     Raises:
         AuthenticationRequiredError: `address` is not a loopback address (PB-082).
@@ -103,7 +105,8 @@ def serving(
         raise AuthenticationRequiredError(
             f"Without an application's login, the dashboard listens only on loopback, not on {address}."
         )
-    with closing(build_site(outboxes, options, secrets.token_hex(), _LOGIN_HINT)) as site, _listen(address) as listener:
+    site = build_site(outboxes, options, secrets.token_hex(), _LOGIN_HINT, configured)
+    with closing(site), _listen(address) as listener:
         if isinstance(site, Site):
             site.sources.status()  # raises configuration errors now instead of on the first request
         bound = ListenAddress(address.host, listener.getsockname()[1])

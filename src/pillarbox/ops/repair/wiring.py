@@ -7,8 +7,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import NamedTuple
 
-from pillarbox.db.connections.credentials import Database, url_of
-from pillarbox.db.errors import parse_url
+from pillarbox.db.connections.credentials import Database
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import FailureNotFoundError
 from pillarbox.ops.queries.failures import Failures, Owner
@@ -17,6 +16,7 @@ from pillarbox.ops.repair.dead_letters import DeadLetters
 from pillarbox.support.config import Config
 from pillarbox.support.config.models import DEFAULT_OUTBOX
 from pillarbox.wiring.databases import open_installation, open_tables, resolve_database
+from pillarbox.wiring.inboxes import locate_database
 
 
 class FailureDatabases(NamedTuple):
@@ -33,17 +33,12 @@ def assign_inboxes(outboxes: Mapping[str, Config], inboxes: Sequence[Database]) 
         outboxes = {DEFAULT_OUTBOX: Config(database=inboxes[0])}
     assigned, seen = {}, set()
     for name, config in outboxes.items():
-        location = _locate(resolve_database(config))  # Outboxes with different table prefixes share an inbox.
+        location = locate_database(resolve_database(config))  # Outboxes with different table prefixes share an inbox.
         assigned[name] = FailureDatabases(config, with_inbox=location not in seen)
         seen.add(location)
-    separate = {_locate(inbox): inbox for inbox in inboxes if _locate(inbox) not in seen}
+    separate = {locate_database(inbox): inbox for inbox in inboxes if locate_database(inbox) not in seen}
     first = next(iter(assigned))
     return assigned | {first: assigned[first]._replace(inboxes=[*separate.values()])}
-
-
-def _locate(database: Database) -> str:
-    url = parse_url(url_of(database))
-    return str(url.set(drivername=url.get_backend_name()))
 
 
 @contextmanager

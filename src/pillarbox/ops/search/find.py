@@ -197,7 +197,7 @@ def find_everywhere(
 ) -> SearchResult:
     """Like `find`, and also return up to `limit` failures of each consumer. A continued search omits those.
 
-    The deliveries include their states in the consumers of the outbox's database and of `inboxes`.
+    The deliveries include their states in the consumers of `inboxes`. If one fails, the result has its error.
     """
     _check_storable(criteria)
     matches = [
@@ -212,10 +212,25 @@ def find_everywhere(
         except InvalidEventIdError:
             if not failed:  # Otherwise the ID is that of another producer.
                 raise
-        read = partial(read_consumer_states, event_ids=[delivery.event.event_id for delivery in result.deliveries])
-        states = [state for database in (outbox, *inboxes) for state in database.read(read)]
-        result = replace(result, deliveries=add_consumer_states(result.deliveries, states, complete=True))
+        result = _look_up_in_inboxes(result, inboxes)
     return replace(result, failures=failed, more_failures=not all(match.complete for match in matches))
+
+
+def _look_up_in_inboxes(result: SearchResult, inboxes: Sequence[Transactions]) -> SearchResult:
+    if not result.deliveries:
+        return result
+
+    read = partial(read_consumer_states, event_ids=[delivery.event.event_id for delivery in result.deliveries])
+    states = []
+    inbox_error = None
+    for inbox in inboxes:
+        try:
+            states += inbox.read(read)
+        except DatabaseError as error:
+            inbox_error = error.message
+
+    deliveries = add_consumer_states(result.deliveries, states, complete=inbox_error is None)
+    return replace(result, deliveries=deliveries, error=result.error or inbox_error)
 
 
 def _find_candidate_row_ids(connection: Connection, criteria: EventFilter) -> range:

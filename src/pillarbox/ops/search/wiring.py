@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 
 from pillarbox.db.connections.credentials import Database
@@ -14,7 +14,8 @@ from pillarbox.ops.queries.systems import BrokerAccess, Gap, InboxAccess, Outbox
 from pillarbox.support.config import Config
 from pillarbox.support.process.concurrency import map_concurrently
 from pillarbox.wiring.brokers import resolve_broker
-from pillarbox.wiring.databases import check_database_responds, open_engine, open_installation
+from pillarbox.wiring.databases import check_database_responds, open_engine, open_installation, resolve_database
+from pillarbox.wiring.inboxes import open_other_inboxes
 
 
 @contextmanager
@@ -23,6 +24,7 @@ def open_systems(
     inboxes: Sequence[Database] = (),
     consumers: Mapping[str, tuple[str, ...]] | None = None,
     *,
+    configured: Iterable[Config] = (),
     timeout: int = 5,
 ) -> Iterator[Systems]:
     """Prepare access to outboxes, brokers and inboxes. Connections are opened on first use.
@@ -33,6 +35,7 @@ def open_systems(
         outboxes: The configuration of each outbox, by name.
         inboxes: Databases with inboxes, in addition to the databases of the outboxes.
         consumers: The consumers to check, with their topics or queues. Defaults to all consumers in the inboxes.
+        configured: All configured outboxes, if `outboxes` has only some of them. Their inboxes are read too.
         timeout: The timeout for each query, in seconds.
 
     Raises:
@@ -46,6 +49,7 @@ def open_systems(
     errors = {name: error for name, error in checks.items() if error is not None}
     if setup_error := next((error for error in errors.values() if not isinstance(error, DatabaseError)), None):
         raise setup_error
+    given_databases = [*map(resolve_database, outboxes.values()), *inboxes]
     outboxes = {name: config for name, config in outboxes.items() if name not in errors}
     with ExitStack() as stack:
 
@@ -58,6 +62,9 @@ def open_systems(
         outbox_databases = {name: open_database(config) for name, config in outboxes.items()}
         inbox_databases = dict(open_database(Config(database=url)) for url in inboxes)
         all_databases = dict(outbox_databases.values()) | inbox_databases
+        for engine in stack.enter_context(open_other_inboxes(configured, besides=given_databases, timeouts=timeouts)):
+            all_databases[mask_database_url(engine.url)] = Transactions(engine, tries=2)
+
         yield Systems(
             tuple(
                 OutboxAccess(name, outbox_databases[name][1], _broker_access(config, timeout), config.retention.keep)

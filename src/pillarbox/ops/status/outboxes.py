@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from pillarbox.errors import PillarboxError
@@ -32,6 +34,39 @@ class OutboxHealth(NamedTuple):
         if self.status is None:
             return "unavailable" if self.error else "unknown"
         return self.findings[0].severity if self.findings else "ok"
+
+
+def remove_duplicates(outboxes: Sequence[OutboxHealth]) -> list[OutboxHealth]:
+    """List a consumer's findings and counts only under the outbox in its own database, if both outboxes have them."""
+    # If several outboxes share a database, the first one lists its consumers.
+    owners = {outbox.status.facts.database: outbox.status for outbox in reversed(outboxes) if outbox.status}
+    return [
+        outbox._replace(status=_omit_listed_elsewhere(outbox.status, owners)) if outbox.status else outbox
+        for outbox in outboxes
+    ]
+
+
+def _omit_listed_elsewhere(status: Status, owners: Mapping[str, Status]) -> Status:
+    listed = set()
+    counted = []
+    for consumer in status.facts.consumers:
+        owner = owners.get(consumer.database or "", status)
+        if owner is status:
+            continue
+
+        listed |= {_identify(finding) for finding in owner.findings if finding.subject == consumer.name}
+        # If the owner uses another broker, it cannot count the consumer's pending events.
+        views = [view for view in owner.facts.consumers if view.name == consumer.name]
+        if views and all(view.subscription for view in views):
+            counted.append(consumer.name)
+
+    findings = [finding for finding in status.findings if _identify(finding) not in listed]
+    return status._replace(findings=findings, facts=replace(status.facts, counted_elsewhere=counted))
+
+
+def _identify(finding: Finding) -> tuple[str, ...]:
+    """Return a value that is equal for two readings of one problem, although a count in the title may have changed."""
+    return finding.cause, finding.severity, finding.subject, re.sub(r" [\d,]+", "", finding.title)
 
 
 def sort_worst_first(outboxes: Iterable[OutboxHealth]) -> list[OutboxHealth]:

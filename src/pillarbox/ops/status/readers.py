@@ -63,12 +63,14 @@ class InboxReader(PartialReader):
     Attributes:
         name: The inbox's name in `Facts.read_errors`.
         optional: False if the operator has named the database as an inbox, so that it should have a readable one.
+        only_consumers: In another outbox's database, the consumers that read this outbox's events. Otherwise None.
     """
 
     def __init__(self, engine: Engine, name: str, *, optional: bool) -> None:
         super().__init__(engine)
         self.name = name
         self.optional = optional
+        self.only_consumers: set[str] | None = None
         self._is_connected = False
         self._is_installed = True
         self._has_read_a_table = False
@@ -84,6 +86,9 @@ class InboxReader(PartialReader):
         """True if the user can log in but has no access to the inbox, like a user with only the relay's grants."""
         is_denied = isinstance(self.errors.get(self.name), AccessDeniedError)
         return is_denied and self.optional and self._is_connected and not self._has_read_a_table
+
+    def includes(self, consumer: str) -> bool:
+        return self.only_consumers is None or consumer in self.only_consumers
 
     def connect(self) -> bool:
         """Return True if the database responds, and has an inbox or does not need one."""
@@ -101,10 +106,10 @@ class InboxReader(PartialReader):
         beats = self.read(self.name, partial(heartbeats.read, database=self.database), None)
         self._heartbeats_failed = beats is None
         self._has_read_a_table |= beats is not None
-        return beats or []
+        return [beat for beat in beats or () if self.includes(beat.consumer)]
 
     def read_parked(self) -> list[ParkedFacts]:
         """Count the parked events of each consumer that has any."""
         parked = self.read(self.name, partial(parked_health.summarize, database=self.database), None)
         self._has_read_a_table |= parked is not None
-        return parked or []
+        return [summary for summary in parked or () if self.includes(summary.consumer)]

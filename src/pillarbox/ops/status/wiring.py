@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
@@ -12,6 +12,7 @@ from pillarbox.db.errors import require_sqlite_file
 from pillarbox.errors import DatabaseError
 from pillarbox.wiring.brokers import resolve_broker
 from pillarbox.wiring.databases import open_engine, resolve_database
+from pillarbox.wiring.inboxes import open_other_inboxes
 
 if TYPE_CHECKING:
     from pillarbox.ops.queries.snapshot import Backlog
@@ -20,8 +21,13 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[Monitor]:
-    """Create a monitor for the configured outbox and for the consumer databases in ``inboxes``, without connecting."""
+def open_monitor(
+    config: Config, inboxes: Sequence[Database] = (), configured: Iterable[Config] = ()
+) -> Iterator[Monitor]:
+    """Create a monitor for an outbox and for the consumer databases in ``inboxes``, without connecting.
+
+    The monitor also looks for the outbox's consumers in the databases of all ``configured`` outboxes.
+    """
     from pillarbox.ops.status.monitor import MONITOR_TIMEOUTS, Monitor
 
     require_sqlite_file(url_of(resolve_database(config)))
@@ -30,7 +36,10 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
         for inbox_engine in inbox_engines:
             stack.callback(inbox_engine.dispose)
             require_sqlite_file(inbox_engine.url)
-        yield Monitor(engine, inbox_engines, lambda: resolve_broker(config))
+
+        given_databases = [resolve_database(config), *inboxes]
+        with open_other_inboxes(configured, besides=given_databases, timeouts=MONITOR_TIMEOUTS) as other_inboxes:
+            yield Monitor(engine, inbox_engines, lambda: resolve_broker(config), other_inboxes)
 
 
 def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:

@@ -1,0 +1,182 @@
+"""The operator's tools give true answers about two services that send events to each other."""
+
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+from sqlalchemy.orm import Session
+from starlette.testclient import TestClient
+
+from pillarbox import Consumer, Event, Outbox, Received, relay_for
+from pillarbox.ops.dashboard import Dashboard
+from services.access import fresh_database, unique
+from services.waiting import wait_until
+from tests.support.cli.processes import Inline
+from tests.support.cli.several_outboxes import write_settings
+from tests.support.cli.shop import Shop, parked_event
+from tests.support.ops.dashboard import SECRET, DashboardPage, login
+
+DOWN = "mysql://user@127.0.0.1:1/shop"
+
+on_servers = pytest.mark.parametrize(
+    "services",
+    [
+        pytest.param("mysql+kafka", marks=[pytest.mark.services, pytest.mark.kafka]),
+        pytest.param("postgres+rabbitmq", marks=[pytest.mark.services, pytest.mark.long]),
+    ],
+    indirect=True,
+)
+
+
+class Services:
+    """The payment service's `billing` answers each order. The order service's `checkout` handles both kinds of event.
+
+    Attributes:
+        handled: The IDs of the events that `checkout` has handled.
+    """
+
+    def __init__(self, orders: Shop, payments: Shop, topics: list[str]) -> None:
+        self.orders = orders
+        self.payments = payments
+        self.topics = topics
+        self.billing = unique("billing")
+        self.checkout = unique("checkout")
+        self.handled: list[str] = []
+
+    def work(self, until_handled: int) -> None:
+        broker = self.orders.broker
+        billing = Consumer(self.billing, database=self.payments.database, broker=broker, sources=self.topics[:1])
+        checkout = Consumer(self.checkout, database=self.orders.database, broker=broker, sources=self.topics)
+
+        @billing.on("order.created")
+        def pay(event: Received, session: Session) -> None:
+            Outbox().add(session, Event({}, type="payment.accepted", key=event.key), to=self.topics[1])
+
+        @checkout.on("order.created")
+        @checkout.on("payment.accepted")
+        def record(event: Received) -> None:
+            self.handled.append(str(event.id))
+
+        with billing.start(), checkout.start():
+            wait_until(lambda: billing.health().ready and checkout.health().ready)
+            relay_for(self.orders.database, broker).run(until_empty=True)
+            wait_until(lambda: len(list_event_ids(self.payments)) == 3)
+            relay_for(self.payments.database, broker).run(until_empty=True)
+            wait_until(lambda: len(self.handled) == until_handled)
+
+
+def list_event_ids(shop: Shop) -> list[str]:
+    return [str(event_id) for (event_id,) in shop.rows("SELECT event_id FROM pillarbox_event ORDER BY id")]
+
+
+@pytest.fixture
+def services(request: pytest.FixtureRequest, inline: Inline, tmp_path: Path) -> Iterator[Services]:
+    """Return two configured services that have handled three orders and their payments."""
+    topics = ["orders", "payments"]
+    databases = [f"sqlite:///{tmp_path / name}.db" for name in topics]
+    broker = f"database+sqlite:///{tmp_path / 'log.db'}"
+    with ExitStack() as stack:
+        if hasattr(request, "param"):
+            database, broker = (request.getfixturevalue(f"{name}_url") for name in request.param.split("+"))
+            databases = [database, stack.enter_context(fresh_database(database))]
+        if broker.startswith("kafka"):
+            topics = [request.getfixturevalue("make_topic")(1) for _ in topics]
+
+        orders, payments = (Shop.create(url, broker) for url in databases)
+        write_settings(inline.folder, orders=orders, payments=payments)
+        orders.add_events(3, to=topics[0])
+        services = Services(orders, payments, topics)
+        services.work(until_handled=6)
+        yield services
+
+
+@on_servers
+def test_the_commands_read_the_other_services_inbox(services: Services, inline: Inline) -> None:
+    events = inline.run("find", "--key", "1", "--json").json["events"]
+    assert {event["event_type"]: event["in_consumers"] for event in events} == {
+        "order.created": {services.billing: "HANDLED", services.checkout: "HANDLED"},
+        "payment.accepted": {services.checkout: "HANDLED"},
+    }
+
+    payment = list_event_ids(services.payments)[0]
+    for command in ("find", "trace"):
+        result = inline.run(command, payment, "--outbox", "payments", "--json")
+        assert (result.code, services.checkout in result.out) == (0, True), result.out
+
+    assert "no heartbeat found" not in inline.run("status").out
+
+
+def test_a_consumer_of_both_outboxes_is_reported_once(services: Services, inline: Inline) -> None:
+    services.payments.park(parked_event("e1", "1", "LookupError"), consumer=services.billing)
+    services.payments.park(parked_event("e2", "2", "LookupError", source="audit"), consumer="unrelated")
+    title = f"Consumer '{services.billing}' has 1 dead letter"
+
+    selected = inline.run("status", "--json", "--outbox", "orders")
+    together = inline.run("status", "--json")
+
+    assert (title in selected.out, selected.json["dead_letters"]) == (True, 1)
+    assert together.out.count(title) == 1
+    totals = {entry["outbox"]: entry["result"]["dead_letters"] for entry in together.json["outboxes"]}
+    assert totals == {"orders": 0, "payments": 2}
+
+
+def test_tenants_with_the_same_consumer_name_are_kept_apart(inline: Inline, tmp_path: Path) -> None:
+    tenants = {name: Shop.create(f"sqlite:///{tmp_path / name}.db", "database") for name in "ab"}
+    write_settings(inline.folder, **tenants)
+    for tenant in tenants.values():
+        tenant.add_events(1)
+        relay_for(tenant.database, tenant.broker).run(until_empty=True)
+        for name in ("stock", "mail"):
+            consumer = Consumer(name, database=tenant.database, broker=tenant.broker, sources=["orders"])
+            consumer.on("order.created")(lambda event: None)
+            consumer.run(until_empty=True)
+        # A consumer without heartbeats makes `status` search the other database.
+        tenant.execute("DELETE FROM pillarbox_inbox_consumer WHERE consumer = 'mail'")
+    tenants["b"].park(parked_event("e1", "1", "LookupError"))
+
+    assert inline.run("status", "--json", "--outbox", "a").json["dead_letters"] == 0
+    assert inline.run("trace", list_event_ids(tenants["a"])[0], "--outbox", "a").code == 0
+
+
+def test_an_unavailable_database_fails_a_status_only_if_a_consumer_may_be_in_it(
+    services: Services, inline: Inline
+) -> None:
+    down = Shop(DOWN, services.orders.broker)
+    write_settings(inline.folder, orders=services.orders, payments=services.payments, down=down)
+    assert inline.run("status", "--outbox", "orders").code == 0
+
+    write_settings(inline.folder, orders=services.orders, payments=down)
+    result = inline.run("status", "--outbox", "orders", "--json")
+    assert (result.code, result.json["dead_letters"]) == (1, None)
+
+    found = inline.run("find", "--key", "1", "--outbox", "orders", "--json")
+    assert (found.code, len(found.json["events"])) == (4, 1)
+
+
+def test_the_preview_of_requeue_reads_the_other_services_inbox(services: Services, inline: Inline) -> None:
+    services.orders.execute("DELETE FROM pillarbox_inbox_event")
+    inline.run("reconcile", "--grace", "0", "--out", "again.jsonl")
+
+    inline.run("requeue", "--include-unapplied", "--file", "again.jsonl", "--dry-run").assert_stderr(
+        f"{services.billing}: gets 3 events; 0 without an inbox record",
+        f"{services.checkout}: gets 6 events; 6 without an inbox record",
+    )
+
+
+def test_the_dashboard_reads_the_other_services_inbox(services: Services, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("WAIT_SECONDS", "SHORT_WAIT_SECONDS"):
+        monkeypatch.setattr(f"pillarbox.ops.dashboard.cache.{name}", 60)
+    services.payments.park(parked_event("e1", "1", "LookupError"), consumer=services.billing)
+    tenant = Shop.create(services.orders.database.replace("orders.db", "tenant.db"), services.orders.broker)
+    tenant.park(parked_event("e2", "2", "LookupError"), consumer="unrelated")
+    databases = {"orders": services.orders.database, "payments": services.payments.database, "tenant": tenant.database}
+
+    with closing(Dashboard(databases, broker=services.orders.broker, login=login, secret=SECRET)) as application:
+        client = TestClient(application, headers={"x-user": "ann"})
+        page = DashboardPage(client, client.get("/"))
+
+        assert len(re.findall(rf"{services.billing}\S* has 1 dead letter", page.text)) == 1
+        page.go("/payments/events").assert_text(f"handled by {services.checkout}")
+        page.go("/orders/").click("Review and replay").assert_text("1 failed event", services.billing)
