@@ -11,6 +11,7 @@ from starlette.testclient import TestClient
 
 from pillarbox import Consumer, Event, Outbox, Received, relay_for
 from pillarbox.ops.dashboard import Dashboard
+from pillarbox.ops.status.diagnose import runbook
 from services.access import fresh_database, unique
 from services.waiting import wait_until
 from tests.support.cli.processes import Inline
@@ -180,3 +181,37 @@ def test_the_dashboard_reads_the_other_services_inbox(services: Services, monkey
         assert len(re.findall(rf"{services.billing}\S* has 1 dead letter", page.text)) == 1
         page.go("/payments/events").assert_text(f"handled by {services.checkout}")
         page.go("/orders/").click("Review and replay").assert_text("1 failed event", services.billing)
+
+
+@on_servers
+def test_reconcile_says_first_that_ghosts_may_be_another_services_events(services: Services, inline: Inline) -> None:
+    alone = " ".join(
+        inline.run("reconcile", "--database", services.orders.database, env=services.orders.env).out.split()
+    )
+
+    assert alone.startswith("3 discrepancies. The ghosts below may be valid events of another service.")
+    assert "Do not undo or repeat anything until then" in alone
+    assert inline.run("reconcile", "--json").json["balanced"]
+
+    for table in ("pillarbox_receipt", "pillarbox_event"):  # A restore loses the last payment.
+        services.payments.execute(f"DELETE FROM {table} WHERE id = 3")
+    assert inline.run("reconcile", "--json").json["found"] == {"ghost": 1}
+
+
+def test_the_reprocess_runbook_counts_the_deleted_records(services: Services, inline: Inline) -> None:
+    (sentence,) = re.findall(r"Count the events [^.]+", runbook("reprocess"))
+    kinds = re.findall(r"`(\w+)`", sentence)
+    newest = [list_event_ids(shop)[-1] for shop in (services.orders, services.payments)]
+    services.orders.execute(f"DELETE FROM pillarbox_inbox_event WHERE event_id IN {tuple(newest)}")
+    command = ["reconcile", "--since", "2000-01-01", "--grace", "0", "--out", "again.jsonl", "--json"]
+    for topic in services.topics:
+        command += ["--consumer", f"{services.checkout}={topic}"]
+
+    alone = inline.run(*command, "--database", services.orders.database, env=services.orders.env).json["found"]
+    together = inline.run(*command).json["found"]
+
+    assert sum(alone.get(kind, 0) for kind in kinds) == 1
+    assert sum(together.get(kind, 0) for kind in kinds) == 2
+    inline.run("requeue", "--include-unapplied", "--file", "again.jsonl", "--yes")
+    services.work(until_handled=8)
+    assert sorted(services.handled[6:]) == sorted(newest)

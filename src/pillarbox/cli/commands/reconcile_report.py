@@ -21,8 +21,8 @@ _DISCREPANCIES: Final = {
     "dead": ("a relay dead-lettered the event", "run `pillarbox failures replay --file {file}`"),
     "lost": ("the event has a receipt, but is not in the broker", "run `pillarbox requeue --file {file}`"),
     "ghost": (
-        "the broker or a consumer has an event that is in no outbox",
-        "repeat the change in the application, or undo it downstream",
+        "the broker or a consumer has an event that is in no configured outbox",
+        "check the other services first. If ghosts remain, see `pillarbox runbook database-rewound`",
     ),
     "duplicate": ("the event is in the broker more than once", "no action is needed if the consumers use an inbox"),
     "consumer_dead_letter": (
@@ -44,6 +44,11 @@ _DISCREPANCIES: Final = {
     ),
     "in_doubt": ("the outcome of an external effect is unknown", "run `pillarbox effects list`"),
 }
+_CHECK_OTHER_SERVICES: Final = (
+    "The ghosts below may be valid events of another service. To check, list the database of every service that"
+    " publishes events under [outboxes] in a configuration file, and run this command again with --config FILE."
+    " Do not undo or repeat anything until then."
+)
 # The reasons why an event can be missing from a system without counting as a discrepancy.
 _BENIGN_REASONS: Final = {
     "in_flight": "in flight",
@@ -60,6 +65,7 @@ def render_report(report: Report, out: Path | None) -> list[str]:
     rows_read = ", ".join(f"{system} {rows:,}" for system, rows in report.read.items()) or "none"
     lines = [
         *wrap(_summarize(report)),
+        *(wrap(_CHECK_OTHER_SERVICES) if "ghost" in report.found else ()),
         *wrap(f"{report.since:%Y-%m-%d %H:%M:%S} to {report.until:%Y-%m-%d %H:%M:%S} UTC; rows: {rows_read}"),
     ]
     for reason, count in report.benign.items():

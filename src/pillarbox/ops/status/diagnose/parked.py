@@ -87,7 +87,8 @@ def _check_retries(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
         return
     seconds = max(group.age for group in groups)
     has_only_failed = any(consumer.has_only_failed for consumer in facts.consumers if consumer.name == parked.consumer)
-    if seconds <= GRACE_SECONDS and not has_only_failed:
+    may_be_transient = not (has_only_failed or parked.unknown_types)  # A missing handler needs a deployment.
+    if seconds <= GRACE_SECONDS and may_be_transient:
         return
     title = ngettext(
         "Consumer {name!r} is retrying {n:,} event",
