@@ -82,7 +82,8 @@ def test_all_outboxes_are_searched_and_an_unavailable_one_is_reported(inline: In
     assert (result.code, [(e["outbox"], e["event_id"]) for e in result.json["events"]]) == (4, [("shop", event_id)])
     assert inline.run("trace", event_id, "--json").json["outbox"] == "shop"
     assert inline.run("trace", str(uuid4())).out.startswith("Unknown: no response from down")
-    assert inline.run("trace", str(uuid4()), "--outbox", "shop").out.startswith("Not found")
+    assert inline.run("trace", str(uuid4()), "--outbox", "shop").out.startswith("Unknown: no response from inbox")
+    assert inline.run("trace", str(uuid4()), "--database", shop.database).out.startswith("Not found")
     assert "add --before 3" in inline.run("find", "--limit", "1", "--outbox", "shop").out
 
 

@@ -18,6 +18,7 @@ from tests.support.cli.processes import Inline
 from tests.support.cli.several_outboxes import write_settings
 from tests.support.cli.shop import Shop, parked_event
 from tests.support.ops.dashboard import SECRET, DashboardPage, login
+from tests.support.servers.rabbitmq_management import with_api
 
 DOWN = "mysql://user@127.0.0.1:1/shop"
 
@@ -61,7 +62,6 @@ class Services:
             self.handled.append(str(event.id))
 
         with billing.start(), checkout.start():
-            wait_until(lambda: billing.health().ready and checkout.health().ready)
             relay_for(self.orders.database, broker).run(until_empty=True)
             wait_until(lambda: len(list_event_ids(self.payments)) == 3)
             relay_for(self.payments.database, broker).run(until_empty=True)
@@ -70,6 +70,13 @@ class Services:
 
 def list_event_ids(shop: Shop) -> list[str]:
     return [str(event_id) for (event_id,) in shop.rows("SELECT event_id FROM pillarbox_event ORDER BY id")]
+
+
+def consume_one_order(shop: Shop, name: str) -> None:
+    consumer = Consumer(name, database=shop.database, broker=shop.broker, sources=["orders"])
+    consumer.on("order.created")(lambda event: None)
+    with consumer.start():
+        wait_until(lambda: consumer.stats.applied)
 
 
 @pytest.fixture
@@ -84,6 +91,8 @@ def services(request: pytest.FixtureRequest, inline: Inline, tmp_path: Path) -> 
             databases = [database, stack.enter_context(fresh_database(database))]
         if broker.startswith("kafka"):
             topics = [request.getfixturevalue("make_topic")(1) for _ in topics]
+        elif broker.startswith("amqp"):
+            broker = with_api(broker)
 
         orders, payments = (Shop.create(url, broker) for url in databases)
         write_settings(inline.folder, orders=orders, payments=payments)
@@ -130,9 +139,7 @@ def test_tenants_with_the_same_consumer_name_are_kept_apart(inline: Inline, tmp_
         tenant.add_events(1)
         relay_for(tenant.database, tenant.broker).run(until_empty=True)
         for name in ("stock", "mail"):
-            consumer = Consumer(name, database=tenant.database, broker=tenant.broker, sources=["orders"])
-            consumer.on("order.created")(lambda event: None)
-            consumer.run(until_empty=True)
+            consume_one_order(tenant, name)
         # A consumer without heartbeats makes `status` search the other database.
         tenant.execute("DELETE FROM pillarbox_inbox_consumer WHERE consumer = 'mail'")
     tenants["b"].park(parked_event("e1", "1", "LookupError"))
@@ -158,7 +165,8 @@ def test_an_unavailable_database_fails_a_status_only_if_a_consumer_may_be_in_it(
 
 def test_the_preview_of_requeue_reads_the_other_services_inbox(services: Services, inline: Inline) -> None:
     services.orders.execute("DELETE FROM pillarbox_inbox_event")
-    inline.run("reconcile", "--grace", "0", "--out", "again.jsonl")
+    consumers = [f"--consumer={services.checkout}={topic}" for topic in services.topics]
+    inline.run("reconcile", *consumers, "--grace", "0", "--out", "again.jsonl")
 
     inline.run("requeue", "--include-unapplied", "--file", "again.jsonl", "--dry-run").assert_stderr(
         f"{services.billing}: gets 3 events; 0 without an inbox record",

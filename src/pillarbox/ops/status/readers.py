@@ -98,18 +98,22 @@ class InboxReader(PartialReader):
             self._is_installed = not isinstance(self.errors.get(self.name), TablesMissingError)
         return self.name not in self.errors
 
+    def read_essential(self, query: Callable[[Connection], T]) -> T | None:
+        """Run a query about the consumers or their failures. If it fails, return None, and the inbox is unread."""
+        result = self.read(self.name, query, None)
+        self._has_read_a_table |= result is not None
+        return result
+
     def read_heartbeats(self) -> list[heartbeats.Heartbeat]:
         """Return the current heartbeats. After a failure, return none instead of waiting for another timeout."""
         if self._heartbeats_failed:
             return []
 
-        beats = self.read(self.name, partial(heartbeats.read, database=self.database), None)
+        beats = self.read_essential(partial(heartbeats.read, database=self.database))
         self._heartbeats_failed = beats is None
-        self._has_read_a_table |= beats is not None
         return [beat for beat in beats or () if self.includes(beat.consumer)]
 
     def read_parked(self) -> list[ParkedFacts]:
         """Count the parked events of each consumer that has any."""
-        parked = self.read(self.name, partial(parked_health.summarize, database=self.database), None)
-        self._has_read_a_table |= parked is not None
+        parked = self.read_essential(partial(parked_health.summarize, database=self.database))
         return [summary for summary in parked or () if self.includes(summary.consumer)]

@@ -151,7 +151,7 @@ def test_an_unavailable_inbox_fails_but_one_that_is_not_installed_does_not(
 
 
 @on_mysql_and_postgres
-@pytest.mark.parametrize("role", ["relay", pytest.param("consumer", marks=pytest.mark.long)])
+@pytest.mark.parametrize("role", ["relay", pytest.param("writer", marks=pytest.mark.long)])
 def test_a_part_that_the_users_role_does_not_cover_is_no_failure(shop: Shop, inline: Inline, role: str) -> None:
     with create_user(shop, REQUIRED_PRIVILEGES[role]) as restricted:
         result = inline.run("status", "--json", env=restricted.env)
