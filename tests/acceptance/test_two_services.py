@@ -206,6 +206,7 @@ def test_reconcile_says_first_that_ghosts_may_be_another_services_events(service
     assert inline.run("reconcile", "--json").json["found"] == {"ghost": 1}
 
 
+@pytest.mark.long
 def test_the_reprocess_runbook_counts_the_deleted_records(services: Services, inline: Inline) -> None:
     (sentence,) = re.findall(r"Count the events [^.]+", runbook("reprocess"))
     kinds = re.findall(r"`(\w+)`", sentence)

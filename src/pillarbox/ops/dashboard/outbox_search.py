@@ -101,7 +101,9 @@ def _look_up_states(
 def _find_failures(search: CombinedSearch, outboxes: Mapping[str, Sources], term: str) -> None:
     """Search each inbox once. It can have failed events that are in no outbox, such as another producer's."""
     criteria = EventFilter(search_term=term)
-    readers = {inbox.name: (name, inbox) for name, sources in outboxes.items() for inbox in sources.systems.inboxes}
+    readers = {
+        inbox.name: (name, inbox) for name, sources in outboxes.items() for inbox in sources.own_inboxes.values()
+    }
     queries = [(name, inbox, outboxes[name].find_in_inbox(inbox, criteria)) for name, inbox in readers.values()]
 
     for name, inbox, query in queries:

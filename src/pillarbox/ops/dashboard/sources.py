@@ -57,7 +57,8 @@ class Sources:
         # Remove duplicates by name, so that the dashboard shows the same inboxes as `self.monitor` reads.
         inboxes = {inbox.name: inbox for inbox in (*outbox_systems.inboxes, *inbox_systems.inboxes)}
         self.systems = replace(outbox_systems, inboxes=tuple(inboxes.values()))
-        self._own_inboxes = {inbox.name for inbox in (outbox_systems.inboxes[0], *inbox_systems.inboxes)}
+        # These are the inboxes in the outbox's database and in the options, without those of the other outboxes.
+        self.own_inboxes = {inbox.name: inbox for inbox in (outbox_systems.inboxes[0], *inbox_systems.inboxes)}
         self._panels = QueryCache(max_running=64)  # for the queries that do not depend on user input
         # Users can start any number of searches and traces. Limit them, so that they cannot use up the connection pool.
         self._searches = QueryCache(max_running=2)
@@ -83,13 +84,13 @@ class Sources:
 
     def _list_consumer_inboxes(self) -> Sequence[InboxAccess]:
         """Return the inboxes, without the other outboxes' databases that have no consumer of this outbox."""
-        has_other_inboxes = len(self.systems.inboxes) > len(self._own_inboxes)
+        has_other_inboxes = len(self.systems.inboxes) > len(self.own_inboxes)
         status = self.status().result().value if has_other_inboxes else None
         if status is None:
             return self.systems.inboxes
 
         in_use = {consumer.database for consumer in status.facts.consumers}
-        names = {*self._own_inboxes, *in_use, *status.facts.unread_inboxes}
+        names = {*self.own_inboxes, *in_use, *status.facts.unread_inboxes}
         return [inbox for inbox in self.systems.inboxes if inbox.name in names]
 
     def inboxes(self) -> dict[str, CachedQuery[consumers.InboxFacts]]:

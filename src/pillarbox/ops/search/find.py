@@ -62,6 +62,7 @@ class SearchResult:
         failures: The matching events that have failed in consumers. `more_failures` is True if there are older ones.
         completed_key: The key whose events have all been searched, even if the search for other events is incomplete.
         searched_outbox: False if no outbox was read, for example because the database has only an inbox.
+        inbox_errors: The errors of the inboxes in which the deliveries could not be looked up.
     """
 
     deliveries: tuple[DeliveryState, ...] = ()
@@ -72,6 +73,7 @@ class SearchResult:
     more_failures: bool = False
     completed_key: str | None = None
     searched_outbox: bool = False
+    inbox_errors: tuple[str, ...] = ()
 
 
 def parse_event_id(text: str) -> str:
@@ -222,15 +224,15 @@ def _look_up_in_inboxes(result: SearchResult, inboxes: Sequence[Transactions]) -
 
     read = partial(read_consumer_states, event_ids=[delivery.event.event_id for delivery in result.deliveries])
     states = []
-    inbox_error = None
+    errors = []
     for inbox in inboxes:
         try:
             states += inbox.read(read)
         except DatabaseError as error:
-            inbox_error = error.message
+            errors.append(error.message)
 
-    deliveries = add_consumer_states(result.deliveries, states, complete=inbox_error is None)
-    return replace(result, deliveries=deliveries, error=result.error or inbox_error)
+    deliveries = add_consumer_states(result.deliveries, states, complete=not errors)
+    return replace(result, deliveries=deliveries, inbox_errors=tuple(errors))
 
 
 def _find_candidate_row_ids(connection: Connection, criteria: EventFilter) -> range:

@@ -87,6 +87,7 @@ def test_find_names_only_the_outboxes_that_it_searched_to_the_end(inline: Inline
     output = run_find(inline)
     assert "to the end: orders, payments." in output
     assert "down: Unavailable" in output
+    assert output.count("Cannot communicate") == 1
 
 
 @on_servers
@@ -126,4 +127,5 @@ def test_the_search_links_to_a_failed_event_that_is_in_no_outbox(
     page = open_page(dashboard, databases, "/?q=invoice-9")
 
     (name,) = re.findall(r"Failed in consumers: (\w+)", page.text)
+    assert name == "orders"
     page.click(name).assert_text("foreign-1")
