@@ -4,14 +4,18 @@ import re
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from sqlalchemy.orm import Session
 from starlette.testclient import TestClient
 
 from pillarbox import Consumer, Event, Outbox, Received, relay_for
+from pillarbox.core.inbox import heartbeats
 from pillarbox.ops.dashboard import Dashboard
 from pillarbox.ops.status.diagnose import runbook
+from pillarbox.ops.status.wiring import open_monitor
+from pillarbox.support.config import Config
 from services.access import fresh_database, unique
 from services.waiting import wait_until
 from tests.support.cli.processes import Inline
@@ -146,6 +150,20 @@ def test_tenants_with_the_same_consumer_name_are_kept_apart(inline: Inline, tmp_
 
     assert inline.run("status", "--json", "--outbox", "a").json["dead_letters"] == 0
     assert inline.run("trace", list_event_ids(tenants["a"])[0], "--outbox", "a").code == 0
+
+
+def test_the_outboxes_share_their_search_for_consumers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pillarbox.ops.status.other_inboxes.CACHE_SECONDS", 3_600)
+    shards = [Shop.create(f"sqlite:///{tmp_path / name}.db", "") for name in "abcd"]
+    for shard in shards:
+        shard.add_events(1)
+    configs = [Config(database=shard.database) for shard in shards]
+
+    with ExitStack() as stack, patch.object(heartbeats, "read", wraps=heartbeats.read) as read:
+        for config in configs:
+            stack.enter_context(open_monitor(config, configured=configs)).status()
+
+    assert read.call_count == 2 * len(shards)  # once for the shard itself, and once for all the others
 
 
 def test_an_unavailable_database_fails_a_status_only_if_a_consumer_may_be_in_it(

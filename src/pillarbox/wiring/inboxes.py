@@ -26,10 +26,10 @@ _log = get_logger("pillarbox.ops")
 
 
 class _SharedEngine:
-    """One connection for all outboxes that read an inbox. Otherwise 32 outboxes could open about 1,000 connections."""
+    """One pool for all outboxes that read an inbox. Otherwise 32 outboxes could open about 1,000 connections."""
 
-    def __init__(self, database: Database, timeouts: Timeouts) -> None:
-        self.engine = create_own_engine(database, pool_size=1, timeouts=timeouts)
+    def __init__(self, database: Database, timeouts: Timeouts, pool_size: int) -> None:
+        self.engine = create_own_engine(database, pool_size=pool_size, timeouts=timeouts)
 
     def close(self) -> None:
         self.engine.dispose()
@@ -40,7 +40,7 @@ _engines: Final = Registry[_SharedEngine]()
 
 @contextmanager
 def open_other_inboxes(
-    configured: Iterable[Config], *, besides: Iterable[Database], timeouts: Timeouts
+    configured: Iterable[Config], *, besides: Iterable[Database], timeouts: Timeouts, pool_size: int = 1
 ) -> Iterator[list[Engine]]:
     """Provide one engine for each database of the configured outboxes, without connecting.
 
@@ -48,6 +48,7 @@ def open_other_inboxes(
         configured: The settings of all outboxes. Their databases do not need to have an inbox.
         besides: The databases to leave out, because the caller already reads them.
         timeouts: The timeouts of the engines.
+        pool_size: The maximum number of connections to each database, for all callers together.
     """
     seen = {locate_database(database) for database in besides}
     engines = []
@@ -62,8 +63,8 @@ def open_other_inboxes(
                 if location in seen:
                     continue
                 require_sqlite_file(url_of(database))
-                key = (database_key(database), timeouts)
-                shared = stack.enter_context(_engines.use(key, partial(_SharedEngine, database, timeouts)))
+                key = (database_key(database), timeouts, pool_size)
+                shared = stack.enter_context(_engines.use(key, partial(_SharedEngine, database, timeouts, pool_size)))
             except (SetupError, TablesMissingError) as error:  # One outbox's wrong setting must not stop the others.
                 _log.warning("the inbox in another outbox's database is not read: %s", error)
                 continue

@@ -35,7 +35,8 @@ from pillarbox.errors import (
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.ops.doctor.report import Evidence, Verdict
 from pillarbox.ops.doctor.sql import server, tables
-from pillarbox.ops.status.monitor import Monitor, Status, name_inbox_part
+from pillarbox.ops.status.monitor import Monitor, Status
+from pillarbox.ops.status.readers import name_inbox_part
 from pillarbox.support.config import Config
 from pillarbox.wiring.brokers import resolve_broker
 

@@ -6,14 +6,45 @@ An outbox's status therefore takes only the consumers that read its events, and 
 
 from __future__ import annotations
 
+import threading
+import time
 from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final
+
+from sqlalchemy import Engine
 
 from pillarbox.brokers.registry import find_adapter
 from pillarbox.errors import PillarboxError
 from pillarbox.ops.queries.consumer_health import ConsumerFacts, combine
 from pillarbox.ops.queries.snapshot import Facts
-from pillarbox.ops.status.readers import InboxReader
+from pillarbox.ops.status.readers import InboxReader, name_inbox_part
 from pillarbox.support.process.concurrency import map_concurrently
+
+CACHE_SECONDS: Final = 10.0
+
+
+class _ConsumerList:
+    """The consumers of one inbox. All outboxes share this list, so that 32 outboxes need 32 queries and not 1,000."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._lock = threading.Lock()
+        self._fresh_until = float("-inf")
+        self._result: tuple[list[ConsumerFacts], InboxReader]
+
+    def read(self) -> tuple[list[ConsumerFacts], InboxReader]:
+        """Return the consumers that have heartbeats, and the reader, which has the error if the query failed."""
+        with self._lock:
+            if time.monotonic() >= self._fresh_until:
+                reader = InboxReader(self._engine, name_inbox_part(self._engine), optional=True)
+                beats = reader.read_heartbeats() if reader.connect() else []
+                self._result = (combine(beats, subscriptions=(), schemes=set()), reader)
+                self._fresh_until = time.monotonic() + CACHE_SECONDS
+            return self._result
+
+
+_get_consumer_list: Final = lru_cache(maxsize=256)(_ConsumerList)
 
 
 def may_have_consumers_elsewhere(facts: Facts) -> bool:
@@ -22,22 +53,25 @@ def may_have_consumers_elsewhere(facts: Facts) -> bool:
     return bool(facts.destinations) and (lacks_heartbeats or bool(facts.broker_problem))
 
 
-def select_inboxes(facts: Facts, inboxes: Sequence[InboxReader]) -> list[InboxReader]:
-    """Return the inboxes that have further consumers of the outbox, and restrict each reader to those consumers."""
+def select_inboxes(facts: Facts, engines: Sequence[Engine]) -> tuple[list[InboxReader], list[InboxReader]]:
+    """Return readers for the outbox's further consumers in these databases, and the readers that have failed."""
+    engines_by_name = {name_inbox_part(engine): engine for engine in engines}
+    lists = {name: _get_consumer_list(engine) for name, engine in engines_by_name.items()}
 
-    def find_names(inbox: InboxReader) -> set[str]:
-        beats = inbox.read_heartbeats() if inbox.connect() else []
-        candidates = combine(beats, subscriptions=(), schemes=set())
-        return {candidate.name for candidate in candidates if _is_further_consumer(candidate, facts)}
-
-    outcomes = map_concurrently(find_names, {inbox.name: inbox for inbox in inboxes})
-    for inbox in inboxes:
-        outcome = outcomes[inbox.name]
+    selected = []
+    unread = []
+    for name, outcome in map_concurrently(_ConsumerList.read, lists).items():
         if isinstance(outcome, PillarboxError):
-            inbox.errors[inbox.name] = outcome
-        else:
-            inbox.only_consumers = outcome
-    return [inbox for inbox in inboxes if inbox.only_consumers]
+            raise outcome
+
+        candidates, reader = outcome
+        consumers = {candidate.name for candidate in candidates if _is_further_consumer(candidate, facts)}
+        if consumers:
+            selected.append(InboxReader(engines_by_name[name], name, optional=True, only_consumers=consumers))
+        elif reader.is_unread:
+            unread.append(reader)
+
+    return selected, unread
 
 
 def _is_further_consumer(candidate: ConsumerFacts, facts: Facts) -> bool:

@@ -26,6 +26,11 @@ MAX_SLOW_FAILURES: Final = 2
 _SLOW_SECONDS: Final = 0.5  # less than the shortest of a monitor's timeouts
 
 
+def name_inbox_part(engine: Engine) -> str:
+    """Return the key in `Facts.read_errors` for an inbox that is not in the outbox's database."""
+    return f"inbox {mask_database_url(engine.url)}"
+
+
 class PartialReader:
     """Runs each query once in its own transaction, and records a failure in `errors` instead of raising it."""
 
@@ -66,11 +71,11 @@ class InboxReader(PartialReader):
         only_consumers: In another outbox's database, the consumers that read this outbox's events. Otherwise None.
     """
 
-    def __init__(self, engine: Engine, name: str, *, optional: bool) -> None:
+    def __init__(self, engine: Engine, name: str, *, optional: bool, only_consumers: set[str] | None = None) -> None:
         super().__init__(engine)
         self.name = name
         self.optional = optional
-        self.only_consumers: set[str] | None = None
+        self.only_consumers = only_consumers
         self._is_connected = False
         self._is_installed = True
         self._has_read_a_table = False

@@ -10,6 +10,7 @@ from pillarbox.db.connections.credentials import Database, url_of
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.errors import require_sqlite_file
 from pillarbox.errors import DatabaseError
+from pillarbox.support.process.concurrency import MAX_THREADS
 from pillarbox.wiring.brokers import resolve_broker
 from pillarbox.wiring.databases import open_engine, resolve_database
 from pillarbox.wiring.inboxes import open_other_inboxes
@@ -38,7 +39,10 @@ def open_monitor(
             require_sqlite_file(inbox_engine.url)
 
         given_databases = [resolve_database(config), *inboxes]
-        with open_other_inboxes(configured, besides=given_databases, timeouts=MONITOR_TIMEOUTS) as other_inboxes:
+        # The monitors of all outboxes may need the same inbox at once. A pool opens connections only when needed.
+        with open_other_inboxes(
+            configured, besides=given_databases, timeouts=MONITOR_TIMEOUTS, pool_size=MAX_THREADS
+        ) as other_inboxes:
             yield Monitor(engine, inbox_engines, lambda: resolve_broker(config), other_inboxes)
 
 
