@@ -59,7 +59,7 @@ def read(connection: Connection) -> datetime:
 def later_than(connection: Connection, column: Column[Any], *conditions: ColumnElement[bool]) -> datetime | TextClause:
     """Return the current time, or a time after ``column`` in all matching rows if the clock was set back."""
     current = text(now(connection))
-    latest = connection.scalar(select(func.max(column)).where(*conditions, column >= current))
+    latest = connection.scalar(select(func.max(column)).where(*conditions, column >= text(ago(connection, 0))))
     return current if latest is None else latest + timedelta(milliseconds=1)
 
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Final
 
-from sqlalchemy import Connection, Engine, delete, exists, select, text
+from sqlalchemy import Connection, Engine, delete, func, select, text
 
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.core.inbox.deduplication import BUSINESS_KEY_PREFIX
@@ -277,11 +277,16 @@ def delete_history(connection: Connection, keep: float, limit: int) -> int:
     replay = inbox_repair.c
     erasure = inbox_erasure.c
     cutoff = text(clock.ago(connection, keep))
-    is_parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id == replay.event_id).exists()
-    # Without its repair, the inbox record of a discarded event would look like that of a handled event.
+
+    # With EXISTS instead of these counts, PostgreSQL may read each table completely to build a hash table.
     record = inbox_event.c
-    has_record = exists().where(record.consumer == replay.consumer, record.event_id == replay.event_id)
+    parked = select(func.count()).where(inbox_parked.c.event_id == replay.event_id)
+    records = select(func.count()).where(record.consumer == replay.consumer, record.event_id == replay.event_id)
+    is_parked = parked.scalar_subquery() > 0
+    has_record = records.scalar_subquery() > 0
+    # Without its repair, the inbox record of a discarded event would look like that of a handled event.
     is_needed = is_parked | ((replay.action == "discard") & has_record)
+
     expiries = (replay.seq, (replay.acted_at < cutoff) & ~is_needed), (erasure.event_id, erasure.erased_at < cutoff)
     for key, is_expired in expiries:
         expired = with_index(select(key).where(is_expired), key.table, f"{key.table.name}_time")

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from sqlalchemy import Connection, String, column, inspect, select, table, text
+from sqlalchemy import Connection, String, column, func, inspect, select, table, text
 
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
@@ -89,8 +89,13 @@ def find_effects_of(connection: Connection, consumer: str, event_ids: Sequence[s
     if not (rows := connection.execute(query.where(effect.event_id.in_(event_ids))).all()):
         return []
     others = {*iter_consumers(connection)} - {consumer}
-    of_others = select(record.event_id).where(record.consumer.in_(others), record.event_id.in_(event_ids))
-    still_recorded = set(connection.scalars(of_others)) if others else set()
+    still_recorded = set[str]()
+    for name in others:
+        # The subquery looks up one primary key. With a list of IDs, PostgreSQL may read all of a consumer's records.
+        records = select(func.count()).where(record.consumer == name, record.event_id == effect.event_id)
+        recorded = select(effect.event_id).where(effect.event_id.in_(event_ids), records.scalar_subquery() > 0)
+        still_recorded.update(connection.scalars(recorded))
+
     return [
         effect_id
         for effect_id, name, event_id, state in rows

@@ -126,8 +126,10 @@ class PostgresDialect(Dialect):
         )
 
     def delete_inbox_records(self, connection: Connection, consumer: str, event_ids: Sequence[str], before: str) -> int:
+        # The subquery hides the array's length. For a long array, PostgreSQL may read all of the consumer's records.
         sql = (
-            "DELETE FROM pillarbox_inbox_event WHERE consumer = %s AND event_id = ANY(CAST(%s AS varchar[]))"
+            "DELETE FROM pillarbox_inbox_event"
+            " WHERE consumer = %s AND event_id = ANY(ARRAY(SELECT unnest(CAST(%s AS varchar[]))))"
             f" AND applied_at < {before}"
         )
         return connection.exec_driver_sql(sql, (consumer, list(event_ids))).rowcount

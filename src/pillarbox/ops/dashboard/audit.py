@@ -17,11 +17,12 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
-from sqlalchemy import Connection, Row, func, select, update
+from sqlalchemy import Connection, Row, Select, Table, func, select, update
 from sqlalchemy.exc import IntegrityError
 
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.dialects import with_index
 from pillarbox.db.inspection import has_table
 from pillarbox.db.queries.audit_log import Action, choose_table
 from pillarbox.db.schema import inbox_audit, inbox_repair, outbox_audit, outbox_repair, sanitize_text
@@ -91,7 +92,7 @@ def get_entry(connection: Connection, action_id: str) -> AuditEntry | None:
 
 def read_outbox_entries(connection: Connection) -> list[AuditEntry]:
     """Return the most recent actions on an outbox and on its deliveries."""
-    query = select(outbox_audit).order_by(outbox_audit.c.acted_at.desc()).limit(MAX_ENTRIES)
+    query = _select_newest(outbox_audit)
     return [*map(_to_entry, connection.execute(query)), *_read_delivery_entries(connection)]
 
 
@@ -99,9 +100,14 @@ def read_inbox_entries(connection: Connection) -> list[AuditEntry]:
     """Return the most recent prunes, erasures, resolved effects and actions on parked events, if there is an inbox."""
     if not has_table(connection, inbox_audit.name):
         return []
-    rows = connection.execute(select(inbox_audit).order_by(inbox_audit.c.acted_at.desc()).limit(MAX_ENTRIES))
+    rows = connection.execute(_select_newest(inbox_audit))
     entries = [replace(_to_entry(row), detail=row.verdict or row.detail or "") for row in rows]
     return [*entries, *_read_parked_entries(connection)]
+
+
+def _select_newest(log: Table) -> Select[Any]:
+    """Return the query for the newest entries of an audit log. Without the hint, MySQL may sort the whole log."""
+    return with_index(select(log), log, f"{log.name}_time").order_by(log.c.acted_at.desc()).limit(MAX_ENTRIES)
 
 
 def merge_entries(entries: Iterable[AuditEntry]) -> list[AuditEntry]:

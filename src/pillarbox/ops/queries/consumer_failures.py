@@ -91,7 +91,9 @@ def list_consumers(connection: Connection) -> list[str]:
 
 def read_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -> list[ConsumerFailureRow]:
     """Return those of the events that are parked, in any state, oldest first."""
-    query = with_index(_SELECT_ROWS, inbox_parked, "pillarbox_inbox_parked_event").where(_parked.consumer == consumer)
+    # The concatenation keeps PostgreSQL from searching a whole index for the consumer, instead of looking up the IDs.
+    has_consumer = _parked.consumer + "" == consumer
+    query = with_index(_SELECT_ROWS, inbox_parked, "pillarbox_inbox_parked_event").where(has_consumer)
     pages = (query.where(_parked.event_id.in_(ids)) for ids in chunked(event_ids, PAGE_SIZE))
     return _to_sorted_rows([row for page in pages for row in connection.execute(page)])
 

@@ -15,7 +15,7 @@ from pillarbox.db.queries.deliveries import ConsumerState
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import inbox_event, inbox_parked, inbox_repair
 from pillarbox.ops.queries.consumer_health import group_by_source
-from pillarbox.ops.queries.inbox import list_consumers_with_records
+from pillarbox.ops.queries.inbox import list_consumers_with_records, match_records
 from pillarbox.ops.queries.parked_health import select_failed_states
 
 _IDS_PER_STATEMENT: Final = 200
@@ -44,7 +44,9 @@ def _read_rows(connection: Connection, event_ids: Sequence[str]) -> Iterator[Seq
     """Read the three tables in one statement, so that an event that is being discarded cannot appear as handled."""
     consumers = list_consumers_with_records(connection)
     for ids in chunked(sorted({*event_ids}), _IDS_PER_STATEMENT):
-        query = union_all(select_failed_states(ids), _select_discarded(ids), _select_handled(ids, consumers))
+        query = union_all(
+            select_failed_states(ids), _select_discarded(ids), _select_handled(connection, ids, consumers)
+        )
         yield from connection.execute(query).all()
 
 
@@ -63,9 +65,10 @@ def _select_discarded(event_ids: Sequence[str]) -> Select[Any]:
     return query.where(recorded_at <= repair.acted_at)
 
 
-def _select_handled(event_ids: Sequence[str], consumers: Sequence[str]) -> Select[Any]:
+def _select_handled(connection: Connection, event_ids: Sequence[str], consumers: Sequence[str]) -> Select[Any]:
     """Naming the consumers lets the server use the primary key. A record without `applied_at` is unfinished."""
     record = inbox_event.c
     query = select(*record["event_id", "consumer"], literal_column("'HANDLED'"), null(), null())
-    query = query.where(record.consumer.in_(consumers), record.event_id.in_(event_ids), record.applied_at.is_not(None))
+    has_id = match_records(connection, event_ids)
+    query = query.where(record.consumer.in_(consumers), has_id, record.applied_at.is_not(None))
     return with_index(query, inbox_event)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, func, or_, select
+from sqlalchemy import ARRAY, ColumnElement, Connection, String, any_, cast, func, or_, select
 
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db import clock
@@ -102,8 +102,19 @@ def resolve_producer_id(connection: Connection, event_id: str) -> str:
     return event_id
 
 
+def match_records(connection: Connection, event_ids: Sequence[str]) -> ColumnElement[bool]:
+    """Return the condition that an inbox record has one of these event IDs."""
+    if dialect_of(connection) is not POSTGRES:
+        return _record.event_id.in_(event_ids)
+
+    # The subquery hides the list's length. For a long list, PostgreSQL may read all of a consumer's records.
+    ids = select(func.unnest(cast(list(event_ids), ARRAY(String))))
+    return _record.event_id == any_(func.array(ids.scalar_subquery()))
+
+
 def has_applied_any(connection: Connection, consumer: str, event_ids: Sequence[str]) -> bool:
-    query = select(_record.event_id).where(_record.consumer == consumer, _record.event_id.in_(event_ids), _IS_APPLIED)
+    has_id = match_records(connection, event_ids)
+    query = select(_record.event_id).where(_record.consumer == consumer, has_id, _IS_APPLIED)
     return connection.scalar(query.limit(1)) is not None
 
 

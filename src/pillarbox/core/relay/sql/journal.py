@@ -273,7 +273,7 @@ def prune_journal(connection: Connection) -> None:
     audit_log.delete_old_incidents(connection)
     orphans.remove_resolved_incidents(connection)
     sql = (
-        "SELECT DISTINCT a.id FROM (SELECT id FROM pillarbox_attempt ORDER BY id LIMIT 5000) a"
+        f"SELECT DISTINCT a.id FROM (SELECT id FROM pillarbox_attempt ORDER BY id LIMIT {audit_log.CLEANUP_WINDOW}) a"
         " LEFT JOIN pillarbox_event e ON e.id = a.id WHERE e.id IS NULL"
     )
     if row_ids := connection.scalars(text(sql)).all():

@@ -14,7 +14,7 @@ from sqlalchemy import Connection, text
 from pillarbox.core.relay.sql.statements import HOLDS, PARKED, Statements, sql_list
 from pillarbox.core.relay.store import EVERY_KEY, Hold, OrderingKey
 from pillarbox.db import clock
-from pillarbox.db.dialects import Dialect, dialect_of
+from pillarbox.db.dialects import SQLITE, Dialect, dialect_of
 from pillarbox.db.queries.event_rows import detect_lock_clause
 from pillarbox.db.raw_sql import chunked, fetch
 
@@ -99,10 +99,12 @@ def _held_rows_sql(dialect: Dialect, ordering_key: OrderingKey) -> str:
 
 def _join_holds(dialect: Dialect) -> str:
     """Return joins from parked rows ``p`` to the hold on their key (``h``) and on their destination (``d``)."""
+    # With a plain constant, PostgreSQL may search all holds for it, instead of looking up the primary key.
+    every_key = f"p.key_hash * 0 + {EVERY_KEY}"
     return "".join(
         f" LEFT JOIN pillarbox_hold {alias}{dialect.force_index()} ON {alias}.partition_no = p.partition_no"
         f" AND {alias}.key_hash = {key_hash} AND {alias}.destination_hash = p.destination_hash"
-        for alias, key_hash in (("h", "p.key_hash"), ("d", EVERY_KEY))
+        for alias, key_hash in (("h", "p.key_hash"), ("d", every_key))
     )
 
 
@@ -187,10 +189,12 @@ def _lock_due(connection: Connection, state: str, rows: Sequence[tuple[int, ...]
 
 def _due_rows_sql(dialect: Dialect, state: str, partition_nos: Sequence[int]) -> str:
     """Return the SQL after FROM for due rows ``p`` without a hold. The index scan stops at the current time."""
+    # The plus sign keeps SQLite from reading a whole partition through the primary key.
+    partition_no = "+p.partition_no" if dialect is SQLITE else "p.partition_no"
     return (
         f"pillarbox_parked p{dialect.force_index('pillarbox_parked_due')}{_join_holds(dialect)}"
         f" WHERE p.state = '{state}' AND p.due_at <= {dialect.as_index_bound(dialect.now)}"
-        f" AND p.partition_no IN ({sql_list(partition_nos)}) AND h.key_hash IS NULL AND d.key_hash IS NULL"
+        f" AND {partition_no} IN ({sql_list(partition_nos)}) AND h.key_hash IS NULL AND d.key_hash IS NULL"
     )
 
 
