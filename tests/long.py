@@ -48,11 +48,9 @@ class NoxPart:
 
 
 VERSION_SPECIFIC = [
-    "tests/conformance/test_consumer_plans.py",
-    "tests/integration/core/relay/sql/test_plans.py",
     "tests/integration/core/relay/test_clusters.py",
-    "tests/integration/core/retention/test_plans.py",
     "tests/integration/db/test_logins.py",
+    "tests/integration/db/test_rows_read.py",
     "tests/integration/ops/dashboard/test_operator_role.py",
     "tests/integration/ops/debezium/test_prerequisites.py",
     "tests/integration/ops/doctor/test_database_checks.py",
@@ -67,6 +65,7 @@ PARTS: dict[str, Part | VersionPart | NoxPart] = {
     "storage": Part(
         [f"integration/{name}/" for name in ("db", "effects", "ops", "core/inbox", "core/outbox", "core/retention")]
     ),
+    "rows-read": Part(["integration/db/test_rows_read.py"]),
     "brokers": Part(["integration/brokers/", "integration/events/schemas/"]),
     "relay": Part(["integration/core/relay/"]),
     "consumer": Part(["integration/core/consumer/"]),

@@ -21,6 +21,7 @@ jobs:
           - models
           - conformance
           - storage
+          - rows-read
           - brokers
           - relay
           - consumer

@@ -1,15 +1,13 @@
 """The SQL behind find, trace, requeue, replay and reconcile, on every database."""
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 from sqlalchemy import text
 
 from pillarbox import install
-from pillarbox.core.relay.repair.failures import FailureFilter, iter_failed_rows
-from pillarbox.core.relay.repair.sql import replay_rows
+from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.core.relay.store import FailureCause
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
@@ -18,7 +16,6 @@ from pillarbox.db.queries.deliveries import read_deliveries
 from pillarbox.db.queries.events import EventFilter
 from pillarbox.events.destination import Destination
 from pillarbox.ops.dashboard import holds
-from pillarbox.ops.queries import failure_groups
 from pillarbox.ops.queries import inbox as inbox_sql
 from pillarbox.ops.queries.failures import Failures, Owner
 from pillarbox.ops.queries.systems import InboxAccess, OutboxAccess, Systems
@@ -169,27 +166,3 @@ def test_reconcile_pages_through_the_inbox_and_custom_queries_cannot_write(
     ):
         assert [gap.reason[:8] for gap in reconcile(systems, Scope(business=sql)).gaps if gap.failed] == ["[PB-079]"]
     assert transactions.write(lambda c: c.execute(text("DELETE FROM pillarbox_inbox_event")).rowcount) == 40
-
-
-ROWS_READ = {
-    "mysql": "SHOW SESSION STATUS LIKE 'Handler_read_next'",
-    "postgresql": "SELECT 0, SUM(pg_stat_get_xact_tuples_returned(indexrelid)) FROM pg_index"
-    " WHERE indrelid = CAST('pillarbox_parked' AS regclass)",
-}
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("database_name", ["mysql", "postgres"], indirect=True)
-def test_listing_and_replaying_one_page_does_not_scan_all_dead_letters(database_url: str) -> None:
-    with closing(SqlOutbox(database_url)) as outbox:
-        outbox.add([event() for _ in range(20_000)])
-        outbox.run(
-            "INSERT INTO pillarbox_parked (partition_no, key_hash, id, destination_no, state, attempts,"
-            " error, error_at) SELECT MOD(id, 16), id, id, 0, 'DEAD', 1, 'no', recorded_at FROM pillarbox_event"
-        )
-        with outbox.engine.begin() as connection:
-            _, before = connection.execute(text(ROWS_READ[outbox.dialect])).one()
-            names = [letter.event_id for letter in failure_groups.read_page(connection, FailureFilter(), 200)[0]]
-            assert replay_rows(connection, [*iter_failed_rows(connection, names)], **AUDIT) == 200
-            _, after = connection.execute(text(ROWS_READ[outbox.dialect])).one()
-    assert 200 <= int(after) - int(before) < 5_000

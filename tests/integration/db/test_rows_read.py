@@ -1,0 +1,192 @@
+"""No statement reads more rows because the tables have grown.
+
+The test fills the tables, runs an application and the commands, and counts the rows that each statement reads. To cover
+a new feature, use it in `tests/support/rows_read/scenario.py`.
+"""
+
+import pkgutil
+from collections.abc import Iterator
+from contextlib import closing
+from typing import NamedTuple
+
+import pytest
+from sqlalchemy import Engine, create_engine
+from sqlalchemy.exc import OperationalError
+
+from pillarbox import install
+from pillarbox.cli.app import SECTIONS
+from pillarbox.core.retention.archive import create_archive
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
+from tests.support.cli.fixtures import inline as inline
+from tests.support.cli.processes import Inline
+from tests.support.rows_read.history import PARKED_EVENTS, SIZE, History
+from tests.support.rows_read.meter import Meter, count_rows
+from tests.support.rows_read.scenario import Scenario
+
+MAX_ROWS = 2_000
+"""This is less than the rows of any one state or consumer, and less than one partition of the broker."""
+
+SMALL_TABLES = {
+    "pillarbox_meta": "one row",
+    "pillarbox_state": "one row",
+    "pillarbox_revision": "one row for each revision",
+    "pillarbox_inbox_revision": "one row for each revision",
+    "pillarbox_partition": "16 rows",
+    "pillarbox_broker_partition": "16 rows for each topic",
+    "pillarbox_broker_offset": "16 rows for each consumer and topic",
+    "pillarbox_relay": "one row for each process",
+    "pillarbox_broker_member": "one row for each consumer and process",
+    "pillarbox_inbox_consumer": "one row for each consumer and process",
+    "pillarbox_inbox_pruning": "one row for each consumer",
+    "pillarbox_inbox_lease": "one row for each consumer and queue",
+    "pillarbox_inbox_subscription": "one row for each consumer and partition",
+    "pillarbox_inbox_event_type": "one row for each consumer and event type",
+}
+
+WINDOWS = {
+    "core.relay.repair.failures._MAX_ROWS_SCANNED": 500,
+    "core.relay.repair.failures.PAGE_SIZE": 200,
+    "core.retention.inbox_selection.PAGE_SIZE": 500,
+    "core.relay.sql.parked.SCAN_PAGE_SIZE": 10,
+    "db.queries.audit_log.CLEANUP_WINDOW": 200,
+    "db.queries.backlog.ROWS_READ_PER_END": 10,
+    "db.queries.backlog._DESTINATION_SAMPLE_SIZE": 10,
+    "db.queries.backlog._MAX_STATS_ROWS": 500,
+    "db.queries.events.FIRST_WINDOW_SIZE": 1_000,
+    "db.queries.events._MAX_WINDOW_SIZE": 1_000,
+    "db.queries.orphans.WINDOW_SIZE": 200,
+    "ops.dashboard.audit._MAX_REPLAY_ROWS": 200,
+    "ops.dashboard.previews.MAX_GROUPED": 200,
+    "ops.doctor.checks.brokers._MAX_RECEIPTS": 200,
+    "ops.doctor.sql.commits._MAX_EVENTS": 200,
+    "ops.doctor.sql.commits._MAX_PAGES": 5,
+    "ops.doctor.sql.tables.SAMPLE_SIZE": 200,
+    "ops.queries.consumer_failures.PAGE_SIZE": 200,
+    "ops.queries.facts.SAMPLE_SIZE": 20,
+    "ops.queries.inbox.SCAN_SIZE": 1_000,
+    "ops.queries.retention.SAMPLE_SIZE": 100,
+    "ops.repair.erase._SCAN_SIZE": 1_000,
+    "brokers.database.maintenance._SCAN_SIZE": 1_000,
+    "ops.status.monitor.MAX_COUNTED_RECEIPTS": 500,
+}
+"""Smaller values for the constants that limit a sample or a page.
+
+With the real values, these statements would read most of the test's tables, and a complete scan would go unnoticed.
+"""
+
+
+class Allowance(NamedTuple):
+    rows: int
+    reason: str
+
+
+ALL_PARKED = Allowance(2 * PARKED_EVENTS, "reads a consumer's parked events, which `max_parked` limits")
+ALL_CONSUMER_HOLDS = Allowance(2 * SIZE, "reads a consumer's holds, which `max_parked` limits")
+ALL_RELAY_HOLDS = Allowance(2 * SIZE + MAX_ROWS, "reads the keys that are held now, which a relay also keeps in memory")
+ONE_HELD_KEY = Allowance(SIZE + MAX_ROWS, "shows an operator how many events one key holds now")
+ONE_PARTITION = Allowance(SIZE // 2, "reads one partition's parked rows, only while a whole destination is held")
+
+EXCEPTIONS = {
+    "core.inbox.parking:count_retries": ALL_PARKED,
+    "core.inbox.parking:read_usage": ALL_PARKED,
+    "ops.queries.consumer_failures:_count_events": ALL_PARKED,
+    "ops.queries.consumer_failures:search": ALL_PARKED,
+    "ops.queries.parked_health:_estimate_groups": ALL_PARKED,
+    "ops.queries.parked_health:_read_groups": ALL_PARKED,
+    "ops.queries.parked_health:read_page": Allowance(3 * PARKED_EVENTS, "SQLite sorts a consumer's parked events"),
+    "core.inbox.claims:Claimant._select_scheduled": ALL_CONSUMER_HOLDS,
+    "ops.queries.consumer_failures:find_holds": ALL_CONSUMER_HOLDS,
+    "ops.queries.consumer_failures:list_consumers": ALL_CONSUMER_HOLDS,
+    "ops.queries.inbox:list_consumers": ALL_CONSUMER_HOLDS,
+    "core.relay.repair.unsent:replace_errors": ALL_RELAY_HOLDS,
+    "core.relay.sql.parked:load_holds": ALL_RELAY_HOLDS,
+    "ops.queries.holds:count_holds": ALL_RELAY_HOLDS,
+    "ops.queries.holds:read_holds": ALL_RELAY_HOLDS,
+    "core.relay.repair.failures:count_held": ONE_HELD_KEY,
+    "ops.queries.holds:_count_waiting": ONE_HELD_KEY,
+    "core.relay.sql.parked:remove_empty_holds": ONE_PARTITION,
+    "core.relay.sql.store:SqlStore.read_parked": ONE_PARTITION,
+    "core.relay.sql.statements:Statements.read_rows": Allowance(3_500, "SQLite's estimate is too high for wide rows"),
+    "core.relay.repair.redirect:Redirect._iter_rows": Allowance(3 * SIZE, "`redirect` searches all unsent events"),
+    "ops.queries.facts:read_write_rate": Allowance(21_000, "reads the newest 10,000 events, which MySQL counts twice"),
+    "ops.repair.erase:_erase_audit_texts": Allowance(SIZE + MAX_ROWS, "`erase` searches the whole audit log"),
+    "ops.repair.prune_preview:preview": Allowance(10 * SIZE, "`prune --dry-run` counts the events in each state"),
+}
+"""The functions whose statements may read more than `MAX_ROWS`."""
+
+OMITTED_COMMANDS = {
+    "asyncapi": "sends no statement",
+    "config": "sends no statement",
+    "runbook": "sends no statement",
+    "consume": "is a part of `run`",
+    "dashboard": "the scenario opens its pages without a server",
+    "metrics": "the scenario refreshes them without a server",
+    "debezium": "needs Kafka Connect",
+    "switch-broker": "needs a second broker",
+    "discard-unfinished": "runs once, on a copy of a database",
+}
+
+
+@pytest.fixture
+def engine(database_url: str) -> Iterator[Engine]:
+    install(database_url)
+    engine = create_engine(database_url, isolation_level="AUTOCOMMIT")
+    with engine.begin() as connection:
+        create_archive(connection)
+    yield engine
+    engine.dispose()
+
+
+def describe_excess(meter: Meter) -> list[str]:
+    descriptions = []
+    for sender, reading in sorted(meter.largest.items()):
+        limit = EXCEPTIONS[sender].rows if sender in EXCEPTIONS else MAX_ROWS
+        if reading.rows > limit:
+            descriptions.append(f"{sender} read {reading.rows:,.0f} rows (limit: {limit:,}): {reading.sql[:1_000]}")
+    return descriptions
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.parametrize("statistics", ["current", pytest.param("outdated", marks=pytest.mark.long)])
+def test_every_statement_reads_a_bounded_number_of_rows(
+    engine: Engine, statistics: str, redis_url: str, inline: Inline, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with engine.connect() as connection:
+        history = History(connection)
+        history.fill(update_statistics=statistics == "current")
+        assert history.find_unfilled_tables() == set(SMALL_TABLES), "fill each new table, or declare it small"
+    for constant, value in WINDOWS.items():
+        monkeypatch.setattr(f"pillarbox.{constant}", value)
+    monkeypatch.setattr("pillarbox.core.retention.policy._MAX_BACKOFF", 0.0)  # Pruning would wait for a busy machine.
+
+    with count_rows(engine, EXCEPTIONS) as meter, closing(Scenario(engine, redis_url, inline)) as scenario:
+        try:
+            scenario.run()
+        finally:  # A statement that times out can also make the scenario fail.
+            if excess := describe_excess(meter):
+                pytest.fail("\n\n".join(excess))
+
+    commands = {name for section in SECTIONS.values() for name in section}
+    assert commands - scenario.commands == set(OMITTED_COMMANDS), "run each new command in the scenario"
+    assert meter.largest["core.inbox.parking:read_usage"].rows > MAX_ROWS, "the meter has missed a known scan"
+
+
+def test_each_exception_names_a_function() -> None:
+    for name in EXCEPTIONS:
+        assert callable(pkgutil.resolve_name(f"pillarbox.{name}"))
+
+
+@pytest.mark.parametrize("database_name", ["mysql", "postgres"], indirect=True)
+def test_a_statement_that_times_out_is_counted(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Meter, "find_sender", lambda _meter, sql: "test" if "pillarbox_" in sql else None)
+    tables = ", ".join(f"pillarbox_partition p{number}" for number in range(10))
+    tokens = " + ".join(f"p{number}.token" for number in range(10))
+    endless = f"SELECT SUM((SELECT COUNT(*) FROM pillarbox_partition WHERE token = {tokens})) FROM {tables}"
+    limited = create_own_engine(engine.url, timeouts=Timeouts(statement=1))
+
+    with count_rows(engine) as meter, limited.connect() as connection, pytest.raises(OperationalError):
+        connection.exec_driver_sql(endless)
+    limited.dispose()
+
+    assert describe_excess(meter)
