@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, select, text
 
 from pillarbox.db import clock
-from pillarbox.db.dialects import dialect_of
+from pillarbox.db.dialects import dialect_of, with_index
 from pillarbox.db.inspection import has_table
 from pillarbox.db.migrations.scripts import read_script
 from pillarbox.db.migrations.search_path import choose_schema, use_schema
@@ -107,7 +107,7 @@ def copy_to_archive(connection: Connection, ids: Sequence[int]) -> None:
         connection.exec_driver_sql(
             f"{insert} ({_DELIVERY_COLUMNS}, {_RECEIPT_COLUMNS})"
             " SELECT e.event_id, r.destination_no, 'SENT', r.sent_at, r.relay, r.token, r.broker_partition,"
-            " r.broker_offset FROM pillarbox_event e JOIN pillarbox_receipt r ON r.id = e.id"
+            f" r.broker_offset FROM pillarbox_event e JOIN pillarbox_receipt r{dialect.force_index()} ON r.id = e.id"
             f" WHERE {condition}{skip_archived}"
         )
         event_id = "(SELECT e.event_id FROM pillarbox_event e WHERE e.id = t.id)"
@@ -138,7 +138,8 @@ def load_for_archive(connection: Connection, ids: Sequence[int]) -> list[Archive
 
 def _load_deliveries(connection: Connection, ids: Sequence[int]) -> dict[int, list[ArchivedDelivery]]:
     deliveries: dict[int, list[ArchivedDelivery]] = defaultdict(list)
-    for row in connection.execute(select(outbox_receipt).where(outbox_receipt.c.id.in_(ids))):
+    receipts = with_index(select(outbox_receipt), outbox_receipt).where(outbox_receipt.c.id.in_(ids))
+    for row in connection.execute(receipts):
         sent_at, partition, offset = clock.aware(row.sent_at), row.broker_partition, row.broker_offset
         deliveries[row.id].append(
             ArchivedDelivery(row.destination_no, "SENT", sent_at, row.relay, partition, offset, None)

@@ -10,9 +10,10 @@ from sqlalchemy import Connection, String, column, func, inspect, select, table,
 
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.dialects import with_index
 from pillarbox.db.naming import strip_prefix
 from pillarbox.db.raw_sql import execute
-from pillarbox.db.schema import inbox_effect, inbox_event
+from pillarbox.db.schema import inbox_effect, inbox_event, inbox_parked
 from pillarbox.errors import AccessDeniedError
 from pillarbox.support.text.logs import get_logger
 
@@ -69,11 +70,16 @@ def _check_readable(connection: Connection, name: str) -> None:
 
 def without_stored_events(connection: Connection, event_ids: Sequence[str], outboxes: Sequence[str]) -> list[str]:
     """Leave out the events that are parked or in an outbox, because an operator can replay or requeue them."""
-    stored, event_id = set[str](), column("event_id", String)
+    if not event_ids:
+        return []
+
+    parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id.in_(event_ids))
+    stored = set(connection.scalars(with_index(parked, inbox_parked, "pillarbox_inbox_parked_event")))
+
+    event_id = column("event_id", String)
     ascii_ids = [*filter(str.isascii, event_ids)]  # MySQL cannot compare an outbox's IDs with other text.
-    for name, ids in (("pillarbox_inbox_parked", event_ids), *((name, ascii_ids) for name in outboxes)):
-        if ids:
-            stored.update(connection.scalars(select(event_id).select_from(table(name)).where(event_id.in_(ids))))
+    for name in outboxes if ascii_ids else ():
+        stored.update(connection.scalars(select(event_id).select_from(table(name)).where(event_id.in_(ascii_ids))))
     return [candidate for candidate in event_ids if candidate not in stored]
 
 
@@ -86,6 +92,7 @@ def find_effects_of(connection: Connection, consumer: str, event_ids: Sequence[s
     effect, record = inbox_effect.c, inbox_event.c
     is_old = effect.started_at < text(clock.after(connection, str(-_RECENT_EFFECT_SECONDS)))
     query = select(*effect["effect_id", "consumer", "event_id", "state"]).where(is_old | (effect.consumer == consumer))
+    query = with_index(query, inbox_effect, "pillarbox_inbox_effect_event")
     if not (rows := connection.execute(query.where(effect.event_id.in_(event_ids))).all()):
         return []
     others = {*iter_consumers(connection)} - {consumer}
@@ -94,7 +101,7 @@ def find_effects_of(connection: Connection, consumer: str, event_ids: Sequence[s
         # The subquery looks up one primary key. With a list of IDs, PostgreSQL may read all of a consumer's records.
         records = select(func.count()).where(record.consumer == name, record.event_id == effect.event_id)
         recorded = select(effect.event_id).where(effect.event_id.in_(event_ids), records.scalar_subquery() > 0)
-        still_recorded.update(connection.scalars(recorded))
+        still_recorded.update(connection.scalars(with_index(recorded, inbox_effect, "pillarbox_inbox_effect_event")))
 
     return [
         effect_id

@@ -47,6 +47,9 @@ def is_mariadb(connection: Connection) -> bool:
 
 
 def with_index(query: Select[Any], table: Table, index: str = "PRIMARY") -> Select[Any]:
-    """Add a FORCE INDEX hint to a SQLAlchemy Core query. It affects only MySQL and MariaDB."""
+    """Add a FORCE INDEX hint to a SQLAlchemy Core query. It affects only MySQL and MariaDB.
+
+    Without the hint, they may scan a table whose statistics are from a time when it was nearly empty.
+    """
     hint = MYSQL.force_index(index).strip()
     return query.with_hint(table, hint, "mysql").with_hint(table, hint, "mariadb")

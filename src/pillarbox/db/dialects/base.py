@@ -256,14 +256,9 @@ class Dialect(ABC):
             where: An additional condition.
             lock: A clause from `for_update`, or an empty string.
         """
-        # SQLite keeps the order of a CROSS JOIN. With IN, it may read all rows that match ``where`` instead.
-        aliases = ", ".join(f"column{position + 1} AS c{position}" for position in range(len(index.columns)))
-        return (
-            f"SELECT {columns}"
-            f" FROM (SELECT {aliases} FROM ({values_list(keys)})) AS v"
-            f" CROSS JOIN {index.table} AS t ON {index.join_condition}"
-            f" WHERE {where}"
-        )
+        if index.name == "PRIMARY":
+            where = f"+({where})"  # The plus sign keeps SQLite from choosing another index for this condition.
+        return f"SELECT {columns} FROM {index.table} AS t WHERE {where} AND {index.in_values(keys)}"
 
     def delete_by_keys(self, index: KeyIndex, keys: Keys) -> str:
         """Return a DELETE that touches only the rows with these keys. See `select_by_keys`."""

@@ -36,7 +36,7 @@ _replay: Final = inbox_repair.c
 _PARKED_AT: Final = type_coerce(_parked.parked_at, NullType())
 _STATE_INDEX: Final = "pillarbox_inbox_parked_state"
 _REPLAY_COUNT: Final = (
-    select(func.count())
+    with_index(select(func.count()), inbox_repair, "pillarbox_inbox_repair_event")
     .where(_replay.event_id == _parked.event_id, _replay.consumer == _parked.consumer, _replay.action == "replay")
     .scalar_subquery()
 )

@@ -12,6 +12,7 @@ from pillarbox.core.retention.inbox_pruner import OLD_EVENT_DAYS, REDELIVERY_WIN
 from pillarbox.core.retention.inbox_selection import AFTER_BUSINESS_KEYS, iter_consumers
 from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.db import clock
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.inspection import has_table
 from pillarbox.db.queries.events import in_list
 from pillarbox.db.queries.outbox_state import read_state
@@ -91,8 +92,9 @@ def oldest_prunable_age(connection: Connection) -> float | None:
     """
     # Each state has its own lookup in the index (state, id). With "state IN (...)", MySQL and MariaDB ignore the ID,
     # and read all rows of these states for each receipt.
+    hint = dialect_of(connection).force_index("pillarbox_parked_state")
     is_not_parked = " AND ".join(
-        f"(SELECT COUNT(*) FROM pillarbox_parked p WHERE p.state = '{state}' AND p.id = r.id) = 0"
+        f"(SELECT COUNT(*) FROM pillarbox_parked p{hint} WHERE p.state = '{state}' AND p.id = r.id) = 0"
         for state in ("DEAD", "DISCARDED", "HELD", "RETRY", "CANCELED")
     )
     oldest_receipt = (

@@ -19,7 +19,7 @@ from pillarbox.core.relay.repair import sql as repair_sql
 from pillarbox.core.relay.repair.unsent import read_queued, remove_queued, replace_errors
 from pillarbox.db import modes
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.dialects import dialect_of
+from pillarbox.db.dialects import dialect_of, with_index
 from pillarbox.db.inspection import has_table
 from pillarbox.db.queries import events
 from pillarbox.db.queries.audit_log import Action
@@ -133,7 +133,8 @@ class Erasure:
 
         A parked event can outlive its row in the outbox, or come from another producer.
         """
-        rows = _scan(transactions, inbox_parked, "consumer", "aggregate_type", "aggregate_id", key="event_id")
+        columns = ("consumer", "aggregate_type", "aggregate_id")
+        rows = _scan(transactions, inbox_parked, *columns, key="event_id", index="pillarbox_inbox_parked_event")
         return [(row.consumer, row.event_id) for row in rows if row.event_id in event_ids or self._is_exact_match(row)]
 
     def erase_parked(self, transactions: Transactions, event_ids: Collection[str]) -> int:
@@ -209,16 +210,21 @@ class Erasure:
 
 
 def _scan(
-    transactions: Transactions, table: Table, *columns: str, where: ColumnElement[bool] | None = None, key: str = ""
+    transactions: Transactions,
+    table: Table,
+    *columns: str,
+    where: ColumnElement[bool] | None = None,
+    key: str = "",
+    index: str = "PRIMARY",
 ) -> Iterator[Any]:
     """Yield the key and these columns of each matching row, in short transactions. The table is optional.
 
-    `key` names an indexed text column, and defaults to the primary key.
+    `key` names the text column that `index` begins with, and defaults to the primary key.
     """
     (column,) = [table.c[key]] if key else table.primary_key
 
     def read_page(connection: Connection, after: str) -> tuple[Sequence[Any], str | None]:
-        query = select(column, *table.c[columns]).where(column > after).order_by(column)
+        query = with_index(select(column, *table.c[columns]), table, index).where(column > after).order_by(column)
         last = connection.scalar(query.offset(_SCAN_SIZE - 1).limit(1))
         query = query if last is None else query.where(column <= last)
         return connection.execute(query if where is None else query.where(where)).all(), last

@@ -39,7 +39,7 @@ _HAS_FAILED: Final = and_(
 )
 _INDEX: Final = "pillarbox_parked_state"
 _REPLAY_COUNT: Final = (
-    select(func.count())
+    with_index(select(func.count()), outbox_repair, "pillarbox_repair_event")
     .where(outbox_repair.c.id == _parked.id, outbox_repair.c.destination_no == _parked.destination_no)
     .where(outbox_repair.c.action == "replay")
     .scalar_subquery()
@@ -166,6 +166,8 @@ def count_possibly_delivered(connection: Connection, rows: Sequence[FailureRow])
         replay.id.in_(row_ids), replay.cause.in_(_POSSIBLY_DELIVERED)
     )
     attempts = select(attempt.id, attempt.destination_no).where(attempt.id.in_(row_ids), attempt.outcome == "unknown")
+    replays = with_index(replays, outbox_repair, "pillarbox_repair_event")
+    attempts = with_index(attempts, outbox_attempt)
     unconfirmed_earlier = {tuple(key) for query in (replays, attempts.distinct()) for key in connection.execute(query)}
     return sum(row.cause in _POSSIBLY_DELIVERED or (row.id, row.destination_no) in unconfirmed_earlier for row in rows)
 
