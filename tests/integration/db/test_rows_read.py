@@ -180,9 +180,10 @@ def test_each_exception_names_a_function() -> None:
 @pytest.mark.parametrize("database_name", ["mysql", "postgres"], indirect=True)
 def test_a_statement_that_times_out_is_counted(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Meter, "find_sender", lambda _meter, sql: "test" if "pillarbox_" in sql else None)
-    tables = ", ".join(f"pillarbox_partition p{number}" for number in range(10))
-    tokens = " + ".join(f"p{number}.token" for number in range(10))
-    endless = f"SELECT SUM((SELECT COUNT(*) FROM pillarbox_partition WHERE token = {tokens})) FROM {tables}"
+    endless = "SELECT 1"
+    for level in range(10, 0, -1):  # Each level runs the next one for each of the 16 partitions.
+        outer = f"p{level - 1}.token" if level > 1 else "0"
+        endless = f"SELECT SUM(p{level}.token + ({endless})) FROM pillarbox_partition p{level} WHERE token = {outer}"
     limited = create_own_engine(engine.url, timeouts=Timeouts(statement=1))
 
     with count_rows(engine) as meter, limited.connect() as connection, pytest.raises(OperationalError):

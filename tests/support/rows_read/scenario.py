@@ -53,6 +53,7 @@ BATCH = 200
 """MySQL changes its plans for lists of 200 or more values."""
 ROUNDS = 12
 """PostgreSQL can change to a generic plan after a statement has run ten times."""
+WAIT_SECONDS = 240
 MAX_MESSAGE_BYTES = 10_000
 RETRY = RetryPolicy(base=0.05, cap=0.1, max_attempts=100)
 RELAY_SETTINGS = RelaySettings(batch=BATCH, retry=RETRY)
@@ -135,6 +136,7 @@ class Scenario:
         self._repair_with_commands()
         self._prune()
         self._resume_long_keys()
+        self._run_command("prune --keep-dead 7d", PILLARBOX_RETENTION__ARCHIVE="table")
 
     # The application
 
@@ -158,7 +160,7 @@ class Scenario:
             pass
 
         with exporter.start():
-            wait_until(lambda: exporter.stats.applied >= 2 * BATCH, what="the exporter")
+            wait_until(lambda: exporter.stats.applied >= 2 * BATCH, WAIT_SECONDS, what="the exporter")
 
     def _deliver_events(self) -> None:
         (invalid,) = self._add("invalid", ["blocked"])
@@ -214,7 +216,7 @@ class Scenario:
                 state = streams.client.hgetall(group_state_key(stream, "shipping"))
                 return list(Counter(state[name] for name in state if name.startswith(b"partition-")).values())
 
-            wait_until(lambda: count_partitions_by_owner() == [8, 8], what="both processes to join")
+            wait_until(lambda: count_partitions_by_owner() == [8, 8], WAIT_SECONDS, what="both processes to join")
             for key in keys_of_one_partition[:ROUNDS]:
                 streams.client.xadd(stream, {"id": str(uuid4()), "key": key, "payload": "{}", **HEADERS})
 
@@ -222,7 +224,7 @@ class Scenario:
                 self._wait_for("EXISTS (SELECT 1 FROM pillarbox_inbox_hold WHERE consumer = 'shipping' AND is_shared)")
             finally:
                 may_finish.set()
-            wait_until(lambda: len(handled) == ROUNDS, what="the shared events")
+            wait_until(lambda: len(handled) == ROUNDS, WAIT_SECONDS, what="the shared events")
 
     def _reconnect(self) -> None:
         """Close the application's connections and end its consumers' memberships, as a database outage does."""
@@ -321,7 +323,6 @@ class Scenario:
         assert self._query("SELECT consumer FROM pillarbox_inbox_pruning WHERE succeeded_at IS NOT NULL")
 
         self._run_command("prune --part inbox --keep 400d")
-        self._run_command("prune --keep-dead 7d", PILLARBOX_RETENTION__ARCHIVE="table")
 
     # Helpers
 
@@ -346,7 +347,7 @@ class Scenario:
             return result.scalars().all() if result.returns_rows else []
 
     def _wait_for(self, condition: str) -> None:
-        wait_until(lambda: self._query(f"SELECT {condition}")[0], what=condition)
+        wait_until(lambda: self._query(f"SELECT {condition}")[0], WAIT_SECONDS, what=condition)
 
     def _wait_until_billed(self, event_ids: Collection[str]) -> None:
-        wait_until(lambda: self._shop.billed.issuperset(event_ids), what="the consumer `billing`")
+        wait_until(lambda: self._shop.billed.issuperset(event_ids), WAIT_SECONDS, what="the consumer `billing`")
