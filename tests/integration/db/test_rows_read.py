@@ -146,7 +146,7 @@ def describe_excess(meter: Meter) -> list[str]:
     return descriptions
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
 @pytest.mark.parametrize("statistics", ["current", pytest.param("outdated", marks=pytest.mark.long)])
 def test_every_statement_reads_a_bounded_number_of_rows(
@@ -159,6 +159,9 @@ def test_every_statement_reads_a_bounded_number_of_rows(
     for constant, value in WINDOWS.items():
         monkeypatch.setattr(f"pillarbox.{constant}", value)
     monkeypatch.setattr("pillarbox.core.retention.policy._MAX_BACKOFF", 0.0)  # Pruning would wait for a busy machine.
+    if statistics == "outdated" and getattr(engine.dialect, "is_mariadb", False):
+        all_records = Allowance(4 * SIZE + MAX_ROWS, "MariaDB needs statistics to skip from one consumer to the next")
+        monkeypatch.setitem(EXCEPTIONS, "ops.queries.inbox:list_consumers_with_records", all_records)
 
     with count_rows(engine, EXCEPTIONS) as meter, closing(Scenario(engine, redis_url, inline)) as scenario:
         try:

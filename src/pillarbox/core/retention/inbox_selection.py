@@ -73,7 +73,8 @@ def without_stored_events(connection: Connection, event_ids: Sequence[str], outb
     if not event_ids:
         return []
 
-    parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id.in_(event_ids))
+    # The state is not in the index. If the index had all columns, MySQL could scan it despite the hint.
+    parked = select(inbox_parked.c.event_id, inbox_parked.c.state).where(inbox_parked.c.event_id.in_(event_ids))
     stored = set(connection.scalars(with_index(parked, inbox_parked, "pillarbox_inbox_parked_event")))
 
     event_id = column("event_id", String)
