@@ -101,7 +101,9 @@ def find_effects_of(connection: Connection, consumer: str, event_ids: Sequence[s
     for name in others:
         # The subquery looks up one primary key. With a list of IDs, PostgreSQL may read all of a consumer's records.
         records = select(func.count()).where(record.consumer == name, record.event_id == effect.event_id)
-        recorded = select(effect.event_id).where(effect.event_id.in_(event_ids), records.scalar_subquery() > 0)
+        # As in `without_stored_events`, selecting the state keeps MySQL from scanning the index.
+        recorded = select(effect.event_id, effect.state).where(effect.event_id.in_(event_ids))
+        recorded = recorded.where(records.scalar_subquery() > 0)
         still_recorded.update(connection.scalars(with_index(recorded, inbox_effect, "pillarbox_inbox_effect_event")))
 
     return [
