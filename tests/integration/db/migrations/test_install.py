@@ -49,7 +49,7 @@ def test_install_says_what_it_created_and_is_idempotent(engine: Engine) -> None:
 
 @on_databases("sqlite")
 def test_install_reports_which_parts_it_created(engine: Engine) -> None:
-    with pytest.raises(ConfigError, match="no part 'i', only outbox and inbox"):
+    with pytest.raises(ConfigError, match="must be a list, got the string 'inbox'"):
         install(engine, "inbox")  # type: ignore[arg-type]
     assert install(engine, ["inbox"])[0].startswith("Created the inbox")
     assert inspect(engine).has_table("pillarbox_inbox_event")
