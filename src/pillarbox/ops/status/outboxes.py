@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -11,6 +10,7 @@ from pillarbox.errors import PillarboxError
 from pillarbox.ops.queries.snapshot import Finding
 from pillarbox.ops.status.diagnose.database import diagnose_database_error
 from pillarbox.ops.status.monitor import Status
+from pillarbox.support.text.i18n import TranslatableText
 
 _STATES_WORST_FIRST: Final = ("unavailable", "unknown", "critical", "warning", "notice", "ok")
 
@@ -66,7 +66,12 @@ def _omit_listed_elsewhere(status: Status, owners: Mapping[str, Status]) -> Stat
 
 def _identify(finding: Finding) -> tuple[str, ...]:
     """Return a value that is equal for two readings of one problem, although a count in the title may have changed."""
-    return finding.cause, finding.severity, finding.subject, re.sub(r" [\d,]+", "", finding.title)
+    title = finding.title
+    if not isinstance(title, TranslatableText):
+        return finding.cause, finding.severity, finding.subject, title
+
+    names = [value for value in title.arguments.values() if isinstance(value, str)]
+    return finding.cause, finding.severity, finding.subject, title.message_id, *names
 
 
 def sort_worst_first(outboxes: Iterable[OutboxHealth]) -> list[OutboxHealth]:
